@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import Parameter
@@ -50,7 +51,7 @@ class Consensus:
         tensors = _averaged(model)
         # In inference mode the averages could not be written to outside of Lightning's evaluation.
         with torch.inference_mode(False), torch.no_grad():
-            firsts = {id(buffer): buffer.to("cpu", copy=True) for buffer in special}  # each worker goes on with its own
+            firsts = {id(buffer): _copy(buffer) for buffer in special}  # each worker goes on with its own
             if firsts:
                 collectives.copy_from_first([*firsts.values()])
             # Masks may differ and still have equal sums, by which `_find_alike` compares.
@@ -114,17 +115,18 @@ class Consensus:
         return self._showing(self._own_values() if self.is_applied and not self.is_changed() else [])
 
     def state_dict(self, module: LightningModule) -> dict[str, Any]:
-        """The module's state dict with copies of the last average. The other tensors are the live ones."""
+        """The module's state dict with the last average, which training leaves as it is. Other tensors are live."""
         values, known = module.state_dict(), {_place(tensor) for tensor in _averaged(module)}
         tensors = {name: value for name, value in values.items() if isinstance(value, Tensor)}
         if any(value.is_floating_point() and _place(value) not in known for value in tensors.values()):
             with self.averages():  # of which the module makes something else
                 return tree_map_only(Tensor, lambda value: value.detach().clone(), module.state_dict())
-        means = {_place(live): live if self.is_applied else mean for live, mean, _ in self._values()}
-        # Copies, because the means lie in one memory, all of which torch.save would write with any of them.
-        places = {*map(_place, tensors.values())} & means.keys()
-        copies = {place: means[place].detach().to("cpu", copy=True) for place in places}
-        values.update({name: copies.get(_place(value), value) for name, value in tensors.items()})
+        means = {
+            # All means lie in one storage, which torch.save would write as a whole. DLPack gives each one of its own.
+            _place(live): torch.from_dlpack(mean) if not self.is_applied or _are_same(live, mean) else _copy(live)
+            for live, mean, _ in self._values()
+        }
+        values.update({name: means.get(_place(value), value) for name, value in tensors.items()})
         return values  # this very dict: torch keeps the versions of layers as an attribute of it
 
     def averages(self, content: Any = None) -> AbstractContextManager[None]:
@@ -136,7 +138,7 @@ class Consensus:
 
     @contextmanager
     def _showing(self, values: list[Tensor]) -> Iterator[None]:
-        before = [live.detach().to("cpu", copy=True) for live in self._live] if values else []
+        before = [*map(_copy, self._live)] if values else []
         self._fill(values)
         try:
             yield
@@ -178,20 +180,27 @@ def _is_averaged(tensor: Tensor) -> bool:
     return tensor.is_floating_point() or tensor.is_complex()
 
 
+def _copy(tensor: Tensor) -> Tensor:
+    return tensor.detach().to("cpu", copy=True)
+
+
 def _place(tensor: Tensor) -> tuple[Any, ...]:
     return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
 
 
+def _bits(tensor: Tensor) -> Tensor:
+    """The same memory as integers."""
+    real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    return real.detach().view({1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[real.itemsize])
+
+
 def _sum_of_bits(tensor: Tensor) -> int:
     """The same for the same values on every machine and device."""
-    real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-    whole = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[real.itemsize]
-    return int(real.detach().contiguous().view(whole).sum())
+    return int(_bits(tensor).sum())
 
 
-def _are_same(one: Tensor, other: Tensor) -> bool:
-    """Whether two tensors have the same values. NaN is the same as NaN here."""
-    other = other.to(one.device)  # averages wait in the CPU's memory
-    return torch.equal(one, other) or torch.equal(
-        *(tensor.detach().reshape(-1).contiguous().view(torch.uint8) for tensor in (one, other))
-    )
+def _are_same(live: Tensor, kept: Tensor) -> bool:
+    """Whether a tensor of the model has the same bits as one in the CPU's memory. So NaN is the same as NaN."""
+    if live.is_cpu:
+        return np.array_equal(_bits(live).numpy(), _bits(kept).numpy())  # four times as fast as torch.equal
+    return torch.equal(_bits(live), _bits(kept).to(live.device))
