@@ -71,12 +71,13 @@ def gossiped_tensors(module: Module, optimizers: Sequence[Optimizer], buffers: s
         # Without masks that prune a parameter: the average of different ones would prune less.
         masks = {f"{name.removesuffix('_orig')}_mask" for name in names if name.endswith("_orig")}
         named |= {name: buffer for name, buffer in module.named_buffers() if name not in masks}
-    # Integers and masks stay the same everywhere.
-    return {
-        name: tensor
-        for name, tensor in named.items()
-        if (tensor.is_floating_point() or tensor.is_complex()) and (tensor.requires_grad or tensor.isfinite().all())
-    }
+    by_memory: dict[tuple[int | str, int], str] = {}
+    for name, tensor in named.items():
+        # Integers and masks stay the same everywhere.
+        if (tensor.is_floating_point() or tensor.is_complex()) and (tensor.requires_grad or tensor.isfinite().all()):
+            # Two parameters over the same memory, such as a weight and its transpose, would get each increment twice.
+            by_memory.setdefault((tensor.data_ptr() or name, tensor.nbytes), name)
+    return {name: named[name] for name in by_memory.values()}
 
 
 def warn_of_frozen_parameters(optimizers: Sequence[Optimizer]) -> None:

@@ -58,6 +58,7 @@ CASES = {
     "accumulation in a manual module": Case(users.AccumulatesItself, 6, ONE_LINEAR_BYTES),
     "frozen parameters": Case(users.FrozenBackbone, 6, 4 * (50 * 3 + 3), still=("backbone",)),
     "one parameter under two names": Case(users.Tied, 6, 4 * (4 * 4 + 4 + 4)),
+    "a weight and its transpose": Case(users.Transposed, 6, 4 * (4 * 4 + 4 + 4)),
     "unused parameters": Case(users.Unused, 6, ONE_LINEAR_BYTES + 4 * 7, still=("spare",)),
     # 3 bfloat16 in 6 bytes, 15 float64 in 120, 15 float32 in 60; each dtype begins at a multiple of 64.
     "float64, float32 and bfloat16": Case(users.ThreeDtypes, 6, 64 + 128 + 60),

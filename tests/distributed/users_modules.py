@@ -136,6 +136,14 @@ class Tied(Regression):
         return self.again(self.net(x))[:, :OUTPUTS]
 
 
+class Transposed(Tied):
+    """Two parameters over the same memory, as some autoencoders tie their weights."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.again.weight = nn.Parameter(self.net.weight.detach().T)
+
+
 class Unused(Regression):
     """A parameter that the optimizer holds and no loss reaches."""
 
