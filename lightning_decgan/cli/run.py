@@ -178,6 +178,7 @@ class _Crew:
             **({"DECGAN_MAY_BEGIN": "1"} if may_begin else {}),
             **({"CUDA_VISIBLE_DEVICES": gpus} if gpus else {}),
             "DECGAN_INVITATIONS": str(self._file),
+            "DECGAN_PARENT": str(os.getpid()),
             "DECGAN_WAIT": str(seconds),
             "DECGAN_ADDRESS": self._address,
             "LOCAL_RANK": str(place),

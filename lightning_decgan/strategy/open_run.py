@@ -82,8 +82,12 @@ class OpenRun(LightningEnvironment):
         import networkx  # noqa: F401
         import omegaconf  # noqa: F401
 
-        # Ctrl-C and signals come through it.
-        threading.Thread(target=end_after, args=(os.getppid(),), name="parent", daemon=True).start()
+        # Ctrl-C and signals come through the parent, which may have been killed while this process imported torch. A
+        # worker of `decgan run` leads its session, unlike a process that the script has started.
+        parent = os.getppid()
+        if os.getsid(0) == os.getpid():
+            parent = int(os.environ.get("DECGAN_PARENT", parent))
+        threading.Thread(target=end_after, args=(parent,), name="parent", daemon=True).start()
         self._invitations, self._file = list(invitations), file
         self._known_to_all = invitations[0]  # as `decgan run` has printed it
         self._announced: Invitation | None = invitations[0]  # where users were last told to join

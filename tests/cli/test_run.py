@@ -115,6 +115,23 @@ def test_a_run_ends_with_its_terminal_unless_nohup_has_started_it(tmp_path, star
         assert process.wait(60) == code
 
 
+def test_a_worker_ends_if_decgan_run_was_killed_while_it_started(tmp_path):
+    script = """
+import os, signal, time
+os.kill(os.getppid(), signal.SIGKILL)
+from lightning.pytorch import Trainer
+Trainer(strategy="decentralized_gossip")
+time.sleep(20)
+print("still here")
+"""
+    (tmp_path / "script.py").write_text(script)
+    command = [sys.executable, "-m", "lightning_decgan.cli.main", "run", "--address", "127.0.0.1", "script.py"]
+    environment = {**os.environ, "TMPDIR": str(tmp_path)}  # whoever is killed leaves its folder
+    ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert "The process that started this worker is gone" in ended.stderr
+    assert "still here" not in ended.stdout
+
+
 def test_a_key_that_cannot_be_typed_is_refused(decgan, tmp_path, monkeypatch):
     monkeypatch.setenv("DECGAN_KEY", "correct horse")
     (tmp_path / "script.py").write_text(SCRIPT)
