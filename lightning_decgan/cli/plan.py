@@ -48,7 +48,8 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument(
         "--megabytes", type=number(positive=True), default=11.2, metavar="MB", help="of the model (default: 11.2)"
     )
-    parser.add_meeting(wait=600)
+    # The first machine waits until the user has typed its line on the other one.
+    parser.add_meeting(wait=30 if any(word.startswith("--j") for word in argv) else 600)
     arguments = parser.parse_args(argv)
     if arguments.join:
         hide_key(arguments.join)
@@ -59,7 +60,7 @@ def main(argv: Sequence[str]) -> int:
     if arguments.mbit is not None:
         speed = Speed(arguments.mbit * 1e6 / 8, arguments.latency_ms / 1e3)
     elif arguments.join is not None:
-        speed = _measure(arguments.join, 1, _PATIENCE_SECONDS)
+        speed = _measure(arguments.join, 1, arguments.wait)
     else:
         here = invite(arguments.address, arguments.port)
         same = f"--step-ms {arguments.step_ms:g} --megabytes {arguments.megabytes:g}"

@@ -8,6 +8,7 @@ import pytest
 
 from lightning_decgan.cli.main import main
 from lightning_decgan.peers import machine
+from tests.distributed.workers import free_port
 
 
 @pytest.mark.parametrize(
@@ -39,6 +40,11 @@ def test_the_advice_is_a_line_to_copy(capsys, words, settings):
 def test_bad_input_is_one_line(capsys, words, message):
     assert main(["plan", *words.split()]) == 2
     assert capsys.readouterr().err == f"decgan plan: error: {message}\n"
+
+
+def test_it_looks_for_the_other_machine_for_as_long_as_it_is_told(capsys):
+    assert main(["plan", "--join", f"127.0.0.1:{free_port()}/key", "--wait", "1"]) == 2
+    assert " 1 s" in capsys.readouterr().err
 
 
 @pytest.mark.processes
