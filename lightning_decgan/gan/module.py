@@ -260,6 +260,17 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
         if with_classes and type(self).real_labels is DecentralizedGANModule.real_labels:
             check_classes(self.num_classes, data)
 
+    @property
+    def same_for_all(self) -> list[str]:
+        """What the gossip strategy compares between workers, beside their networks: they must play the same game."""
+        penalties = [
+            f"penalty {getattr(each.function, '__name__', type(each.function).__name__)}: weight {each.weight:g},"
+            f" every {each.every_steps} steps"
+            for each in self._penalties
+        ]
+        turns = ("schedule", "generator_every_steps", "discriminator_every_steps")
+        return [f"loss {type(self.loss).__name__}", *penalties, *(f"{name}: {getattr(self, name)}" for name in turns)]
+
     # What Lightning calls
 
     @override

@@ -280,8 +280,9 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
             # Whoever joins must be as far in its script, and takes over the state of the others' optimizers.
             self._description.append(f"training {self._open_run.ended + 1} of the script")
             self._description += [f"optimizer {type(optimizer).__name__}" for optimizer in self.optimizers]
+            self._code = start.digest_code(self._module)
             if self.is_outside:
-                self._open_run.check(self._description)
+                self._open_run.check(self._about())
             self.collectives.mesh.about = self._about
         if self.is_fitting or self.evaluate == "consensus" or self._gossiper is None:
             self._start_from_worker_zero()
@@ -320,6 +321,7 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
             *(re.sub(r" at 0x\w+", "", f"{name}: {getattr(self, name)}") for name in settings),  # objects of users
             *(f"Trainer({name}={getattr(trainer, name)})" for name in limits),
             *(text for callback in callbacks if (text := getattr(callback, "same_for_all", None))),
+            *getattr(self._module, "same_for_all", ()),
             *getattr(getattr(trainer, "datamodule", None), "same_for_all", ()),
             f"launch {self.launches} of the script",
         ]
@@ -328,6 +330,7 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
         """What this worker says of itself."""
         return {
             "description": self._description,
+            "code": self._code,
             "steps": self.totals.steps,
             "seconds": time.time(),
             "distance": self.last_report and self.last_report.neighbor_distance,

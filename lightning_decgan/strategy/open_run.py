@@ -99,7 +99,7 @@ class OpenRun(LightningEnvironment):
         self._told = time.monotonic()  # when the log last said how far the training is
         self._own: Invitation | None = None  # to this worker, for others
         self._run = ""
-        self._description: Sequence[str] = ()  # what this worker trains, until it is compared with the others
+        self._unchecked: Mapping[str, Any] = {}  # what this worker trains, until it is compared with the others
         are_all_here = all(map(_is_here, invitations))
         # Where to begin the run, if need be; never where other machines have taken part: it may have ended meanwhile.
         self._here = invitations[0] if may_begin and are_all_here else None
@@ -173,7 +173,7 @@ class OpenRun(LightningEnvironment):
         place, waits = Place.of(self._known_to_all, 0), (timeout.total_seconds(), patience.total_seconds())
         return start.stay_connected(lambda: meet(place, *waits))
 
-    def check(self, description: Sequence[str]) -> None:
+    def check(self, own: Mapping[str, Any]) -> None:
         """Compare this worker with those of the run; if it does not train the same thing, say what differs, and end."""
         try:
             about = self._ask(look, _ALONE_SECONDS if self._watched else self._seconds)["about"]
@@ -181,15 +181,16 @@ class OpenRun(LightningEnvironment):
             if self._watched is None and not self._is_known_here:
                 raise
             about = {}  # it has taken part before: `join` finds the others, or goes on alone
-        self._description = description
+        self._unchecked = own
         self._compare(about)
 
     def _compare(self, about: Mapping[str, dict[str, Any]]) -> None:
-        others = next((its["description"] for its in about.values() if its.get("description")), None)
-        if others is not None:
-            if differences := start.explain_differences({"the run": others, "this worker": self._description}):
+        own, its = self._unchecked, next((its for its in about.values() if its.get("description")), None)
+        if its is not None:
+            differences = start.explain_differences({"the run": its["description"], "this worker": own["description"]})
+            if differences := differences or start.explain_other_code(its.get("code", {}), own["code"]):
                 _end(differences)
-            self._description = ()
+            self._unchecked = {}
 
     def note_end(self, is_over: bool) -> None:
         """Tell `decgan run` whether training has come to its end: nobody is started again then."""
@@ -235,7 +236,7 @@ class OpenRun(LightningEnvironment):
             try:
                 if not keeps_weights:
                     copy = peers.entrance.get_copy(handover.frozen_weights(trainer))
-                    if self._description:  # whoever sends a copy has begun, and says what it trains
+                    if self._unchecked:  # whoever sends a copy has begun, and says what it trains
                         self._compare(peers.mesh.ask_everybody()["about"])
                     handover.take_over(trainer, handover.load(copy))
                 progress = handover.load(peers.entrance.take_part())

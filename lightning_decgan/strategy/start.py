@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import hashlib
+import inspect
 import logging
 import os
 import random
+import re
+import site
+import sysconfig
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from multiprocessing.util import Finalize
 from typing import Any
@@ -30,6 +35,8 @@ from lightning_decgan.peers import Collectives, PeerError, Peers, Place
 _log = logging.getLogger("lightning_decgan")
 
 _MOST_DIFFERENCES = 5
+_LIBRARIES = (sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages())
+_OF_THE_MACHINE = re.compile(r"__\w+__|\w+_dataloader|prepare_data|setup")
 
 _peers: Peers | None = None
 """The other workers of this process: they stay connected between `fit`, `test` and so on."""
@@ -180,6 +187,44 @@ def explain_differences(descriptions: Mapping[str, Sequence[str]]) -> str:
     return (
         f"the workers do not run the same thing; compared with {first_name},\n" + "\n".join(problems) + "\n"
         f"Every worker must build the same model, in the same order, with the same strategy settings.{advice}"
+    )
+
+
+def digest_code(module: torch.nn.Module) -> dict[str, str]:
+    """A digest of each method of a module and its layers, by name; comments and white space do not count.
+
+    Left out are the classes of libraries, but for this one, and methods in which machines may differ, as by a path or a
+    batch size.
+
+    Example:
+        >>> from lightning_decgan.gan.networks.r3gan import ResidualBlock
+        >>> [*digest_code(ResidualBlock(4))]
+        ['lightning_decgan.gan.networks.r3gan.ResidualBlock.forward']
+    """
+    own, digests = {type(module).__module__.partition(".")[0], "lightning_decgan"}, {}
+    for cls in {cls for layer in module.modules() for cls in type(layer).__mro__}:
+        for name, method in vars(cls).items():
+            if not inspect.isfunction(method) or _OF_THE_MACHINE.fullmatch(name):
+                continue
+            with suppress(OSError, TypeError):  # it has no source file
+                is_installed = inspect.getfile(inspect.unwrap(method)).startswith(_LIBRARIES)
+                if not is_installed or cls.__module__.partition(".")[0] in own:
+                    code = re.sub(r"#.*|\s", "", inspect.getsource(method))
+                    digests[f"{cls.__module__}.{cls.__qualname__}.{name}".removeprefix("__main__.")] = hashlib.sha256(
+                        code.encode()
+                    ).hexdigest()[:8]
+    return digests
+
+
+def explain_other_code(its: Mapping[str, str], own: Mapping[str, str]) -> str:
+    """Which of the methods that a run and this worker both have differ; empty: none."""
+    names = sorted(name for name in its.keys() & own.keys() if its[name] != own[name])
+    if not names:
+        return ""
+    more = f" and {len(names) - _MOST_DIFFERENCES} more" * (len(names) > _MOST_DIFFERENCES)
+    return (
+        f"this worker has other code than the run in {', '.join(names[:_MOST_DIFFERENCES])}{more}: copy the script from"
+        " a machine that takes part, and install the same lightning_decgan"
     )
 
 

@@ -27,11 +27,13 @@ class Lab:
         self.folder, self.port = folder, free_port()
         self.machines: list[subprocess.Popen] = []
 
-    def start(self, *options: str, steps: int, width: int = 8, least: int = 1) -> subprocess.Popen:
+    def start(
+        self, *options: str, steps: int, width: int = 8, least: int = 1, script: str = SCRIPT
+    ) -> subprocess.Popen:
         command = [sys.executable, "-m", "lightning_decgan.cli.main", "run", *options]
         with open(self.log(len(self.machines)), "w") as log:
             machine = subprocess.Popen(
-                [*command, SCRIPT, str(self.folder), str(steps), str(width), str(least)],
+                [*command, script, str(self.folder), str(steps), str(width), str(least)],
                 env={**os.environ, "DECGAN_KEY": "secret", "OMP_NUM_THREADS": "1"}, stdout=log, stderr=log,
             )  # fmt: skip
         self.machines.append(machine)
@@ -136,13 +138,17 @@ def test_whoever_is_left_alone_goes_on_after_its_worker_has_died(lab: Lab) -> No
 def test_who_does_not_fit_is_refused(lab: Lab) -> None:
     lab.begin(steps=100_000)
     lab.wait_until(lambda: lab.workers_seen() == 1)
+    edited = lab.folder / "edited.py"
+    code = Path(SCRIPT).read_text().replace("  # a download", "").replace("Linear(600, 600)", "Linear(600, 6 * 100)")
+    edited.write_text(code.replace("square().mean()\n", "abs().mean()\n").replace("lr=1e-2)", "lr = 1e-2)  # Adam"))
     wrong = {
-        "does not know this run's key": (f"127.0.0.1:{lab.port}/another", 8),
-        "parameter layer.weight": (lab.invitation, 9),
-        "198.51.100.1": (f"198.51.100.1:{lab.port}/secret", 8),
+        "does not know this run's key": (f"127.0.0.1:{lab.port}/another", 8, SCRIPT),
+        "parameter layer.weight": (lab.invitation, 9, SCRIPT),
+        "other code than the run in Line.training_step: ": (lab.invitation, 8, str(edited)),
+        "198.51.100.1": (f"198.51.100.1:{lab.port}/secret", 8, SCRIPT),
     }
-    for invitation, width in wrong.values():
-        lab.start("--wait", "2", "--join", invitation, steps=100_000, width=width)
+    for invitation, width, script in wrong.values():
+        lab.start("--wait", "2", "--join", invitation, steps=100_000, width=width, script=script)
     for number, message in enumerate(wrong, start=1):
         assert lab.machines[number].wait(300) == 2
         assert message in lab.log(number).read_text()

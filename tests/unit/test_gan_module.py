@@ -499,6 +499,18 @@ def test_every_method_that_a_subclass_overrides_is_used():
     assert watch.logged[0]["d_loss"] == pytest.approx(18, abs=0.5)  # logits are near zero at the start
 
 
+@pytest.mark.parametrize(
+    ("settings", "line"),
+    [
+        ({"loss": "hinge"}, "loss Hinge"),
+        ({"penalty": "r1", "penalty_weight": 2}, "penalty r1: weight 2, every 1 steps"),
+        ({"generator_every_steps": 5}, "generator_every_steps: 5"),
+    ],
+)
+def test_workers_that_play_another_game_differ_in_a_line(settings, line):
+    assert {*make(**settings).same_for_all} - {*make().same_for_all} == {line}
+
+
 def test_a_subclass_may_compare_generated_with_real_logits():
     class Paired(DecentralizedGANModule):
         relative = True
