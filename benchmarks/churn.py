@@ -26,6 +26,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -108,7 +109,8 @@ class Diary(Callback):
 def give_way(niceness: int) -> None:
     """Let others compute first, or no longer: a machine that starts and joins takes no time from those that train."""
     for thread in os.listdir("/proc/self/task"):
-        os.setpriority(os.PRIO_PROCESS, int(thread), niceness)
+        with suppress(ProcessLookupError):  # it has ended
+            os.setpriority(os.PRIO_PROCESS, int(thread), niceness)
 
 
 def work(invitations: str, may_begin: bool, diary: str, steps: int, *settings: Any) -> None:

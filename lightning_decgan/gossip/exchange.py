@@ -203,7 +203,8 @@ class Exchange:
         """Swap with all neighbours at once; returns the links that took part, and what was sent to whom."""
         messenger, weights = self._messenger, self.neighborhood.weights(round)
         # By this both ends know that they have the same members and the same parameters, or they do not swap.
-        version = self.neighborhood.members.number ^ self.tag
+        members = self.neighborhood.members
+        version = members.number ^ members.mark << 16 ^ self.tag
         neighbors = messenger.begin(round, version, weights)
         if not neighbors:
             return [], []

@@ -134,7 +134,7 @@ class Collectives:
             attempt = _Attempt(self, number, members, [w for w in members.workers if group is None or w in group])
             try:
                 mine = share if isinstance(share, Tensor) else share(attempt)
-                result = attempt.all_to_all(dict.fromkeys(attempt.workers, mine), part=1)
+                result = attempt.all_to_all(dict.fromkeys(attempt.workers, mine), is_last=True)
             except _Interrupted:
                 if (number, -1, 0) not in self._shares:
                     continue  # begin again, with the newer list
@@ -146,7 +146,7 @@ class Collectives:
                 self._running, self._result = 0, {}
                 for known in [known for known in self._shares if known[0] == number]:
                     shares = self._shares.pop(known)
-                    if known[1] > members.number:  # some have begun again, on a newer list, what is finished here
+                    if attempt.is_begun_again(*known):  # by some, though it is finished here
                         for worker in shares.keys() - {self.mesh.worker}:
                             self._answer(worker, number, result)
             if group is None:
@@ -298,10 +298,17 @@ class _Attempt:
     def __init__(self, collectives: Collectives, number: int, members: Members, workers: list[int]) -> None:
         self._collectives, self._mesh = collectives, collectives.mesh
         self._number, self._members, self.workers = number, members, workers
+        # Frames name the list by its number and, in their part, by its mark. The lowest bit tells the two halves apart.
+        self._first_part = 2 * members.mark
 
-    def all_to_all(self, shares: Shares, part: int) -> Shares:
+    def is_begun_again(self, number: int, members: int, part: int) -> bool:
+        """Whether shares with this key are of the same collective, on another list that is no older."""
+        is_same_list = members == self._members.number and part & ~1 == self._first_part
+        return number == self._number and members >= self._members.number and not is_same_list
+
+    def all_to_all(self, shares: Shares, is_last: bool) -> Shares:
         """Give each worker its share, and return what everybody has for this one."""
-        mesh, collectives = self._mesh, self._collectives
+        mesh, collectives, part = self._mesh, self._collectives, self._first_part + is_last
         for worker, share in shares.items():
             if worker != mesh.worker:
                 exchange = collectives._exchanges[self._number]
@@ -318,10 +325,12 @@ class _Attempt:
             if (self._number, -1, 0) in collectives._shares:
                 raise _Interrupted
             missing = collectives.missing
-            if missing and mesh.members.number != self._members.number and self._is_void(missing):
+            if missing and mesh.members is not self._members and self._is_void(missing):
                 raise _Interrupted
-            halves = collectives._shares.get((self._number, self._members.number, 0), {})  # of `parts_of`
-            if part and mesh.worker not in halves and (others := missing & halves.keys()):
+            halves = collectives._shares.get(
+                (self._number, self._members.number, self._first_part), {}
+            )  # of `parts_of`
+            if is_last and mesh.worker not in halves and (others := missing & halves.keys()):
                 raise RuntimeError(
                     f"worker {mesh.worker} does something else than workers {sorted(others)}, where all must do the"
                     " same: they differ in their number of epochs, or in when they stop"
@@ -347,17 +356,14 @@ class _Attempt:
         return (
             any({*before.workers, *now.workers} >= {*pair} for pair in now.apart ^ before.apart)  # not guests
             or bool(set(before.workers) - set(now.workers) - done)
-            or any(
-                number == self._number and members > before.number and missing & shares.keys()
-                for (number, members, _), shares in self._collectives._shares.items()
-            )
+            or any(self.is_begun_again(*key) and missing & its.keys() for key, its in self._collectives._shares.items())
         )
 
     def parts_of(self, flat: Tensor) -> list[Tensor]:
         """This worker's part of everybody's flat tensor, in the order of the workers."""
         parts = flat.tensor_split(len(self.workers))
         shares = {worker: _bytes(part) for worker, part in zip(self.workers, parts, strict=True)}
-        return [share.view(flat.dtype) for share in self.all_to_all(shares, part=0).values()]
+        return [share.view(flat.dtype) for share in self.all_to_all(shares, is_last=False).values()]
 
 
 def _average_part(attempt: _Attempt, flat: Tensor, counted: int) -> Tensor:

@@ -25,7 +25,7 @@ from lightning_decgan.peers.members import Card, PeerError
 
 _log = logging.getLogger("lightning_decgan")
 
-VERSION = 6
+VERSION = 7
 """Of the protocol."""
 
 DIAL_SECONDS = 4.0

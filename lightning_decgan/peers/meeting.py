@@ -338,8 +338,10 @@ class _Meeting(Mesh):
 
     def _reach(self, worker: int) -> bool:
         """Call a worker; whether there is a connection then."""
+        if (card := self.members.cards.get(worker)) is None:  # a guest that is off the list by now
+            return False
         try:
-            line, answer = call(self.members.cards[worker], self._place.run, self._calling, self._hello("join"))
+            line, answer = call(card, self._place.run, self._calling, self._hello("join"))
         except OSError:
             return False
         if refusal := answer.get("refusal"):
@@ -359,7 +361,8 @@ class _Meeting(Mesh):
         threading.Thread(target=reach, daemon=True).start()
 
     def _still_there(self, worker: int) -> bool | str | None:
-        card = self.members.cards[worker]
+        if (card := self.members.cards.get(worker)) is None:  # a guest that is off the list by now
+            return False
         try:
             line, answer = call(card, self._place.run, self._calling, self._hello("ask"))
         except OSError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -92,6 +93,11 @@ class Members:
     def everybody(self) -> frozenset[int]:
         """Workers and guests."""
         return frozenset((*self.workers, *self.guests))
+
+    @property
+    def mark(self) -> int:
+        """15 bits that tell lists of one number apart: two workers may each write the next one at the same moment."""
+        return zlib.crc32(repr((self.workers, sorted(self.apart))).encode()) >> 17
 
     def newer_than(self, other: Members) -> bool:
         """Whether this list replaces the other one; all must prefer the same of two with one number."""

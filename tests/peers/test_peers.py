@@ -198,6 +198,27 @@ def test_survivors_of_a_death_in_a_collective_have_one_result(seed):
     assert results[0][-1] == sorted(answers)
 
 
+def _average_on_two_lists_of_one_number(mesh, collectives, swaps):
+    collectives.outlive_losses, mesh.patience = True, 20
+    collectives.gather_values(None)
+    time.sleep(0.5)  # all have finished that
+    final = mesh.members.without({3: "lost"})
+    if mesh.worker == 3:
+        time.sleep(3)
+        return None
+    if mesh.worker == 1:  # has got another list first, and hears of the one that counts while it averages
+        mesh.members = mesh.members.parted([])
+        threading.Timer(1, mesh.adopt, [final]).start()
+    else:
+        mesh.members = final
+    return collectives.average([torch.arange(12.0) + mesh.worker], counted=1).means[0].tolist()
+
+
+def test_workers_agree_on_an_average_if_two_have_written_the_next_list_at_once():
+    answers = run(4, _average_on_two_lists_of_one_number)
+    assert [answers[worker] for worker in range(3)] == [[*range(1, 13)]] * 3
+
+
 def _lose_somebody_needed(mesh, collectives, swaps):
     if mesh.worker == 1:
         die()
