@@ -1,4 +1,4 @@
-# A convolutional GAN for 8 to 64 pixels.
+# A convolutional GAN for 8 pixels and more.
 _target_: lightning_decgan.gan.DecentralizedGANModule
 optimizer: ${optim}
 generator_lr: ${generator.lr}

@@ -65,14 +65,14 @@ def choose(
     workers = workers or gpus or min(cores, 4)
     channels = 1 if folder.is_grey else 3
     batch_size = 64 if gpus else max(1, 64 // workers)
-    width = 64 if gpus else 16
+    width = (64 if gpus else 16) // (1 if image_size <= 64 else 2)
     loaders = max(2, min(cores // workers, 8)) if gpus else 2  # a GPU would wait while photographs are decoded
     groups = min(MOST_GROUPS, folder.images // LEAST_IMAGES_A_GROUP)
     return {
         "image_size": image_size,
         "channels": channels,
         "num_classes": folder.classes or (groups if groups > 1 else None),
-        "model": "sagan" if image_size == 128 else "dcgan_spectral",
+        "model": "dcgan_spectral",
         "model.generator.width": width,
         "model.discriminator.width": width,
         "model.augment": "translation" if folder.images < 1000 else None,  # it slows learning
@@ -133,11 +133,6 @@ def with_recipe(words: Sequence[str]) -> tuple[list[str], str]:
     share = os.environ.get("OMP_NUM_THREADS", "") if "DECGAN_INVITATIONS" in os.environ else ""  # of the cores
     cores = int(share) if share.isdecimal() else usable_cores()
     options = choose(folder, cores, gpus, **given)
-    if options["image_size"] > 64 and options["model"] == "dcgan_spectral" and "model" not in typed:
-        raise UsageError(
-            f"image_size={options['image_size']} needs another network than the one chosen, which draws up to 64"
-            " pixels: say image_size=128, or add model=r3gan loss=relativistic_pairing and a small batch_size"
-        )
     if "loss" in typed:  # the interval belongs to the loss that was chosen
         del options["model.penalty_every_steps"]
     groups = "${num_classes}" if folder.classes is None else None

@@ -8,6 +8,7 @@ import pytest
 from PIL import Image
 
 from lightning_decgan.cli.arguments import usable_cores
+from lightning_decgan.cli.build import make
 from lightning_decgan.cli.checkpoint import load_trained
 from lightning_decgan.cli.config import compose
 from lightning_decgan.cli.own_images import Folder, choose, with_recipe
@@ -54,6 +55,12 @@ def test_one_process_takes_the_whole_batch(classes, words, monkeypatch):
         monkeypatch.setenv("DECGAN_INVITATIONS", "a file")
     config = compose([f"data={classes}", *words])
     assert (config.workers, config.batch_size) == (1, 64)
+
+
+@pytest.mark.parametrize("size", [100, 128, 256])
+def test_the_size_is_all_that_large_images_need(classes, size):
+    gan = make(compose([f"data={classes}", f"image_size={size}"]), "model")
+    assert gan.sample(2, seed=0).shape == (2, 3, size, size)
 
 
 def test_groups_take_the_place_of_classes_where_there_are_images_enough(tmp_path):
@@ -137,15 +144,13 @@ def test_images_of_all_kinds_are_described(tmp_path):
         (["data=digit"], "found digit; did you mean 'digits'?"),
         (["data=."], "data: root must be a folder with images "),
         (["data=few"], "data must have at least 64 images, better thousands, found 2 in "),
-        (["data=many", "image_size=100"], "image_size=100 needs another network than the one chosen"),
         (["data=few", "experiment=digits"], "data=few brings a recipe of its own, found experiment=digits as well"),
     ],
     ids=str,
 )
 def test_what_is_no_folder_of_images_is_answered_in_one_line(refused, tmp_path, words, reason):
-    for name, count in (("few", 2), ("many", 64)):
-        if words[0] == f"data={name}":
-            paint(tmp_path / name, count)
+    if words[0] == "data=few":
+        paint(tmp_path / "few", 2)
     assert reason in refused("train", *words)
 
 

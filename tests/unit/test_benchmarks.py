@@ -20,6 +20,7 @@ BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 sys.path.append(str(BENCHMARKS))  # they are scripts, which import each other by bare names
 
 import data_loading  # noqa: E402
+import equal_time  # noqa: E402
 import evaluation  # noqa: E402
 import gan_quality  # noqa: E402
 import gan_step  # noqa: E402
@@ -219,6 +220,14 @@ def test_gans_are_scored_beside_ddp(run: Any) -> None:
         assert result["steps"] == [1, 2, 3, 4, 5]
         assert 0 < result["score"] < float("inf")
         assert result["worst_worker"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_network_gets_the_steps_that_fit_into_the_time(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(equal_time, "TRIAL_STEPS", 1)
+    (result,) = run(equal_time.main, "--size 16 --seconds 1 --networks DCGAN --workers 1", "equal_time")
+    assert 0 < result["score"] < float("inf")
 
 
 # ---- scale and theory ----

@@ -204,7 +204,7 @@ def test_networks_in_their_published_sizes(make, parameters, monkeypatch):
 @pytest.mark.parametrize(
     ("generator", "discriminator", "sizes"),
     [
-        (DCGANGenerator, DCGANDiscriminator, (8, 9, 13, 16, 28, 31, 47, 64)),
+        (DCGANGenerator, DCGANDiscriminator, (8, 9, 13, 16, 28, 31, 47, 64, 100, 256)),
         (R3GANGenerator, R3GANDiscriminator, (8, 28, 32, 64, 128, 256)),
         (ResNetGenerator, ResNetDiscriminator, (32, 48, 64)),
         (SAGANGenerator, SAGANDiscriminator, (32, 64)),
@@ -249,7 +249,7 @@ def test_weights_start_as_in_the_papers():
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: DCGANGenerator(image_size=7), "image_size must be an integer from 8 to 64, found 7"),
+        (lambda: DCGANGenerator(image_size=7), "image_size must be an integer >= 8, found 7"),
         (lambda: DCGANGenerator(norm=False, num_classes=3), "norm must be True with num_classes"),
         (lambda: DCGANDiscriminator(width=0), "width must be an integer >= 1, found 0"),
         (lambda: R3GANGenerator(image_size=4), "image_size must be an integer >= 8, found 4"),

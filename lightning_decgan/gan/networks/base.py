@@ -81,14 +81,14 @@ def draw_weights(layer: nn.Module, draw: Callable[[Tensor], Tensor]) -> None:
         draw(layer.embedding.weight)
 
 
-def halved_sizes(image_size: int, most: int | None = None) -> list[int]:
+def halved_sizes(image_size: int) -> list[int]:
     """The sizes of the feature maps: that of the image, halved, rounded down, until 4 to 7 pixels are left.
 
     Example:
         >>> halved_sizes(28)
         [28, 14, 7]
     """
-    sizes = [check_integer("image_size", image_size, 8, most)]
+    sizes = [check_integer("image_size", image_size, 8)]
     while sizes[-1] >= 8:
         sizes.append(sizes[-1] // 2)
     return sizes

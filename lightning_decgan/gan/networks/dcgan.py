@@ -1,13 +1,16 @@
-"""A DCGAN for square images of any size from 8 to 64 pixels.
+"""A DCGAN for square images of any size from 8 pixels on.
 
-Sizes are halved, rounded down, until 4 to 7 pixels are left (28, 14, 7), and channels double with each halving. A 3x3
-convolution at full size is added at the image's end of both networks, because 8 pixels leave a single stage otherwise.
+Sizes are halved, rounded down, until 4 to 7 pixels are left (28, 14, 7), and channels double with each of the first
+four halvings. A 3x3 convolution at full size is added at the image's end of both networks, because 8 pixels leave a
+single stage otherwise.
 
 Source: Radford, Metz & Chintala 2016, "Unsupervised Representation Learning with Deep Convolutional Generative
 Adversarial Networks" (arXiv:1511.06434), sections 3 and 4.
 """
 
 from __future__ import annotations
+
+import itertools
 
 import torch
 from torch import nn
@@ -23,8 +26,8 @@ class DCGANGenerator(ImageGenerator):
     Args:
         latent_dim: Length of a latent vector.
         channels: Channels of an image.
-        image_size: Height and width of an image, 8 to 64.
-        width: Channels of the feature maps at full size; they double with each halving of the size.
+        image_size: Height and width of an image, 8 or more.
+        width: Channels of the feature maps at full size; they double with each halving of the size, up to 16 times.
         norm: Batch normalisation after each layer but the last.
         num_classes: Classes of the batch normalisation, which is conditional then; None: called without classes.
 
@@ -42,7 +45,7 @@ class DCGANGenerator(ImageGenerator):
         norm: bool = True,
         num_classes: int | None = None,
     ) -> None:
-        sizes = halved_sizes(image_size, 64)
+        sizes = halved_sizes(image_size)[::-1]
         super().__init__(latent_dim, channels, image_size, num_classes)
         if num_classes is not None and not norm:
             raise ValueError("norm must be True with num_classes: the normalisation is where the classes come in")
@@ -50,17 +53,16 @@ class DCGANGenerator(ImageGenerator):
         def activation(features: int) -> list[nn.Module]:
             return [batch_norm(features, num_classes), nn.ReLU()] if norm else [nn.ReLU()]
 
-        features, base = check_integer("width", width, 1) * 2 ** (len(sizes) - 1), sizes[-1]
+        widths = _widths(width, len(sizes))[::-1]
         layers = [
-            nn.Linear(latent_dim, features * base**2, bias=not norm),
-            nn.Unflatten(1, (features, base, base)),
-            *activation(features),
+            nn.Linear(latent_dim, widths[0] * sizes[0] ** 2, bias=not norm),
+            nn.Unflatten(1, (widths[0], sizes[0], sizes[0])),
+            *activation(widths[0]),
         ]
-        for size in reversed(sizes[:-1]):
-            up = nn.ConvTranspose2d(features, features // 2, 4, 2, 1, output_padding=size % 2, bias=not norm)
-            features //= 2
-            layers += [up, *activation(features)]
-        self.layers = LabelledSequential(*layers, nn.Conv2d(features, channels, 3, padding=1), nn.Tanh())
+        for size, (before, after) in zip(sizes[1:], itertools.pairwise(widths), strict=True):
+            up = nn.ConvTranspose2d(before, after, 4, 2, 1, output_padding=size % 2, bias=not norm)
+            layers += [up, *activation(after)]
+        self.layers = LabelledSequential(*layers, nn.Conv2d(widths[-1], channels, 3, padding=1), nn.Tanh())
         self.apply(_initialize)
 
 
@@ -69,8 +71,8 @@ class DCGANDiscriminator(ImageDiscriminator):
 
     Args:
         channels: Channels of an image.
-        image_size: Height and width of an image, 8 to 64.
-        width: Channels of the feature maps at full size; they double with each halving of the size.
+        image_size: Height and width of an image, 8 or more.
+        width: Channels of the feature maps at full size; they double with each halving of the size, up to 16 times.
         norm: Batch normalisation after each strided convolution. Not together with a gradient penalty.
         spectral_norm: Divide each weight by its largest singular value (Miyato et al. 2018, arXiv:1802.05957).
         num_classes: Classes of the projection; None: called without classes.
@@ -89,18 +91,23 @@ class DCGANDiscriminator(ImageDiscriminator):
         spectral_norm: bool = False,
         num_classes: int | None = None,
     ) -> None:
-        sizes, features = halved_sizes(image_size, 64), check_integer("width", width, 1)
+        sizes = halved_sizes(image_size)
+        widths = _widths(width, len(sizes))
         super().__init__(channels, image_size, num_classes)
-        layers: list[nn.Module] = [nn.Conv2d(channels, features, 3, padding=1), nn.LeakyReLU(0.2)]
-        for _ in sizes[1:]:
-            down = nn.Conv2d(features, 2 * features, 4, 2, 1, bias=not norm)
-            features *= 2
-            layers += [down, *([nn.BatchNorm2d(features)] if norm else []), nn.LeakyReLU(0.2)]
+        layers: list[nn.Module] = [nn.Conv2d(channels, widths[0], 3, padding=1), nn.LeakyReLU(0.2)]
+        for before, after in itertools.pairwise(widths):
+            down = nn.Conv2d(before, after, 4, 2, 1, bias=not norm)
+            layers += [down, *([nn.BatchNorm2d(after)] if norm else []), nn.LeakyReLU(0.2)]
         self.layers = nn.Sequential(*layers, nn.Flatten())
-        self.head = ProjectionHead(features * sizes[-1] ** 2, num_classes)
+        self.head = ProjectionHead(widths[-1] * sizes[-1] ** 2, num_classes)
         self.apply(_initialize)
         if spectral_norm:
             normalize_spectra(self)
+
+
+def _widths(width: int, stages: int) -> list[int]:
+    """The channels of the feature maps, from the largest on."""
+    return [check_integer("width", width, 1) * min(2**stage, 16) for stage in range(stages)]
 
 
 @torch.no_grad()
