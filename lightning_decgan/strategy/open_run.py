@@ -188,7 +188,8 @@ class OpenRun(LightningEnvironment):
         own, its = self._unchecked, next((its for its in about.values() if its.get("description")), None)
         if its is not None:
             differences = start.explain_differences({"the run": its["description"], "this worker": own["description"]})
-            if differences := differences or start.explain_other_code(its.get("code", {}), own["code"]):
+            differences = differences or start.explain_other_code(its["code"], own["code"])
+            if differences:
                 _end(differences)
             self._unchecked = {}
 

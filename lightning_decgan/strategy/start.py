@@ -193,8 +193,7 @@ def explain_differences(descriptions: Mapping[str, Sequence[str]]) -> str:
 def digest_code(module: torch.nn.Module) -> dict[str, str]:
     """A digest of each method of a module and its layers, by name; comments and white space do not count.
 
-    Left out are the classes of libraries, but for this one, and methods in which machines may differ, as by a path or a
-    batch size.
+    It skips the classes of other libraries, and the methods where a machine sets its own paths and batch size.
 
     Example:
         >>> from lightning_decgan.gan.networks.r3gan import ResidualBlock
@@ -210,9 +209,8 @@ def digest_code(module: torch.nn.Module) -> dict[str, str]:
                 is_installed = inspect.getfile(inspect.unwrap(method)).startswith(_LIBRARIES)
                 if not is_installed or cls.__module__.partition(".")[0] in own:
                     code = re.sub(r"#.*|\s", "", inspect.getsource(method))
-                    digests[f"{cls.__module__}.{cls.__qualname__}.{name}".removeprefix("__main__.")] = hashlib.sha256(
-                        code.encode()
-                    ).hexdigest()[:8]
+                    full_name = f"{cls.__module__}.{cls.__qualname__}.{name}".removeprefix("__main__.")
+                    digests[full_name] = hashlib.sha256(code.encode()).hexdigest()[:8]
     return digests
 
 

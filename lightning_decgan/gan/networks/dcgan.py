@@ -107,7 +107,8 @@ class DCGANDiscriminator(ImageDiscriminator):
 
 def _widths(width: int, stages: int) -> list[int]:
     """The channels of the feature maps, from the largest on."""
-    return [check_integer("width", width, 1) * min(2**stage, 16) for stage in range(stages)]
+    width = check_integer("width", width, 1)
+    return [width * min(2**stage, 16) for stage in range(stages)]
 
 
 @torch.no_grad()
