@@ -75,8 +75,8 @@ def measure(case: Result) -> Result:
                 environment = {**os.environ, "DECGAN_KEY": KEY, "OMP_NUM_THREADS": "1"}
                 pairs.append(subprocess.Popen(command, env=environment, cwd=name, stdout=log, stderr=log))
 
-        start("--address", "127.0.0.1", "--port", str(first_port))
-        start("--join", f"127.0.0.1:{first_port}/{KEY}", "--wait", "600")
+        for _ in range(2):  # whoever comes first begins the run
+            start("--join", f"127.0.0.1:{first_port}/{KEY}", "--wait", "600")
         while pairs[-1].poll() is None:
             time.sleep(0.5)
             steps, ports = look_at_run(ports)

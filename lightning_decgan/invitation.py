@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import re
 import socket
+import ssl
 from dataclasses import dataclass
 
 BAD_INPUT = 2
@@ -20,6 +22,9 @@ OVER = "over"
 
 TOGETHER = "together"
 """A file beside the invitations until the first batch of a run: as many bytes as this machine has workers to come."""
+
+STARTING = "starting"
+"""A file beside the invitations while `decgan run` listens at the port of a new run, until a worker removes it."""
 
 FOLDERS = "folders"
 """A file beside the invitations: the run folders that workers of this machine have made."""
@@ -69,3 +74,34 @@ def is_here(address: str) -> bool:
     except OSError:
         return False
     return True
+
+
+def listen_to_all(port: int) -> socket.socket:
+    """On every interface and for IPv4 and IPv6 alike: which of its addresses others use, a machine cannot know."""
+    both = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if both else socket.AF_INET
+    return socket.create_server(("", port), family=family, backlog=256, dualstack_ipv6=both)
+
+
+def explain_failed_call(error: OSError, address: str, port: int, meets: bool = False) -> str:
+    """Why a run cannot be reached, and what to do; `meets`: by a worker that is started together with the others."""
+    where = f"{address}, port {port}"
+    if isinstance(error, socket.gaierror):
+        return (
+            f"the name {address!r} is not known on this machine; if it stays so, give an IP address"
+            + " as MASTER_ADDR" * meets
+        )
+    if isinstance(error, ssl.SSLError):
+        other = "it is the text behind the address in the line that the run printed, or DECGAN_KEY of the first machine"
+        advice = "set DECGAN_KEY to the same text on every machine" if meets else other
+        return f"whoever listens at {where} does not know this run's key; {advice}"
+    if isinstance(error, ConnectionRefusedError):
+        other = "the run has not begun there yet, or has ended, or a container or router does not pass the port on"
+        advice = "start it there first, with the same port" if meets else other
+        return f"nobody listens at {where}; {advice}"
+    if isinstance(error, ConnectionResetError) and meets:
+        return f"{where} has closed the connection; if another run goes on there, this one waits for its end"
+    if isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH:  # so say some firewalls
+        other = "" if meets else " To choose them, add --address ADDRESS and --port PORT on the first machine"
+        return f"{where} does not answer; is it the right address, and is that TCP port open in its firewall?{other}"
+    return f"{where}: {error.strerror or error}"

@@ -14,6 +14,7 @@ import struct
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -21,9 +22,22 @@ from dataclasses import replace
 from pathlib import Path
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer, usable_cores
-from lightning_decgan.invitation import BAD_INPUT, JOINS_AGAIN, OVER, TOGETHER, WORKERS_LOST, Invitation, is_here
+from lightning_decgan.invitation import (
+    BAD_INPUT,
+    JOINS_AGAIN,
+    OVER,
+    STARTING,
+    TOGETHER,
+    WORKERS_LOST,
+    Invitation,
+    explain_failed_call,
+    is_here,
+    listen_to_all,
+)
 
 _LOOK_SECONDS = 0.2
+_CALL_SECONDS = 4.0  # that one call waits for an answer
+_NEWS_SECONDS = 10.0  # between two messages about a run that is looked for
 _SIOCGIFADDR = 0x8915  # Linux: what is this interface's address?
 _SIBLING_SECONDS = 600  # that the other workers of this machine wait for the first
 _GRACE_SECONDS = 30
@@ -39,7 +53,7 @@ def main(argv: Sequence[str]) -> int:
         " at any time.",
     )
     parser.add_argument("--workers", type=integer(1, 1024), metavar="N", help="default: one for each GPU, else one")
-    parser.add_meeting(wait=10)
+    parser.add_meeting(wait=9)
     parser.add_argument(
         "--restarts",
         type=integer(0, 1_000_000),
@@ -83,6 +97,11 @@ def main(argv: Sequence[str]) -> int:
         others = first + (_SIBLING_SECONDS if begins_here else _RETURN_SECONDS)
         if begins_here:  # the first batch waits for all of them: a short run would end before they are there
             file.with_name(TOGETHER).write_bytes(bytes(workers))
+        if not begins_here and address != run.address:
+            # Beside the workers, who take seconds to import torch before they can call.
+            threading.Thread(target=crew.look_for, args=(run, arguments.wait), daemon=True).start()
+        elif not arguments.join or _free_port(run.port) == run.port:
+            crew.hold(run.port)
         for place in range(workers):
             crew.start(place, others if place else first, may_begin=not place)
         return crew.wait()
@@ -129,10 +148,8 @@ def own_address() -> str:
 
 def _free_port(port: int) -> int:
     """This port, or another one if somebody has it."""
-    both = socket.has_dualstack_ipv6()  # as the worker will listen there: somebody may have it for IPv6 alone
-    family = socket.AF_INET6 if both else socket.AF_INET
     for wanted in (port, 0):
-        with suppress(OSError), socket.create_server(("", wanted), family=family, dualstack_ipv6=both) as stream:
+        with suppress(OSError), listen_to_all(wanted) as stream:
             found = int(stream.getsockname()[1])
             if sys.platform == "linux":  # it takes seconds until a worker listens there: this keeps other runs away
                 name = socket.socket(socket.AF_UNIX)
@@ -165,9 +182,35 @@ class _Crew:
         self._processes: dict[int, subprocess.Popen] = {}
         self._deaths: list[float] = []  # of the last day, after which a worker was started again
         self._stop_signal, self._kill_at = 0, math.inf
+        self._held: socket.socket | None = None
+        self._not_found = ""  # why the run could not be reached
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP):
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # as `nohup` leaves it
                 signal.signal(number, self._leave)
+
+    def hold(self, port: int) -> None:
+        """Listen until a worker can: machines that are started at the same moment see that the run will come."""
+        with suppress(OSError):  # the worker will say why it cannot listen there
+            self._held = listen_to_all(port)
+            self._file.with_name(STARTING).touch()
+
+    def look_for(self, run: Invitation, seconds: float) -> None:
+        """Call until somebody listens where the run should be; if nobody does in time, `wait` ends with an error."""
+        told = time.monotonic()
+        until = told + max(seconds, 2.0)
+        while (left := until - time.monotonic()) > 1.0:  # a shorter call might take a slow network for a firewall
+            try:
+                socket.create_connection((run.address, run.port), min(left, _CALL_SECONDS)).close()
+                return
+            except OSError as error:
+                advice = explain_failed_call(error, run.address, run.port)
+            except UnicodeError:  # two dots in a row, say
+                advice = explain_failed_call(socket.gaierror(), run.address, run.port)
+            if time.monotonic() - told > _NEWS_SECONDS:
+                told = time.monotonic()
+                print(f"decgan run: {advice} (looking for {until - told:.0f} s more)", file=sys.stderr, flush=True)
+            time.sleep(_LOOK_SECONDS)
+        self._not_found = f"no worker of the run could be reached within {seconds} s (--wait): {advice}"
 
     def start(self, place: int, seconds: float, may_begin: bool) -> None:
         """Start a worker, which looks for the run for so many seconds; if it may, it begins one otherwise."""
@@ -193,6 +236,13 @@ class _Crew:
         code, has_ended_well = 0, False
         while self._processes:
             time.sleep(_LOOK_SECONDS)
+            if self._held is not None and not self._file.with_name(STARTING).exists():
+                self._held.close()
+            if self._not_found:
+                for process in self._processes.values():
+                    process.kill()
+                    process.wait()
+                raise UsageError(self._not_found)
             for place, process in list(self._processes.items()):
                 if time.monotonic() > self._kill_at:
                     process.kill()
@@ -220,6 +270,8 @@ class _Crew:
                     code = code or (process.returncode if process.returncode > 0 else 128 - process.returncode)
                     if not place and self._file.read_text() == self._at_first:  # others would look for it for long
                         self._over.touch()
+        if self._held is not None:
+            self._held.close()
         if self._stop_signal:
             return 128 + self._stop_signal
         return WORKERS_LOST if code and has_ended_well and self._over.exists() else code

@@ -35,7 +35,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from lightning_decgan.invitation import Invitation, is_here
+from lightning_decgan.invitation import Invitation, explain_failed_call, is_here, listen_to_all
 from lightning_decgan.peers import machine
 from lightning_decgan.peers.collectives import Collectives
 from lightning_decgan.peers.connection import Frame, Kind, write_frame
@@ -198,7 +198,7 @@ class _Meeting(Mesh):
         socket_name = str(place.worker) if place.workers > 1 else secrets.token_hex(8)
         listeners = [machine.listen(place.run, socket_name)]
         if place.address:
-            listeners.append(_listen_to_all(place))
+            listeners.append(_listen(place))
         self._card = Card(
             machine.name(),
             socket_name,
@@ -467,9 +467,8 @@ def _call_until_there(
             if place.worker < 0 and isinstance(error, ssl.SSLError):
                 raise PeerError(advice) from error  # where workers meet, it may be one of another run that is ending
             if now - began > seconds:
-                raise TimeoutError(
-                    f"no worker of the run could be reached within {now - began:.0f} s: {advice}"
-                ) from error
+                within = f" within {now - began:.0f} s" if seconds > DIAL_SECONDS else ""  # else one of many tries
+                raise TimeoutError(f"no worker of the run could be reached{within}: {advice}") from error
             if now - told > _NEWS_SECONDS:
                 told = now
                 _log.warning("no worker of the run can be reached yet: %s", advice)
@@ -483,17 +482,15 @@ def _call_until_there(
         return line, answer
 
 
-def _listen_to_all(place: Place) -> socket.socket:
-    """On every interface and for IPv4 and IPv6 alike: which of its addresses others use, a machine cannot know."""
-    both = socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if both else socket.AF_INET
+def _listen(place: Place) -> socket.socket:
+    """At this worker's port or, unless it is worker 0, at any other."""
     is_needed = place.worker > 0 and place.own_port == place.port and is_here(place.address)  # by worker 0
     port = 0 if is_needed else place.own_port
     try:
-        return socket.create_server(("", port), family=family, backlog=256, dualstack_ipv6=both)
+        return listen_to_all(port)
     except OSError as error:
         if place.worker and error.errno == errno.EADDRINUSE:  # the others learn its port from the list of members
-            return socket.create_server(("", 0), family=family, backlog=256, dualstack_ipv6=both)
+            return listen_to_all(0)
         raise PeerError(
             f"worker {place.worker} cannot listen at port {place.own_port}: {error.strerror}. Set DECGAN_PORT to a port"
             " that is free here and open to the other machines, the same on all of them"
@@ -510,23 +507,4 @@ def _advice(error: OSError, place: Place) -> str:
     """What keeps a worker from reaching the run, and what to do about it."""
     if not place.address:
         return f"nobody of this user's run {place.run!r} listens on this machine [{error}]"
-    where, meets = f"{place.address}, port {place.port}", place.worker >= 0
-    if isinstance(error, socket.gaierror):
-        return (
-            f"the name {place.address!r} is not known on this machine; if it stays so, give an IP address"
-            + " as MASTER_ADDR" * meets
-        )
-    if isinstance(error, ssl.SSLError):
-        other = "it is the text behind the address in the line that the run printed, or DECGAN_KEY of the first machine"
-        advice = "set DECGAN_KEY to the same text on every machine" if meets else other
-        return f"whoever listens at {where} does not know this run's key; {advice}"
-    if isinstance(error, ConnectionRefusedError):
-        other = "the run has not begun there yet, or has ended, or a container or router does not pass the port on"
-        advice = "start it there first, with the same port" if meets else other
-        return f"nobody listens at {where}; {advice}"
-    if isinstance(error, ConnectionResetError) and meets:
-        return f"{where} has closed the connection; if another run goes on there, this one waits for its end"
-    if isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH:  # so say some firewalls
-        other = "" if meets else " To choose them, add --address ADDRESS and --port PORT on the first machine"
-        return f"{where} does not answer; is it the right address, and is that TCP port open in its firewall?{other}"
-    return f"{where}: {error.strerror or error}"
+    return explain_failed_call(error, place.address, place.port, meets=place.worker >= 0)

@@ -11,6 +11,7 @@ import functools
 import logging
 import math
 import os
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -23,7 +24,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from typing_extensions import override
 
-from lightning_decgan.invitation import BAD_INPUT, OVER, TOGETHER, Invitation, is_here
+from lightning_decgan.invitation import BAD_INPUT, OVER, STARTING, TOGETHER, Invitation, is_here
 from lightning_decgan.lightning_api import LightningEnvironment
 from lightning_decgan.peers import (
     GivenUp,
@@ -110,6 +111,8 @@ class OpenRun(LightningEnvironment):
         self._is_first_machine = _is_here(invitations[0])
         self._is_known_here = self._is_first_machine and not are_all_here
         self._seconds = 0.0 if self._is_known_here else seconds
+        if may_begin:
+            _take_port(invitations[0].port, file)
         try:
             self._ask(look, self._seconds)
             if not self._is_known_here:  # it was there: if it does not come back by then, it has ended
@@ -430,6 +433,14 @@ class OpenRun(LightningEnvironment):
         may_begin = self._here is not None and self._watched is None  # not if it knows the others: they may come back
         is_refused = isinstance(error, PeerError) and not isinstance(error, GivenUp)
         return is_refused or (may_begin and _is_free(invitation, error))
+
+
+def _take_port(port: int, file: Path) -> None:
+    """If `decgan run` has listened at the port while this process started, have it stop."""
+    with suppress(OSError):
+        file.with_name(STARTING).unlink()
+        with socket.create_connection(("127.0.0.1", port), _ALONE_SECONDS) as call:
+            call.recv(1)  # nobody answers; the call is reset when the port is closed
 
 
 def _is_free(invitation: Invitation, error: Exception) -> bool:

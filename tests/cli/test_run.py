@@ -14,6 +14,7 @@ import pytest
 from lightning_decgan.cli.config import trained_steps
 from lightning_decgan.invitation import is_here
 from tests.cli.conftest import GOSSIP
+from tests.distributed.workers import free_port
 
 SCRIPT = """
 import os, sys
@@ -47,6 +48,22 @@ def test_no_worker_looks_much_longer_for_a_run_than_the_first(decgan, tmp_path):
     (tmp_path / "script.py").write_text(script)
     decgan("run", "--join", "198.51.100.1:7117/key", "--wait", 20, "--workers", 2, "script.py", cwd=tmp_path)
     assert [(tmp_path / place).read_text() for place in "01"] == ["20", "80"]
+
+
+def test_where_nobody_listens_the_workers_are_not_waited_for(decgan, tmp_path, monkeypatch):
+    monkeypatch.setattr("lightning_decgan.cli.run.is_here", lambda address: False)
+    (tmp_path / "script.py").write_text("import time; time.sleep(600)  # a slow start")
+    port = free_port()
+    result = decgan("run", "--join", f"127.0.0.1:{port}/key", "--wait", 2, "script.py", cwd=tmp_path)
+    assert result.code == 2
+    assert f"within 2 s (--wait): nobody listens at 127.0.0.1, port {port}" in result.err
+
+
+def test_a_run_can_be_called_while_its_first_worker_starts(decgan, tmp_path):
+    port = free_port()
+    (tmp_path / "script.py").write_text(f"import socket; socket.create_connection(('127.0.0.1', {port}))")
+    assert decgan("run", "--address", "127.0.0.1", "--port", port, "script.py", cwd=tmp_path).code == 0
+    socket.create_server(("", port)).close()  # and it is free afterwards
 
 
 def test_a_recipe_joins_a_run_by_either_command(decgan, tmp_path, monkeypatch):
