@@ -6,8 +6,8 @@
 
 Machines on a network, each with one worker of a run that others can join. Every five seconds something happens:
 a worker is killed, frozen, sent away, or comes (back); the network is split, the way between two is cut, or all heals.
-For every seed must hold: nobody hangs; all who are there in the end have the same step and the same model; and while
-nothing is learned any more, their mean does not move. The picture shows who was there. Needs root, for the network.
+For every seed must hold: nobody hangs or crashes; all who are there in the end have the same step and the same model;
+and while nothing is learned, their mean does not move. The picture shows who was there. Needs root, for the network.
 
 All machines share this one's processors. "On processors of its own" is a step less the time in which its main thread
 was ready to compute while others had them.
@@ -40,12 +40,13 @@ from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan import DecentralizedGossipStrategy
-from lightning_decgan.invitation import Invitation
+from lightning_decgan.invitation import JOINS_AGAIN, Invitation
 
 QUIET_STEPS = 150
 BETWEEN_SECONDS = 5.0
 TIMEOUT_SECONDS = 4.0  # after which a silent worker is given up
 PORT = 7117
+HAS_LEFT, COMES_BACK = (0, -signal.SIGTERM, 128 + signal.SIGTERM), (-signal.SIGKILL, JOINS_AGAIN)  # exit codes
 
 
 class Walk(LightningModule):
@@ -55,11 +56,16 @@ class Walk(LightningModule):
         super().__init__()
         self.steps, self.step_seconds = steps, step_seconds
         self.x = torch.nn.Parameter(torch.randn(parameters))
+        self._gradient = torch.zeros(parameters)
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         time.sleep(self.step_seconds)  # as if an accelerator were busy
-        walks = self.global_step < self.steps - QUIET_STEPS
-        return (self.x[:1000] * torch.randn(1000)).sum() if walks else 0 * self.x[:1].sum()
+        return torch.zeros(())
+
+    def backward(self, loss: Tensor) -> None:  # type: ignore[override]
+        """Use the gradient's memory again, as an accelerator does: fresh pages of the host can take 30 ms and more."""
+        self._gradient[:1000] = torch.randn(1000) * (self.global_step < self.steps - QUIET_STEPS)
+        self.x.grad = self._gradient
 
     def validation_step(self, batch: Any, batch_idx: int) -> None:
         self.log("size", self.x.square().mean(), sync_dist=True)
@@ -131,11 +137,14 @@ class Machines:
         self._all, self._network, self._folder, self._walk = range(count), network, folder, walk
         self.processes: dict[int, Any] = {}
         self.events: list[tuple[float, str, int]] = []
+        self.crashed: list[int] = []
         self._apart: list[int] = []
         self._frozen: dict[int, float] = {}  # machine: until when
 
     def start(self, machine: int) -> None:
         """Start a worker, which finds the others by the first machine, or by those that it has known."""
+        if machine in self.processes and self.processes[machine].exitcode not in (*HAS_LEFT, *COMES_BACK):
+            self.crashed.append(machine)
         file = self._folder / f"invitations-{machine}"
         if not file.exists():
             file.write_text(f"{Invitation(self._network.address(0), PORT, 'key')}\n")
@@ -187,7 +196,7 @@ class Machines:
                 os.kill(self.processes[machine].pid, signal.SIGCONT)
                 del self._frozen[machine]
         for machine, process in list(self.processes.items()):
-            if restart and not process.is_alive() and process.exitcode not in (0, -signal.SIGTERM, 143):
+            if restart and not process.is_alive() and process.exitcode not in HAS_LEFT:
                 self.start(machine)
 
     def calm(self) -> None:
@@ -209,7 +218,7 @@ def measure(case: Result) -> Result:
     """One seed."""
     draw, steps = random.Random(case["seed"]), int(case["minutes"] * 60 / case["step_seconds"] / 1.2) + QUIET_STEPS
     walk = steps, case["parameters"], case["step_seconds"]
-    with tempfile.TemporaryDirectory() as name, ShapedNetwork(case["machines"], mbit=1000, delay_ms=1) as network:
+    with tempfile.TemporaryDirectory() as name, ShapedNetwork(case["machines"], case["mbit"], 1) as network:
         folder, machines = Path(name), Machines(case["machines"], network, Path(name), walk)
         machines.start(0)
         next_event, is_calm, until = time.monotonic() + 10, False, time.monotonic() + case["minutes"] * 150 + 240
@@ -229,7 +238,9 @@ def measure(case: Result) -> Result:
         hung = [machine for machine, process in machines.processes.items() if process.is_alive()]
         for process in machines.processes.values():
             process.kill()
-        return judge(read(folder), machines.events, hung, steps)
+        result = judge(read(folder), machines.events, hung, steps)
+        result["broken"] += [f"a worker of machine {machine} has crashed" for machine in machines.crashed]
+        return result
 
 
 def read_ends(folder: Path) -> list[list[dict[str, Any]]]:
@@ -237,7 +248,7 @@ def read_ends(folder: Path) -> list[list[dict[str, Any]]]:
     found = []
     for file in folder.glob("diary-*"):
         with file.open("rb") as content:
-            content.seek(max(0, file.stat().st_size - 400))
+            content.seek(max(0, file.stat().st_size - 4000))
             lines = content.read().decode().splitlines()
         if len(lines) > 1:
             found.append([json.loads(lines[-2])])
@@ -329,10 +340,11 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--machines", type=int, default=8)
+    parser.add_argument("--mbit", type=int, default=1000, help="a second, of each machine's line")
     parser.add_argument("--parameters", type=int, default=2_750_000, help="of the model; by default 11 MB")
     parser.add_argument("--step-seconds", type=float, default=0.1)
     options = parser.parse_args()
-    settings = {name: getattr(options, name) for name in ("minutes", "machines", "parameters", "step_seconds")}
+    settings = {name: getattr(options, name) for name in ("minutes", "machines", "mbit", "parameters", "step_seconds")}
     seeds = range(options.first_seed, options.first_seed + options.seeds)
     cases = [{"seed": seed, **settings} for seed in seeds]
     results = measure_all(cases, measure, options, *settings)

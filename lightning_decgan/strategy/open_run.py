@@ -58,6 +58,7 @@ _ALONE_SECONDS = 10.0  # after which a worker that has lost all others goes on w
 _JOIN_SECONDS = 60.0  # to look for others who were there a moment ago
 _SIBLING_SECONDS = 60.0  # that the first batch of a run waits for the other workers of its machine
 _MOST_INVITATIONS = 16
+_writer = ThreadPoolExecutor(1, "invitations")  # of the file with them: no step is to wait for a disk
 
 
 class OpenRun(LightningEnvironment):
@@ -304,10 +305,7 @@ class OpenRun(LightningEnvironment):
             away = [replace(self._known_to_all, address="127.0.0.1"), *_distinct(others)]
         # For workers of this machine, which find this one too. If all others have left, they may begin the run anew.
         known = _distinct([self._known_to_all, self._own, *away]) if away else [self._own or self._known_to_all]
-        unfinished = self._file.with_suffix(f".{os.getpid()}")
-        with suppress(OSError):  # the disk is full, say: workers that are started again find the older ones
-            unfinished.write_text("".join(f"{invitation}\n" for invitation in known))
-            unfinished.replace(self._file)
+        _writer.submit(_write, self._file, known)
         there = [self._to(members.cards[worker]) for worker in members.workers]
         if self._announced not in there:  # whoever was there has left
             self._announced = next(filter(None, there), None)
@@ -465,6 +463,13 @@ def _is_here(invitation: Invitation) -> bool:
 def _read(file: Path) -> list[Invitation]:
     """The invitations in a file; none if there is no such file."""
     return [Invitation.parse(line) for line in file.read_text().splitlines()] if file.exists() else []
+
+
+def _write(file: Path, invitations: Sequence[Invitation]) -> None:
+    unfinished = file.with_suffix(f".{os.getpid()}")
+    with suppress(OSError):  # the disk is full, say: workers that are started again find the older ones
+        unfinished.write_text("".join(f"{invitation}\n" for invitation in invitations))
+        unfinished.replace(file)
 
 
 def _distinct(invitations: Iterable[Invitation | None]) -> list[Invitation]:

@@ -124,6 +124,25 @@ def test_a_worker_that_was_killed_comes_back_and_one_that_leaves_does_not(
     assert lab.machines[0].poll() is None, "the others go on"
 
 
+def test_a_run_grows_from_one_worker_to_eight_and_shrinks_to_one(lab: Lab) -> None:
+    def last_epoch() -> list[int]:
+        """Its number, workers and batches, as the worker that began the run has seen them."""
+        return json.loads(diary.read_text() or "[0, 0, 0]")
+
+    lab.begin(steps=100_000)
+    lab.wait_until(lambda: lab.workers_seen() == 1)
+    (diary,) = lab.folder.glob("epoch-*")
+    four, three = (lab.start("--join", lab.invitation, "--workers", count, steps=100_000) for count in "43")
+    lab.wait_until(lambda: last_epoch()[1:] == [8, 5])
+    four.send_signal(signal.SIGUSR1)  # SLURM's notice
+    lab.wait_until(lambda: last_epoch()[1:] == [4, 10])
+    three.send_signal(signal.SIGINT)
+    lab.wait_until(lambda: last_epoch()[1:] == [1, 40])
+    assert (four.wait(60), three.wait(60)) == (128 + signal.SIGUSR1, 128 + signal.SIGINT)
+    log = lab.log(0).read_text()
+    assert (log.count("worker_left"), log.count("worker_lost")) == (7, 0), "all have said goodbye"
+
+
 def test_whoever_is_left_alone_goes_on_after_its_worker_has_died(lab: Lab) -> None:
     lab.begin(steps=100_000)
     lab.wait_until(lambda: lab.workers_seen() == 1)
