@@ -15,9 +15,9 @@ import numpy as np
 from omegaconf import OmegaConf
 from PIL import Image
 
-from lightning_decgan.cli.charts import Chart, charts_of, read_metrics
+from lightning_decgan.cli.charts import Chart, Series, charts_of, read_metrics
 from lightning_decgan.cli.config import compose
-from lightning_decgan.cli.runs import CONFIG, leaves, read_summary, sample_grids
+from lightning_decgan.cli.runs import CONFIG, holds_run, leaves, read_summary, run_folder, sample_grids
 from lightning_decgan.topology import TOPOLOGIES, build_topology
 
 SILENT_SECONDS = 900.0
@@ -55,13 +55,8 @@ class Run:
         self.summary: dict[str, Any] = defaultdict(lambda: None, read_summary(folder))
         files = folder / CONFIG, folder / "summary.json"
         self.heard = max(file.stat().st_mtime for file in files if file.is_file())
-        self.metrics = read_metrics(folder / "csv" / "metrics.csv")
-        for path in folder.glob("csv-*/metrics.csv"):  # of the time when the network had split the run, say
-            for name, (steps, values) in read_metrics(path).items():
-                known_steps, known_values = self.metrics.get(name, ([], []))
-                points = sorted(zip(known_steps + steps, known_values + values, strict=True))
-                self.metrics[name] = [step for step, _ in points], [value for _, value in points]
-        grids = list(sample_grids(folder).items())
+        self.metrics, pictures = _history(folder)
+        grids = sorted(pictures.items())
         chosen = np.linspace(len(grids) - 1, 0, min(len(grids), most_grids)).round()[::-1]  # the last one always
         self.grids = [read_grid(*grids[int(place)]) for place in chosen]
         self.last_step: int = max(
@@ -171,6 +166,25 @@ class Run:
         rounds = range(min(MOST_DRAWN_ROUNDS, rule.period or MOST_DRAWN_ROUNDS))
         graphs = [rule.graph(round) for round in rounds]
         return [{"workers": workers, "lines": [(*places[a], *places[b]) for a, b in graph.edges]} for graph in graphs]
+
+
+def _history(folder: Path, later: tuple[Path, ...] = ()) -> tuple[dict[str, Series], dict[int, Path]]:
+    """The curves and sample grids of a run, and before them those of the runs that it goes on from."""
+    points = defaultdict[str, list[tuple[int, float]]](list)
+    for path in folder.glob("csv*/metrics.csv"):  # there are several if the network had split the run, say
+        for name, series in read_metrics(path).items():
+            points[name] += zip(*series, strict=True)
+    grids = sample_grids(folder)
+    begin = min([*grids, *(step for own in points.values() for step, _ in own)], default=0)
+    checkpoint = dict(leaves(OmegaConf.to_container(OmegaConf.load(folder / CONFIG)))).get("ckpt_path")
+    earlier = run_folder(Path(str(checkpoint)))
+    if checkpoint and holds_run(earlier) and earlier not in later:
+        its_metrics, its_grids = _history(earlier, (*later, earlier))
+        grids |= {step: path for step, path in its_grids.items() if step < begin}
+        for name, series in its_metrics.items():
+            points[name] += [point for point in zip(*series, strict=True) if point[0] < begin]
+    ordered = {name: sorted(own) for name, own in points.items() if own}
+    return {name: ([step for step, _ in own], [value for _, value in own]) for name, own in ordered.items()}, grids
 
 
 @cache

@@ -41,13 +41,13 @@ def find_runs(path: Path) -> list[Path]:
         UsageError: if there is none.
     """
     folder = run_folder(path)
-    runs = [folder] if _holds_run(folder) or not path.is_dir() else sorted(file.parent for file in folder.rglob(CONFIG))
-    if not any(map(_holds_run, runs)):
+    runs = [folder] if holds_run(folder) or not path.is_dir() else sorted(file.parent for file in folder.rglob(CONFIG))
+    if not any(map(holds_run, runs)):
         raise UsageError(
             f"{path} must be the folder of a run or a sweep, or a run's checkpoint; found no {CONFIG}, "
             "which a run writes when it begins"
         )
-    return list(filter(_holds_run, runs))
+    return list(filter(holds_run, runs))
 
 
 def sample_grids(folder: Path) -> dict[int, Path]:
@@ -107,7 +107,7 @@ def claim_folder(config: DictConfig) -> Path:
             is_new = config.ckpt_path is None and "DECGAN_INVITATIONS" not in os.environ
             written = "*.ckpt", "step-*.png", "csv/metrics.csv", "tensorboard/events.*"
             is_taken = is_new and any(any(path.glob(name)) for name in written)
-            if any(map(_holds_run, (path, *path.parents))) or (is_folder and is_taken):
+            if any(map(holds_run, (path, *path.parents))) or (is_folder and is_taken):
                 raise UsageError(f"{where} must not be a folder with the files of another run, found {value}")
     folder.mkdir(parents=True, exist_ok=True)
     try:
@@ -124,7 +124,8 @@ def claim_folder(config: DictConfig) -> Path:
     return folder
 
 
-def _holds_run(folder: Path) -> bool:
+def holds_run(folder: Path) -> bool:
+    """Whether a run has begun in this folder."""
     file = folder / CONFIG
     return file.is_file() and "\nrun_dir: " in file.read_text(errors="replace")
 

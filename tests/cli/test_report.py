@@ -74,6 +74,17 @@ def test_a_page_says_what_the_files_of_its_run_say(run, decgan, tmp_path):
     assert all("alt" in image for image in page.all("img"))
 
 
+def test_the_page_of_a_resumed_run_begins_where_the_training_began(copy, decgan, tmp_path):
+    assert decgan("train", f"resume={copy}", "steps=+2", "hydra.run.dir=next", cwd=tmp_path).code == 0
+    page = Page(tmp_path / "next" / "report.html")
+    assert [image["data-step"] for image in page.all("img")] == ["0", "2", "4", "6"]
+    losses = [[step, f"{value:.4g}"] for step, value in column(copy, "d_loss") + column(tmp_path / "next", "d_loss")]
+    assert losses in [json.loads(value["data-points"]) for value in page.all("b")]
+    shutil.rmtree(copy)
+    assert decgan("report", "next", cwd=tmp_path).code == 0
+    assert "0" not in [image["data-step"] for image in Page(tmp_path / "next" / "report.html").all("img")]
+
+
 def test_a_page_needs_no_other_file_and_is_small(run, decgan, tmp_path):
     assert decgan("report", run, "-o", "page.html", cwd=tmp_path).code == 0
     page = Page(tmp_path / "page.html")
