@@ -18,7 +18,8 @@ class GossipMonitor(Callback):
     - `gossip/neighbor_distance`: the distance to the models of the neighbours at the last finished swap; with sparse
       messages or `PowerGossip` only the part of it that was sent,
     - `gossip/megabytes_sent`: sent by this worker since the run's start (10^6 bytes),
-    - `gossip/wait_ms`: milliseconds that a batch waited for its neighbours, on average since the last time.
+    - `gossip/wait_ms`: milliseconds that a batch waited for its neighbours, on average since the last time,
+    - `gossip/workers`: how many take part, with `decgan run`.
 
     At every evaluation on the consensus, where all workers meet anyway:
 
@@ -75,8 +76,11 @@ class GossipMonitor(Callback):
         # log_every_n_steps falls due; the step is Lightning's: the index of the batch, without those that only
         # accumulate gradients
         step = trainer.fit_loop.epoch_loop._batches_that_stepped
+        logged = {**shown, "gossip/megabytes_sent": totals.bytes_sent / 1e6}
+        if self._gossip.is_open:
+            logged["gossip/workers"] = trainer.world_size
         for logger in trainer.loggers:
-            logger.log_metrics({**shown, "gossip/megabytes_sent": totals.bytes_sent / 1e6}, step=step)
+            logger.log_metrics(logged, step=step)
 
     def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Logs how far the workers were from their mean when the consensus was taken."""

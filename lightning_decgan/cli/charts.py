@@ -81,6 +81,7 @@ def charts_of(series: dict[str, Series], last_step: int) -> tuple[list[Chart], l
     first: dict[str, tuple[str, ...]] = {
         "losses": ("d_loss", "g_loss", "penalty"),
         "mean logits": ("d_real", "d_fake"),
+        "workers that take part": ("gossip/workers",),
         "workers' distance from their mean": ("gossip/relative_consensus_distance",),
     }
     others: dict[str, tuple[str, ...]] = {

@@ -33,7 +33,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def table(members: Any, before: dict[str, Any], now: dict[str, Any]) -> list[str]:
-    r"""A line for each worker.
+    r"""A line for each worker, and which learning rate suits their number (docs/quality.md).
 
     Args:
         members: the run's list.
@@ -45,12 +45,13 @@ def table(members: Any, before: dict[str, Any], now: dict[str, Any]) -> list[str
         >>> from lightning_decgan.peers.members import Card
         >>> members = Members(3, (0, 2), cards={0: Card(host="lab"), 2: Card(host="laptop")}, apart=frozenset({(0, 2)}))
         >>> before = {"0": {"steps": 10, "seconds": 1.0}}
-        >>> now = {"0": {"steps": 30, "seconds": 3.0, "distance": 0.25}}
+        >>> now = {"0": {"steps": 30, "seconds": 3.0, "distance": 0.25, "description": ["optimizer OptimisticAdam"]}}
         >>> print("\n".join(table(members, before, now)))
         2 workers
         worker  machine    step  steps/s  distance  cannot reach
              0  lab          30     10.0      0.25  2
              2  laptop   silent                     0
+        With 2 workers and OptimisticAdam, try a learning rate up to 1.4 times that of DDP.
     """
     rows = [("worker", "machine", "step", "steps/s", "distance", "cannot reach")]
     for worker in members.workers:
@@ -69,10 +70,13 @@ def table(members: Any, before: dict[str, Any], now: dict[str, Any]) -> list[str
     line = "  ".join(f"{{:{side}{width}}}" for side, width in zip("><>>><", widths, strict=True))
     guests = f", {len(members.guests)} joining" if members.guests else ""
     count = len(members.workers)
+    advice = f"With {count} workers and OptimisticAdam, try a learning rate up to {count**0.5:.1f} times that of DDP."
+    is_optimistic = any("optimizer OptimisticAdam" in about.get("description", ()) for about in now.values())
     return [
         f"{count} worker{'s' * (count != 1)}{guests}",
         *(line.format(*row).rstrip() for row in rows),
         *_missing(members, now),
+        *([advice] if is_optimistic and count > 1 else []),
     ]
 
 

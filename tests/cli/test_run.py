@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from lightning_decgan.cli.charts import read_metrics
 from lightning_decgan.cli.config import trained_steps
 from lightning_decgan.invitation import is_here
 from tests.cli.conftest import GOSSIP
@@ -94,10 +95,13 @@ Trainer(strategy="decentralized_gossip")
 
 
 def test_the_workers_of_a_machine_begin_together_however_short_the_run(decgan, tmp_path):
-    words = (*GOSSIP, "~callbacks.fidelity", "logger=none", "steps=1", "hydra.run.dir=run")
+    words = (*GOSSIP, "~callbacks.fidelity", "logger=csv", "steps=1", "hydra.run.dir=run")
+    words += ("callbacks.gossip_monitor.every_n_steps=1",)
     assert decgan("run", "--address", "127.0.0.1", "--workers", 3, "train", *words, cwd=tmp_path).code == 0
     summaries = [json.loads(path.read_text()) for path in tmp_path.glob("run*/summary.json")]
     assert [summary["workers"] for summary in summaries] == [3, 3, 3]
+    (logged,) = filter(None, map(read_metrics, tmp_path.glob("run*/csv/metrics.csv")))
+    assert logged["gossip/workers"] == ([1], [3.0])
 
 
 def test_each_worker_has_a_gpu_of_its_own_as_far_as_there_are_enough(decgan, tmp_path, monkeypatch):

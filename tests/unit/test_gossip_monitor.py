@@ -28,7 +28,7 @@ class Totals:
 class Talkative(SingleDeviceStrategy):
     """A strategy that counts like one that gossips: 1,000,000 bytes and 2 ms of waiting in every batch."""
 
-    evaluate = "consensus"
+    evaluate, is_open = "consensus", False
     consensus_distance: float | None = None
     relative_consensus_distance: float | None = None
 
