@@ -140,7 +140,7 @@ def meet_before_saving(trainer: Trainer) -> None:
 
 def _save_together(trainer: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
     # A hook may save another one meanwhile: after it, this one has its own name again.
-    with patch.multiple(trainer.strategy, all_save=False, _writer=(), _dumped=None):
+    with patch.multiple(trainer.strategy, all_save=False, _writer=None, _dumped=None):
         trainer.strategy.all_save = trainer.strategy.meet_to_save(filepath)
         type(trainer).save_checkpoint(trainer, filepath, *args, **kwargs)
 

@@ -6,7 +6,7 @@ How the average is taken and put into the model is in `evaluation.py`; who write
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -22,7 +22,7 @@ from lightning_decgan.strategy import resume, start
 from lightning_decgan.strategy.checkpoint import with_plain_settings
 from lightning_decgan.strategy.evaluation import Consensus
 from lightning_decgan.strategy.peer_strategy import PeerStrategy
-from lightning_decgan.strategy.saving import Checkpoints
+from lightning_decgan.strategy.saving import Checkpoints, Writer
 
 _OF_THE_MACHINE = ("foreach", "fused", "capturable")  # settings of an optimizer: by which kernels it computes
 
@@ -45,7 +45,7 @@ class ConsensusStrategy(PeerStrategy):
         self._data_order: resume.DataOrder | None = None
         self._consensus = Consensus()
         self._restored: dict[str, Any] | None = None  # this worker's shard of the checkpoint that is resumed
-        self._writer: Sequence[Any] = ()  # of the checkpoint that is being saved; see `Checkpoints.save`
+        self._writer = Writer(0, "", "")  # of the checkpoint that is being saved
         self._dumped: dict[str, Any] | None = None  # the state dict of the checkpoint that is being saved
         self._may_be_late = False  # whether some workers may have added an exchange that others have not
 
@@ -163,7 +163,7 @@ class ConsensusStrategy(PeerStrategy):
             self.is_without_collectives = True
             self._ranks = self.collectives.mesh.members.workers  # if the first is gone, the next one writes
             return False
-        *self._writer, _ = everybodys[0]
+        self._writer = Writer(*everybodys[0][:-1])
         if not all(its for *_, its in everybodys):  # maybe only one worker's model has changed
             self._consensus.restore()
             self._take_average()
@@ -200,7 +200,7 @@ class ConsensusStrategy(PeerStrategy):
         # All have met: whoever is lost from here on has died, and the others save without it, also after `fit`.
         outlive = self.collectives.outlive_losses or self._module.trainer.state.finished
         with patch.object(self.collectives, "outlive_losses", outlive):
-            self.checkpoints.save(checkpoint, filepath, write, self._consensus, make_shard, *self._writer)
+            self.checkpoints.save(checkpoint, filepath, write, self._consensus, make_shard, self._writer)
 
     def _shard(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
         """What this worker, and no other, needs to continue. The tensors are the live ones."""

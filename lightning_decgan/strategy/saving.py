@@ -16,7 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -31,6 +31,14 @@ if TYPE_CHECKING:
 
 
 _INDEX_BYTES = 1 << 16  # at the end of what torch saves, with a checksum of each part
+
+
+class Writer(NamedTuple):
+    """The worker that writes a checkpoint, and where. All call the file by that name."""
+
+    worker: int
+    name: str
+    file: str
 
 
 class Checkpoints:
@@ -62,16 +70,12 @@ class Checkpoints:
         write: Callable[[dict[str, Any], str], None],
         consensus: Consensus,
         make_shard: Callable[[], dict[str, Any]] | None,
-        first: int,
-        name: str,
-        its_file: str,
+        writer: Writer,
     ) -> None:
-        """Save a file with the average model and, to continue from it, what `make_shard` makes on each worker.
-
-        The first worker writes the file. All call it by the name that its callbacks have given it.
-        """
+        """Save a file with the average model and, to continue from it, what `make_shard` makes on each worker."""
         self.finish()
-        strategy, file, self.elsewhere = self._strategy, self.place(_renamed(path, name)), None
+        strategy, first, self.elsewhere = self._strategy, writer.worker, None
+        file = self.place(_renamed(path, writer.name))
         own: dict[str, Any] | None = None
         shards: list[dict[str, Any]] = []
         if make_shard and strategy.world_size == 1:
@@ -82,17 +86,17 @@ class Checkpoints:
             shards = files.write_shards(file, strategy.worker, make_shard, strategy.gather_values, own_values)
             first = shards[0]["worker"]
         elif strategy.is_open and first != strategy.worker:  # any number of workers goes on from the file alone
-            self.elsewhere = f"{strategy.collectives.mesh.members.cards[first].host}:{its_file}"
+            self.elsewhere = f"{strategy.collectives.mesh.members.cards[first].host}:{writer.file}"
         self._saved_as[str(path)] = file
         self._removed.discard(_renamed(path, file))  # it is there again
         # Later the next checkpoint may have some there already.
         outdated = files.other_shards(file, shards) if strategy.is_first_of_machine else []
         # The first worker writes the file; if it is lost meanwhile, the next one does. Who that is comes from a
         # collective, so all workers leave this loop together.
-        writer = None
-        while writer != first:
-            writer = first
-            if strategy.worker == writer:
+        written_by = None
+        while written_by != first:
+            written_by = first
+            if strategy.worker == written_by:
                 with consensus.averages(checkpoint):  # a callback may have put tensors of the model into it
                     if make_shard:
                         checkpoint[files.MANIFEST_KEY] = files.make_manifest(checkpoint["state_dict"], shards, own)
@@ -102,7 +106,7 @@ class Checkpoints:
                         files.remove_shards(file, [shard["file"] for shard in shards])
                         raise
             first = self.wait_for_all()
-        if strategy.is_first_of_machine or strategy.worker == writer:
+        if strategy.is_first_of_machine or strategy.worker == written_by:
             self._do_later(partial(files.flush, file, [shard["file"] for shard in shards], with_file=True))
             self._do_later(partial(files.remove_shards, file, outdated))
         if make_shard and strategy.is_global_zero and not self._has_warned and (advice := files.explain_unsafe(file)):

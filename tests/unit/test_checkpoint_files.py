@@ -24,7 +24,7 @@ from lightning_decgan.strategy.checkpoint import (
     verify,
     write_shards,
 )
-from lightning_decgan.strategy.saving import Checkpoints
+from lightning_decgan.strategy.saving import Checkpoints, Writer
 
 
 def alone(value: Any) -> list[Any]:
@@ -89,7 +89,7 @@ def test_a_worker_that_tidies_up_late_leaves_the_shards_of_the_next_save(tmp_pat
     consensus: Any = SimpleNamespace(own_values=nullcontext, averages=nullcontext)
     shard, write = {"own": torch.ones(5)}, torch.save
     checkpoints = Checkpoints(strategy)
-    checkpoints.save({"state_dict": {}}, path, write, consensus, lambda: shard, 0, path.name, str(path))
+    checkpoints.save({"state_dict": {}}, path, write, consensus, lambda: shard, Writer(0, path.name, str(path)))
     left = os.listdir(tmp_path / ".x.ckpt.workers")
     assert following[0]["file"] in left
     assert old not in left
@@ -129,7 +129,7 @@ def test_nothing_is_left_of_a_checkpoint_for_which_there_was_no_room(tmp_path: P
     )  # fmt: skip
     consensus: Any = SimpleNamespace(own_values=nullcontext, averages=nullcontext)
     with pytest.raises(OSError, match="No space left"):
-        Checkpoints(strategy).save({"state_dict": {}}, path, full, consensus, dict, 0, path.name, str(path))
+        Checkpoints(strategy).save({"state_dict": {}}, path, full, consensus, dict, Writer(0, path.name, str(path)))
     assert not os.listdir(tmp_path)
 
 
