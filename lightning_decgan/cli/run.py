@@ -98,9 +98,9 @@ def main(argv: Sequence[str]) -> int:
         if begins_here:  # the first batch waits for all of them: a short run would end before they are there
             file.with_name(TOGETHER).write_bytes(bytes(workers))
         if not begins_here and address != run.address:
-            # Beside the workers, who take seconds to import torch before they can call.
+            # Workers take seconds to import torch before they can call, so a wrong address is found sooner here.
             threading.Thread(target=crew.look_for, args=(run, arguments.wait), daemon=True).start()
-        elif not arguments.join or _free_port(run.port) == run.port:
+        elif not arguments.join or _free_port(run.port) == run.port:  # else another `decgan run` was here first
             crew.hold(run.port)
         for place in range(workers):
             crew.start(place, others if place else first, may_begin=not place)

@@ -51,7 +51,7 @@ class Run:
 
     def __init__(self, folder: Path, name: str, most_grids: int) -> None:
         self.folder, self.name = folder, name
-        self.options = dict(leaves(OmegaConf.to_container(OmegaConf.load(folder / CONFIG))))
+        self.options = _options(folder)
         self.summary: dict[str, Any] = defaultdict(lambda: None, read_summary(folder))
         files = folder / CONFIG, folder / "summary.json"
         self.heard = max(file.stat().st_mtime for file in files if file.is_file())
@@ -168,6 +168,10 @@ class Run:
         return [{"workers": workers, "lines": [(*places[a], *places[b]) for a, b in graph.edges]} for graph in graphs]
 
 
+def _options(folder: Path) -> dict[str, Any]:
+    return dict(leaves(OmegaConf.to_container(OmegaConf.load(folder / CONFIG))))
+
+
 def _history(folder: Path, later: tuple[Path, ...] = ()) -> tuple[dict[str, Series], dict[int, Path]]:
     """The curves and sample grids of a run, and before them those of the runs that it goes on from."""
     points = defaultdict[str, list[tuple[int, float]]](list)
@@ -176,7 +180,7 @@ def _history(folder: Path, later: tuple[Path, ...] = ()) -> tuple[dict[str, Seri
             points[name] += zip(*series, strict=True)
     grids = sample_grids(folder)
     begin = min([*grids, *(step for own in points.values() for step, _ in own)], default=0)
-    checkpoint = dict(leaves(OmegaConf.to_container(OmegaConf.load(folder / CONFIG)))).get("ckpt_path")
+    checkpoint = _options(folder).get("ckpt_path")
     earlier = run_folder(Path(str(checkpoint)))
     if checkpoint and holds_run(earlier) and earlier not in later:
         its_metrics, its_grids = _history(earlier, (*later, earlier))

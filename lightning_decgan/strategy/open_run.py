@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from typing_extensions import override
 
+from lightning_decgan.files import replaced
 from lightning_decgan.invitation import BAD_INPUT, OVER, STARTING, TOGETHER, Invitation, is_here
 from lightning_decgan.lightning_api import LightningEnvironment
 from lightning_decgan.peers import (
@@ -57,8 +58,9 @@ _FAR_BEHIND = 0.9  # of the other's steps
 _ALONE_SECONDS = 10.0  # after which a worker that has lost all others goes on without them, or twice as many
 _JOIN_SECONDS = 60.0  # to look for others who were there a moment ago
 _SIBLING_SECONDS = 60.0  # that the first batch of a run waits for the other workers of its machine
+_PORT_SECONDS = 10.0  # for `decgan run` to close the port that it has held
 _MOST_INVITATIONS = 16
-_writer = ThreadPoolExecutor(1, "invitations")  # of the file with them: no step is to wait for a disk
+_writer = ThreadPoolExecutor(1, "invitations")  # writes their file, so that no step waits for the disk
 
 
 class OpenRun(LightningEnvironment):
@@ -434,10 +436,10 @@ class OpenRun(LightningEnvironment):
 
 
 def _take_port(port: int, file: Path) -> None:
-    """If `decgan run` has listened at the port while this process started, have it stop."""
+    """Ask `decgan run` to close the port that it has held while this process started, and wait until it has."""
     with suppress(OSError):
         file.with_name(STARTING).unlink()
-        with socket.create_connection(("127.0.0.1", port), _ALONE_SECONDS) as call:
+        with socket.create_connection(("127.0.0.1", port), _PORT_SECONDS) as call:
             call.recv(1)  # nobody answers; the call is reset when the port is closed
 
 
@@ -466,10 +468,9 @@ def _read(file: Path) -> list[Invitation]:
 
 
 def _write(file: Path, invitations: Sequence[Invitation]) -> None:
-    unfinished = file.with_suffix(f".{os.getpid()}")
-    with suppress(OSError):  # the disk is full, say: workers that are started again find the older ones
+    # If the disk is full, workers that are started again find the older ones.
+    with suppress(OSError), replaced(file, flush=False) as unfinished:
         unfinished.write_text("".join(f"{invitation}\n" for invitation in invitations))
-        unfinished.replace(file)
 
 
 def _distinct(invitations: Iterable[Invitation | None]) -> list[Invitation]:
