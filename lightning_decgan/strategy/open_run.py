@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from typing_extensions import override
 
-from lightning_decgan.files import replaced
 from lightning_decgan.invitation import BAD_INPUT, OVER, STARTING, TOGETHER, Invitation, is_here
 from lightning_decgan.lightning_api import LightningEnvironment
 from lightning_decgan.peers import (
@@ -468,9 +467,11 @@ def _read(file: Path) -> list[Invitation]:
 
 
 def _write(file: Path, invitations: Sequence[Invitation]) -> None:
-    # If the disk is full, workers that are started again find the older ones.
-    with suppress(OSError), replaced(file, flush=False) as unfinished:
+    # Not by `files.replaced`: if the private folder is gone, that would make one where other users can read the key.
+    unfinished = file.with_suffix(f".{os.getpid()}")
+    with suppress(OSError):  # the disk is full, say: workers that are started again find the older ones
         unfinished.write_text("".join(f"{invitation}\n" for invitation in invitations))
+        unfinished.replace(file)
 
 
 def _distinct(invitations: Iterable[Invitation | None]) -> list[Invitation]:
