@@ -467,8 +467,9 @@ def _call_until_there(
             if place.worker < 0 and isinstance(error, ssl.SSLError):
                 raise PeerError(advice) from error  # where workers meet, it may be one of another run that is ending
             if now - began > seconds:
-                within = f" within {now - began:.0f} s" if seconds > DIAL_SECONDS else ""  # else one of many tries
-                raise TimeoutError(f"no worker of the run could be reached{within}: {advice}") from error
+                raise TimeoutError(
+                    f"no worker of the run could be reached within {now - began:.0f} s: {advice}"
+                ) from error
             if now - told > _NEWS_SECONDS:
                 told = now
                 _log.warning("no worker of the run can be reached yet: %s", advice)
