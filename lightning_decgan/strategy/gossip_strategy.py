@@ -48,6 +48,7 @@ from lightning_decgan.lightning_api import (
     TensorBoardLogger,
 )
 from lightning_decgan.peers import GivenUp
+from lightning_decgan.peers.members import SILENT
 from lightning_decgan.strategy import compat, resume, start
 from lightning_decgan.strategy.checkpoint import WholeFiles
 from lightning_decgan.strategy.consensus_strategy import ConsensusStrategy
@@ -328,6 +329,8 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
 
     def _about(self) -> dict[str, Any]:
         """What this worker says of itself."""
+        lookout = self._open_run and self._open_run.lookout
+        silent = [event.step for event in self.events if event.kind == "worker_lost" and SILENT in event.detail]
         return {
             "description": self._description,
             "code": self._code,
@@ -335,6 +338,8 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
             "seconds": time.time(),
             "distance": self.last_report and self.last_report.neighbor_distance,
             "gone": {worker: time.monotonic() - since for worker, since in self._gone_since.items()},
+            "split_step": silent[-1] if silent else 0,
+            "cannot_call": lookout and lookout.cannot_call,
         }
 
     def _start_from_worker_zero(self) -> None:

@@ -1,7 +1,7 @@
 """Runs that workers join and leave while they go on. `decgan run` starts their workers, one process each.
 
 For Lightning every worker begins alone. After its first batch, a worker that joins takes over what the others have
-(`handover.py`) and goes on as one of them.
+(`handover.py`) and goes on as one of them. How the sides of a split run find each other is in `reunion.py`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -35,7 +35,6 @@ from lightning_decgan.peers import (
     Place,
     WorkerLost,
     alone,
-    answers,
     enter,
     look,
     meet,
@@ -43,6 +42,7 @@ from lightning_decgan.peers import (
 from lightning_decgan.peers.members import LEFT, Card
 from lightning_decgan.strategy import handover, start
 from lightning_decgan.strategy.launcher import end_after
+from lightning_decgan.strategy.reunion import Lookout, Move, answering, distinct, invitation_to
 
 if TYPE_CHECKING:
     from lightning_decgan.lightning_api import Trainer
@@ -52,13 +52,10 @@ _T = TypeVar("_T")
 _LOOK_SECONDS = 3.0
 _NEWS_SECONDS = 10.0  # between two messages about a run that is looked for
 _PROGRESS_SECONDS = 60.0  # between two lines about the training, where no progress bar is seen
-_MOST_LOOKS = 10
-_FAR_BEHIND = 0.9  # of the other's steps
 _ALONE_SECONDS = 10.0  # after which a worker that has lost all others goes on without them, or twice as many
 _JOIN_SECONDS = 60.0  # to look for others who were there a moment ago
 _SIBLING_SECONDS = 60.0  # that the first batch of a run waits for the other workers of its machine
 _PORT_SECONDS = 10.0  # for `decgan run` to close the port that it has held
-_MOST_INVITATIONS = 16
 _writer = ThreadPoolExecutor(1, "invitations")  # writes their file, so that no step waits for the disk
 
 
@@ -76,6 +73,8 @@ class OpenRun(LightningEnvironment):
 
     Attributes:
         ended: how many trainings of this script have ended.
+        lookout: looks for other sides of the run; None until this worker has taken part.
+        move: to others whom this worker should join after its batch.
     """
 
     def __init__(self, invitations: Sequence[Invitation], seconds: float, may_begin: bool, file: Path) -> None:
@@ -94,11 +93,8 @@ class OpenRun(LightningEnvironment):
         self._invitations, self._file = list(invitations), file
         self._known_to_all = invitations[0]  # as `decgan run` has printed it
         self._announced: Invitation | None = invitations[0]  # where users were last told to join
-        # To others whom this worker should join, now that it has found them: the larger side of a run that the network
-        # has split, or the one ahead, or those who went on while this run began anew in the place of one of them.
-        self.others: Invitation | None = None
-        self._keeps_weights = False  # when it joins them
-        self._watched: Mesh | None = None
+        self.lookout: Lookout | None = None
+        self.move: Move | None = None
         self._told = time.monotonic()  # when the log last said how far the training is
         self._own: Invitation | None = None  # to this worker, for others
         self._run = ""
@@ -181,9 +177,9 @@ class OpenRun(LightningEnvironment):
     def check(self, own: Mapping[str, Any]) -> None:
         """Compare this worker with those of the run; if it does not train the same thing, say what differs, and end."""
         try:
-            about = self._ask(look, _ALONE_SECONDS if self._watched else self._seconds)["about"]
+            about = self._ask(look, _ALONE_SECONDS if self.lookout else self._seconds)["about"]
         except TimeoutError:
-            if self._watched is None and not self._is_known_here:
+            if self.lookout is None and not self._is_known_here:
                 raise
             about = {}  # it has taken part before: `join` finds the others, or goes on alone
         self._unchecked = own
@@ -214,15 +210,15 @@ class OpenRun(LightningEnvironment):
         Whoever comes from the other side of a split keeps its weights, unless it is far behind: gossip brings them
         together. Whoever finds nobody any more goes on alone, from its own progress, and can be joined.
         """
-        if self.others is not None:
-            self._invitations, self.others = [self.others, *self._invitations], None
-        keeps_weights, self._keeps_weights = self._keeps_weights, False
+        move, self.move = self.move, None
+        if move is not None:
+            self._invitations = [move.to, *self._invitations]
 
         def call(place: Place, seconds: float) -> Peers:
             # New workers may call this machine where they were told to, though it has another contact itself.
             address = os.environ.get("DECGAN_ADDRESS", "")
             # The machine's first worker begins the run again if nobody listens at that port.
-            has_port = self._watched is not None or os.environ.get("LOCAL_RANK", "0") == "0"
+            has_port = self.lookout is not None or os.environ.get("LOCAL_RANK", "0") == "0"
             place = replace(place, own_port=self._known_to_all.port if has_port else 0, own_address=address)
             return enter(place, timeout.total_seconds(), patience.total_seconds(), seconds)
 
@@ -231,16 +227,16 @@ class OpenRun(LightningEnvironment):
             # All may have left for each other's side of a split. Then one begins before the others, who find it.
             alone_after = _ALONE_SECONDS * (1 + os.getpid() % 100 / 100)
             try:
-                peers = self._ask(call, alone_after if self._watched else max(self._seconds, _JOIN_SECONDS))
+                peers = self._ask(call, alone_after if self.lookout else max(self._seconds, _JOIN_SECONDS))
             except TimeoutError:
                 is_over = self._file.with_name(OVER).exists()
-                if self._watched is None and not is_over and time.monotonic() < until and self._sees_workers():
+                if self.lookout is None and not is_over and time.monotonic() < until and self._sees_workers():
                     continue  # whoever answers enters the run itself, and lets others in once it takes part
-                if self._watched is None or not own_progress or is_over:
+                if self.lookout is None or not own_progress or is_over:
                     raise
                 return start.stay_connected(lambda: self._go_on_alone(timeout, patience)), handover.load(own_progress)
             try:
-                if not keeps_weights:
+                if move is None or not move.keeps_weights:
                     copy = peers.entrance.get_copy(handover.frozen_weights(trainer))
                     if self._unchecked:  # whoever sends a copy has begun, and says what it trains
                         self._compare(peers.mesh.ask_everybody()["about"])
@@ -250,7 +246,7 @@ class OpenRun(LightningEnvironment):
             except (WorkerLost, GivenUp) as error:  # its contact is gone, or took this worker for gone
                 peers.mesh.close()
                 there = map(self._to, peers.mesh.members.cards.values())
-                self._invitations = _distinct([*self._invitations, *_read(self._file), *there])
+                self._invitations = distinct([*self._invitations, *_read(self._file), *there])
                 if time.monotonic() > until:
                     raise TimeoutError(f"this worker could not join the run within {patience}: {error}") from error
                 _log.warning("joining the run again: %s", error)
@@ -299,13 +295,13 @@ class OpenRun(LightningEnvironment):
         left = {self._to(members.cards[worker]) for worker, reason in members.gone.items() if reason == LEFT}
         # Those who were lost as well: this machine may be cut off, and have to find its way back.
         lost = (known for known in self._invitations if known not in left)
-        away = _distinct([*others, *lost])
+        away = distinct([*others, *lost])
         self._invitations = away or [self._known_to_all]
         if self._is_first_machine and len({members.cards[worker].machine for worker in members.workers}) == 1:
             # Whoever was lost looks here, and finds a run that begins anew.
-            away = [replace(self._known_to_all, address="127.0.0.1"), *_distinct(others)]
+            away = [replace(self._known_to_all, address="127.0.0.1"), *distinct(others)]
         # For workers of this machine, which find this one too. If all others have left, they may begin the run anew.
-        known = _distinct([self._known_to_all, self._own, *away]) if away else [self._own or self._known_to_all]
+        known = distinct([self._known_to_all, self._own, *away]) if away else [self._own or self._known_to_all]
         _writer.submit(_write, self._file, known)
         there = [self._to(members.cards[worker]) for worker in members.workers]
         if self._announced not in there:  # whoever was there has left
@@ -313,67 +309,20 @@ class OpenRun(LightningEnvironment):
             if self._announced and mesh.worker == members.workers[0]:
                 where = replace(self._announced, key="KEY")  # logs can be read by people who should not know it
                 _log.warning("others can join from now on by: decgan run --join %s ...", where)
-        if self._watched is not mesh:
-            self._watched = mesh
-            threading.Thread(target=self._look_for_others, args=(mesh,), name="look", daemon=True).start()
+        if self.lookout is None or self.lookout.mesh is not mesh:
+            self.lookout = Lookout(mesh, self._known_to_all)
+            threading.Thread(target=self._watch, args=(self.lookout,), name="look", daemon=True).start()
 
-    def _look_for_others(self, mesh: Mesh) -> None:
-        """Find the rest of the run again, if the network has split it, or if it has begun anew in somebody's place."""
-        looks = 0  # at another side of the run that does not come: it may find no way through this one's router
-        while self._watched is mesh and self.others is None:
+    def _watch(self, lookout: Lookout) -> None:
+        """Look for other sides of the run. In a thread, as a look at a machine that is gone takes seconds."""
+        while self.lookout is lookout and self.move is None:
             time.sleep(_LOOK_SECONDS)
             if not threading.main_thread().is_alive():
                 return  # Python is ending, and starts no threads any more
-            self._tell_progress(mesh)
-            members = mesh.members
-            lost = [self._to(members.cards[worker]) for worker, reason in members.gone.items() if reason != LEFT]
-            here = {self._to(members.cards[worker]) for worker in members.workers}
-            # Whoever has left the place where the run can be joined may begin it anew there. Who looks here is looked
-            # at in return.
-            visitor, mesh.visitor = mesh.visitor, None  # whoever still trains looks again
-            its_place = self._to(Card(**visitor["card"])) if visitor else None
-            known = (self._known_to_all, its_place, *lost, *self._invitations)
-            has_seen = False
-            for invitation in self._answering(each for each in known if each not in here):
-                with suppress(PeerError, TimeoutError):
-                    has_seen |= self._look_at(invitation, mesh, has_waited=looks > _MOST_LOOKS)
-                if self.others is not None:
-                    return
-            its, own = {"": visitor["about"] if visitor else {}}, mesh.about()
-            # Nobody comes to a single worker that has slept.
-            has_slept = len(members.workers) == 1 and _is_behind({"": own}, its)
-            if has_slept or (visitor and visitor["run"] != members.run and _others_are_ahead(its, own)):
-                self._leave_for(self._known_to_all, mesh)  # it cannot be called, but looks there as well
-            looks = looks + 1 if has_seen else 0
-
-    def _look_at(self, invitation: Invitation, mesh: Mesh, has_waited: bool) -> bool:
-        """Whether another side of this run is there. If its workers should not come here, leave for them."""
-        about_here = mesh.ask_everybody()["about"].copy()  # first: it may take two seconds
-        answer = look(Place.of(invitation), 0, mesh)
-        here, there, about_there = mesh.members, Members.from_json(answer["members"]), answer["about"]
-        if not there.workers:  # somebody who looks for this run
-            mesh.invite(Card(**{**answer["card"], "address": invitation.address, "port": invitation.port}))
-            return False
-        (who, its_about), *_ = about_there.items()
-        if int(who) not in there.workers or not its_about:  # it has yet to take part, is leaving, or has finished
-            return False
-        if _sockets(there) & _sockets(here):  # not by numbers: both sides may have given the same one to somebody new
-            return False
-        if there.run != here.run:
-            if _others_are_ahead(about_there, mesh.about()):
-                self._leave_for(invitation, mesh)
-            return False
-        # Those who have slept take a copy, and do not set others back: a machine's workers sleep together.
-        is_behind, is_ahead = _is_behind(about_here, about_there), _is_behind(about_there, about_here)
-        are_two = len(there.workers) == len(here.workers) == 1
-        if is_behind or (_size(there) > _size(here) and not is_ahead) or (has_waited and not (is_ahead and are_two)):
-            self._leave_for(invitation, mesh, keeps_weights=not is_behind)
-        return True
-
-    def _leave_for(self, others: Invitation, mesh: Mesh, keeps_weights: bool = False) -> None:
-        """Have this worker join others after its batch."""
-        self._keeps_weights, self.others = keeps_weights, others  # in this order: the training goes by the second
-        mesh.about = dict  # nobody should come here any more
+            self._tell_progress(lookout.mesh)
+            if (move := lookout.look_around(self._invitations)) and self.lookout is lookout:
+                self.move, lookout.mesh.about = move, dict  # nobody should come here any more
+                return
 
     def _tell_progress(self, mesh: Mesh) -> None:
         """Log now and then how far the training is: the bar is the first worker's, and logs of containers lack it."""
@@ -384,15 +333,7 @@ class OpenRun(LightningEnvironment):
             _log.warning("step %d, workers: %d", steps, len(mesh.members.workers))
 
     def _to(self, card: Card) -> Invitation | None:
-        key = self._invitations[0].key
-        return Invitation(card.address, card.port, key) if card.address else None
-
-    def _answering(self, invitations: Iterable[Invitation | None]) -> list[Invitation]:
-        """Those at whose address somebody answers."""
-        known = _distinct(invitations)
-        with ThreadPoolExecutor(_MOST_INVITATIONS) as pool:
-            there = list(pool.map(answers, map(Place.of, known)))
-        return [invitation for invitation, is_there in zip(known, there, strict=True) if is_there]
+        return invitation_to(card, self._known_to_all.key)
 
     def _ask(self, call: Callable[[Place, float], _T], seconds: float) -> _T:
         """Call one after the other of those who may answer.
@@ -406,8 +347,8 @@ class OpenRun(LightningEnvironment):
         while True:
             errors, is_final = list[TimeoutError | PeerError](), True
             # Those who answer at once come first: one call to a machine that is gone may take seconds.
-            there = self._answering(self._invitations)
-            for invitation in _distinct([*there, *self._invitations]):
+            there = answering(self._invitations)
+            for invitation in distinct([*there, *self._invitations]):
                 if errors and seconds and invitation not in there and time.monotonic() > until:
                     break  # each machine that is gone takes seconds
                 try:
@@ -420,7 +361,7 @@ class OpenRun(LightningEnvironment):
             is_over = self._file.with_name(OVER).exists()
             if time.monotonic() > until or is_over or is_final:
                 first = errors[0]
-                if self._watched is not None and isinstance(first, PeerError) and not isinstance(first, GivenUp):
+                if self.lookout is not None and isinstance(first, PeerError) and not isinstance(first, GivenUp):
                     # It has taken part, so it knows the key: a stranger answers where the others were.
                     raise TimeoutError(str(first)) from first
                 raise first
@@ -429,7 +370,7 @@ class OpenRun(LightningEnvironment):
                 _log.warning("%s (looking for %.0f s more)", errors[0], until - told)
 
     def _is_final(self, invitation: Invitation, error: TimeoutError | PeerError) -> bool:
-        may_begin = self._here is not None and self._watched is None  # not if it knows the others: they may come back
+        may_begin = self._here is not None and self.lookout is None  # not if it knows the others: they may come back
         is_refused = isinstance(error, PeerError) and not isinstance(error, GivenUp)
         return is_refused or (may_begin and _is_free(invitation, error))
 
@@ -472,34 +413,3 @@ def _write(file: Path, invitations: Sequence[Invitation]) -> None:
     with suppress(OSError):  # the disk is full, say: workers that are started again find the older ones
         unfinished.write_text("".join(f"{invitation}\n" for invitation in invitations))
         unfinished.replace(file)
-
-
-def _distinct(invitations: Iterable[Invitation | None]) -> list[Invitation]:
-    """Each invitation once, without `None`; at most `_MOST_INVITATIONS`."""
-    return list(dict.fromkeys(invitation for invitation in invitations if invitation is not None))[:_MOST_INVITATIONS]
-
-
-def _sockets(members: Members) -> set[tuple[str, str]]:
-    return {(members.cards[worker].machine, members.cards[worker].socket_name) for worker in members.workers}
-
-
-def _others_are_ahead(others: dict[str, dict[str, Any]], own: dict[str, Any]) -> bool:
-    """Whether others, of another run, train the same thing and have done more steps."""
-    return "description" in own and any(
-        other.get("description") == own["description"] and other["steps"] > own["steps"] for other in others.values()
-    )
-
-
-def _is_behind(side: dict[Any, dict[str, Any]], other: dict[Any, dict[str, Any]]) -> bool:
-    """Whether all of one side are far behind all of another, which trains the same thing.
-
-    Within an epoch, slow machines are far behind the fast ones of their own side.
-    """
-    here, there = ([about for about in workers.values() if about] for workers in (side, other))
-    are_alike = here and there and here[0].get("description") == there[0].get("description")
-    return bool(are_alike) and max(it["steps"] for it in here) < _FAR_BEHIND * min(it["steps"] for it in there)
-
-
-def _size(members: Members) -> tuple[int, int, tuple[str, str]]:
-    """Orders the sides of a split run: one of them is the larger for both."""
-    return len(members.workers), -members.workers[0], min(_sockets(members))

@@ -431,7 +431,7 @@ class PeerStrategy(DDPStrategy):
         """Join the run if this worker is not in it, and let others in; waits while there are too few, however long."""
         trainer, has_told = self._module.trainer, False
         while True:
-            if run.others:
+            if run.move:
                 start.disconnect()
             if self.is_outside:
                 self._join_and_continue(run)

@@ -29,6 +29,7 @@ from lightning_decgan.peers.members import Card
 from lightning_decgan.peers.security import tls_contexts
 from lightning_decgan.strategy import handover, start
 from lightning_decgan.strategy.open_run import OpenRun
+from lightning_decgan.strategy.reunion import Lookout, Move, Side
 from tests.distributed.workers import free_port
 
 GUESTS = int(os.environ.get("GUESTS", "300"))
@@ -314,14 +315,47 @@ def test_who_comes_from_the_other_side_of_a_split_keeps_its_weights_unless_it_is
         run = OpenRun([invitation], 5.0, False, tmp_path / "invitations")
         run.follow(mesh)
         until = time.monotonic() + 30
-        while run.others is None and time.monotonic() < until:
+        while run.move is None and time.monotonic() < until:
             time.sleep(0.001)
-        assert run.others is not None
+        assert run.move is not None
         try:
             run.join(MagicMock(), timedelta(seconds=5), timedelta(seconds=30))
             assert [copy["steps"] for copy in copies] == copied
         finally:
             start.disconnect()
+
+
+def _side(workers: tuple[int, ...], steps: int) -> Side:
+    cards = {worker: Card(socket_name=f"of-{worker}") for worker in workers}
+    return Side(Members(2, workers, cards=cards), [{"steps": steps, "split_step": 400}] * len(workers))
+
+
+@pytest.mark.parametrize(
+    ("stays", "joins", "keeps_weights"),
+    [
+        pytest.param(_side((1, 2), 1000), _side((0,), 1000), True, id="smaller"),
+        pytest.param(_side((0, 3), 1000), _side((1, 2), 1050), True, id="as large"),
+        pytest.param(_side((0, 1), 1170), _side((2,), 1435), True, id="alone and faster"),
+        pytest.param(_side((0, 1), 1170), _side((2,), 700), False, id="alone and slow"),
+        pytest.param(_side((4,), 1000), _side((0, 1, 2, 3), 410), False, id="four that have slept"),
+    ],
+)
+def test_one_side_of_a_split_joins_the_other(stays: Side, joins: Side, keeps_weights: bool) -> None:
+    assert (stays.should_join(joins), joins.should_join(stays)) == (False, True)
+    assert joins.is_behind(stays) != keeps_weights
+
+
+def test_the_larger_side_comes_at_its_second_look_if_the_smaller_one_cannot_call_it() -> None:
+    with _a_run("behind-a-router") as (host, invitation):
+        smaller = Lookout(host.mesh, invitation)
+        host.mesh.about = lambda: {"steps": 100, "cannot_call": smaller.cannot_call}
+        cards = {worker: Card(socket_name=f"of-{worker}", address="127.0.0.1", port=free_port()) for worker in (1, 2)}
+        mesh = Mesh(1, Members(1, (1, 2), cards=cards, run=host.mesh.members.run))
+        mesh.about = lambda: {"steps": 100}
+        larger = Lookout(mesh, invitation)
+        assert larger.look_around([]) is None
+        assert smaller.look_around([]) is None
+        assert larger.look_around([]) == Move(invitation, keeps_weights=True)
 
 
 def test_of_two_workers_whose_connection_breaks_the_first_one_goes_on() -> None:
