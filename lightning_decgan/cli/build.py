@@ -139,6 +139,13 @@ def check_numbers(config: DictConfig) -> None:
                 raise UsageError(str(error)) from error
 
 
+def silence_warnings(beginning: str) -> None:
+    """Leave out warnings that begin so, in this process and in the workers that it starts."""
+    beginning = re.split("[,:]", beginning)[0]  # these separate the parts of the variable
+    warnings.filterwarnings("ignore", re.escape(beginning))
+    os.environ["PYTHONWARNINGS"] = ",".join(filter(None, [f"ignore:{beginning}", os.environ.get("PYTHONWARNINGS")]))
+
+
 def _check_trainer(config: DictConfig) -> None:
     """Refuses what is set elsewhere, and a run that would end elsewhere than `steps` says, or before it begins."""
     for key, advice in _SET_ELSEWHERE.items():
@@ -235,6 +242,7 @@ def _check_amount(config: DictConfig, workers: int, callbacks: dict[str, Any]) -
             data.setup("fit")
         for warning in caught:
             log.warning("data: %s", warning.message)
+            silence_warnings(str(warning.message))  # the workers read the data again
         data.check_workers(workers)
         for name, callback in callbacks.items():
             if isinstance(callback, FidelityCallback):

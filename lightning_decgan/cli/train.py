@@ -28,7 +28,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.cli import run
 from lightning_decgan.cli.arguments import UsageError, one_line, usable_cores
-from lightning_decgan.cli.build import check_numbers, make_run
+from lightning_decgan.cli.build import check_numbers, make_run, silence_warnings
 from lightning_decgan.cli.config import command_line, config_dir, trained_steps
 from lightning_decgan.cli.own_images import with_recipe
 from lightning_decgan.cli.report import write_report
@@ -300,12 +300,11 @@ def _environment() -> Iterator[None]:
     if start_method is not None and start_method not in multiprocessing.get_all_start_methods():
         # In a process of Hydra's joblib launcher it is "loky", which processes started from there have never heard of
         multiprocessing.set_start_method("spawn", force=True)
-    # Workers inherit this: warnings of Lightning about torch, and about a resumed run's new folder
-    quiet = "ignore::FutureWarning:lightning.pytorch.utilities._pytree,ignore:The dirpath has changed from"
+    silence_warnings("The dirpath has changed from")  # a resumed run has a new folder
+    quiet = "ignore::FutureWarning:lightning.pytorch.utilities._pytree"  # of Lightning about torch
     os.environ["PYTHONWARNINGS"] = ",".join(filter(None, [quiet, os.environ.get("PYTHONWARNINGS")]))
     if "DECGAN_INVITATIONS" in os.environ:  # this process is a worker itself, and reads that only when it begins
         warnings.filterwarnings("ignore", category=FutureWarning, module=r"lightning\.pytorch\.utilities\._pytree")
-        warnings.filterwarnings("ignore", "The dirpath has changed from")
     # Lightning's guesses: loader processes, say, which make images in memory slower
     os.environ.setdefault("POSSIBLE_USER_WARNINGS", "off")
     os.environ["PYTHONSAFEPATH"] = "1"  # a socket.py among somebody's images must not take the place of Python's own

@@ -91,6 +91,13 @@ def test_a_folder_of_classes_trains_a_gan_that_knows_their_names(classes, decgan
     assert "class rare has another number than when" in ended.err
 
 
+def test_a_broken_image_is_named_once(decgan, tmp_path):
+    (paint(tmp_path / "photos", 120) / "7.png").write_text("broken")
+    ended = decgan("train", "data=photos", *GOSSIP, "~callbacks.fidelity", "hydra.run.dir=run", cwd=tmp_path)
+    assert ended.code == 0, ended.err
+    assert (ended.out + ended.err).count("left out 1 of 120 images that cannot be read: 7.png") == 1
+
+
 @pytest.mark.parametrize(
     ("folders", "line"),
     [
