@@ -390,7 +390,8 @@ class _Meeting(Mesh):
             answer = {"refusal": f"it speaks {versions}: install the same lightning_decgan everywhere"}
         elif purpose == "look":
             # Also one of this run: if it had left for the other side of a split, nobody here looks for it.
-            is_visitor = self.members.run and "run" in hello
+            members = self.members
+            is_visitor = members.run and "run" in hello and hello["card"]["socket_name"] not in members.sockets
             answer = self.ask_everybody({n: hello[n] for n in ("run", "card", "about")} if is_visitor else None)
             answer["card"] = vars(self._card)
         elif purpose == "invite":

@@ -95,6 +95,11 @@ class Members:
         return frozenset((*self.workers, *self.guests))
 
     @property
+    def sockets(self) -> set[str]:
+        """The workers' socket names. Unlike numbers, the two sides of a split never give the same to somebody new."""
+        return {self.cards[worker].socket_name for worker in self.workers}
+
+    @property
     def mark(self) -> int:
         """15 bits that tell lists of one number apart: two workers may each write the next one at the same moment."""
         return zlib.crc32(repr((self.workers, sorted(self.apart))).encode()) >> 17

@@ -42,11 +42,6 @@ class Side:
         """From what `Mesh.ask_everybody` returns."""
         return cls(Members.from_json(answer["members"]), [about for about in [*answer["about"].values()] if about])
 
-    @property
-    def sockets(self) -> set[str]:
-        """Tell workers apart where numbers do not: both sides may have given the same one to somebody new."""
-        return {self.members.cards[worker].socket_name for worker in self.members.workers}
-
     def is_behind(self, other: Side) -> bool:
         """Whether this side has done far fewer steps, and fewer batches since the split: it has slept, say."""
         # Within an epoch, slow machines are far behind the fast ones of their own side.
@@ -62,7 +57,7 @@ class Side:
         if self.is_behind(other):
             return True
         is_ahead = other.is_behind(self)
-        if has_waited or all(about.get("cannot_call") in self.sockets for about in other.abouts):
+        if has_waited or all(about.get("cannot_call") in self.members.sockets for about in other.abouts):
             # A single worker that has slept comes by itself, and must not set this one back.
             return not (is_ahead and len(other.members.workers) == 1)
         return not is_ahead and self._size < other._size
@@ -70,7 +65,7 @@ class Side:
     @property
     def _size(self) -> tuple[int, int, str]:
         """Of two sides, both take the same for the larger."""
-        return len(self.members.workers), -self.members.workers[0], min(self.sockets)
+        return len(self.members.workers), -self.members.workers[0], min(self.members.sockets)
 
 
 class Move(NamedTuple):
@@ -110,7 +105,7 @@ class Lookout:
             with suppress(PeerError, TimeoutError):
                 abouts = Side.of(self.mesh.ask_everybody()).abouts  # first: it may take two seconds
                 there, own = self._look_at(invitation), Side(self.mesh.members, abouts)
-                if there is None or there.sockets & own.sockets:
+                if there is None or there.members.sockets & own.members.sockets:
                     continue
                 if there.members.run == own.members.run:
                     has_seen = True

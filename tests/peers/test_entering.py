@@ -358,6 +358,16 @@ def test_the_larger_side_comes_at_its_second_look_if_the_smaller_one_cannot_call
         assert larger.look_around([]) == Move(invitation, keeps_weights=True)
 
 
+def test_who_looks_at_its_own_side_by_another_address_is_not_taken_for_one_behind_a_router() -> None:
+    with _a_run("own-side") as (host, invitation):
+        guest = enter(Place.of(invitation), timeout=5.0)
+        guest.entrance.take_part()
+        look(Place.of(invitation), 5.0, guest.mesh)
+        lookout = Lookout(host.mesh, invitation)
+        assert (lookout.look_around([]), lookout.cannot_call) == (None, None)
+        guest.mesh.close()
+
+
 def test_of_two_workers_whose_connection_breaks_the_first_one_goes_on() -> None:
     with _a_run("two-cut-apart") as (host, invitation):
         for _ in range(12):  # either may notice it first
