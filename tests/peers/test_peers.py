@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import io
-import json
 import math
 import os
 import random
 import resource
 import socket
-import ssl
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import redirect_stderr, suppress
+from contextlib import redirect_stderr
 from functools import partial
 
 import pytest
@@ -22,13 +20,13 @@ import torch
 import torch.distributed as dist
 from torch.distributed._functional_collectives import all_reduce
 
+from benchmarks.attack import attack_ports, record_a_greeting
 from lightning_decgan.gossip import Neighborhood
 from lightning_decgan.peers import GivenUp, PeerError, Place, WorkerLost, machine, meet, memory
 from lightning_decgan.peers.backend import make_default_group
 from lightning_decgan.peers.connection import Frame, Kind, ProtocolError, read_frame, write_frame
-from lightning_decgan.peers.greeting import VERSION, Reception, call
+from lightning_decgan.peers.greeting import Reception, call
 from lightning_decgan.peers.members import SILENT, Card
-from lightning_decgan.peers.security import tls_contexts
 from lightning_decgan.topology import Ring
 from tests.peers.crew import KEY, die, freeze, run
 
@@ -507,37 +505,6 @@ def test_an_error_in_one_workers_code_reaches_all():
         assert seconds <= 5
 
 
-def _record_a_greeting(port):
-    """What a true worker sends to another one from the first byte on."""
-    incoming, outgoing, sent = ssl.MemoryBIO(), ssl.MemoryBIO(), b""
-    stream, tls = socket.create_connection(("127.0.0.1", port)), tls_contexts(KEY)[1].wrap_bio(incoming, outgoing)
-    hello = {"version": VERSION, "worker": 1, "workers": 3, "card": {}, "purpose": "ask"}
-    hello |= {"pair": "0", "direction": "in"}
-    plain, other_end = socket.socketpair()
-    write_frame(plain, Frame(Kind.HELLO), json.dumps(hello).encode())
-    for step in (tls.do_handshake, lambda: tls.write(other_end.recv(1000))):
-        while True:
-            try:
-                step()
-                break
-            except ssl.SSLWantReadError:
-                stream.sendall(chunk := outgoing.read())
-                sent += chunk
-                incoming.write(stream.recv(1 << 16))
-    return sent + outgoing.read()
-
-
-def _attack(ports, recording):
-    """3,000 connections: a third says nothing, a third sends rubbish, a third repeats what a true worker has sent."""
-    messages = [b"", random.Random(0).randbytes(5_000), b"\xff" * 64, b"", recording, recording]
-    strangers = []
-    for number in range(3_000):
-        stranger = socket.create_connection(("127.0.0.1", ports[number % len(ports)]))
-        with suppress(OSError):  # the oldest are cut off while others still come
-            stranger.sendall(messages[number % len(messages)])
-        strangers = [*strangers[-300:], stranger]  # so many stay open
-
-
 def _average_among_strangers(mesh, collectives, swaps, attacked):
     ports = [card.port for card in mesh.members.cards.values()]
     others = [worker for worker in range(3) if worker != mesh.worker]
@@ -546,7 +513,8 @@ def _average_among_strangers(mesh, collectives, swaps, attacked):
     if attacked and mesh.worker == 1:
         with pytest.raises((PeerError, TimeoutError), match="key"):
             meet(Place(1, 2, "a run", "127.0.0.1", ports[0], key="not the key"), timeout=1, patience=2)
-        attack = ThreadPoolExecutor().submit(_attack, ports, _record_a_greeting(ports[0]))
+        addresses = [("127.0.0.1", port) for port in ports]
+        attack = ThreadPoolExecutor().submit(attack_ports, addresses, record_a_greeting(addresses[0], KEY))
     most_files = round = 0
     while collectives.gather_bytes(b"more" if round < 300 or (attack and not attack.done()) else b"").count(b"more"):
         for _ in range(10):
