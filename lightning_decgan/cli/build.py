@@ -10,6 +10,8 @@ import os
 import re
 import shlex
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -141,9 +143,22 @@ def check_numbers(config: DictConfig) -> None:
 
 def silence_warnings(beginning: str) -> None:
     """Leave out warnings that begin so, in this process and in the workers that it starts."""
-    beginning = re.split("[,:]", beginning)[0]  # these separate the parts of the variable
+    beginning = re.split("[,:\n]", beginning.strip())[0]  # the first two separate the parts of the variable
     warnings.filterwarnings("ignore", re.escape(beginning))
     os.environ["PYTHONWARNINGS"] = ",".join(filter(None, [f"ignore:{beginning}", os.environ.get("PYTHONWARNINGS")]))
+
+
+@contextmanager
+def warnings_logged_once() -> Iterator[None]:
+    """Log the warnings of the block, each in one line. Workers do not repeat them when they read the data again."""
+    try:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.filterwarnings("always", module="lightning_decgan")  # also in the next run of a sweep
+            yield
+    finally:
+        for message in dict.fromkeys(str(warning.message) for warning in caught):
+            log.warning("%s", message)
+            silence_warnings(message)
 
 
 def _check_trainer(config: DictConfig) -> None:
@@ -237,12 +252,7 @@ def _check_amount(config: DictConfig, workers: int, callbacks: dict[str, Any]) -
         return  # to read photographs may take minutes, and others can join only after this
     where = "data"
     try:
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            data.setup("fit")
-        for warning in caught:
-            log.warning("data: %s", warning.message)
-            silence_warnings(str(warning.message))  # the workers read the data again
+        data.setup("fit")
         data.check_workers(workers)
         for name, callback in callbacks.items():
             if isinstance(callback, FidelityCallback):

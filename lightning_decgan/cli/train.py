@@ -28,7 +28,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.cli import run
 from lightning_decgan.cli.arguments import UsageError, one_line, usable_cores
-from lightning_decgan.cli.build import check_numbers, make_run, silence_warnings
+from lightning_decgan.cli.build import check_numbers, make_run, silence_warnings, warnings_logged_once
 from lightning_decgan.cli.config import command_line, config_dir, trained_steps
 from lightning_decgan.cli.own_images import with_recipe
 from lightning_decgan.cli.report import write_report
@@ -142,7 +142,8 @@ def train(config: DictConfig) -> dict[str, Any] | None:
             os.environ.setdefault("OMP_NUM_THREADS", str(max(cores // config.workers, 1)))
             torch.set_num_threads(min(torch.get_num_threads(), cores))
         seed_everything(config.seed, workers=True, verbose=False)
-        trainer, model, datamodule = make_run(config)
+        with warnings_logged_once():
+            trainer, model, datamodule = make_run(config)
         run_dir = claim_folder(config)
         if "DECGAN_INVITATIONS" in os.environ:
             _note_folder(run_dir)

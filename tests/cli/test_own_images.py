@@ -2,6 +2,8 @@
 
 import shlex
 import shutil
+import subprocess
+import sys
 
 import numpy as np
 import pytest
@@ -91,11 +93,13 @@ def test_a_folder_of_classes_trains_a_gan_that_knows_their_names(classes, decgan
     assert "class rare has another number than when" in ended.err
 
 
-def test_a_broken_image_is_named_once(decgan, tmp_path):
-    (paint(tmp_path / "photos", 120) / "7.png").write_text("broken")
-    ended = decgan("train", "data=photos", *GOSSIP, "~callbacks.fidelity", "hydra.run.dir=run", cwd=tmp_path)
-    assert ended.code == 0, ended.err
-    assert (ended.out + ended.err).count("left out 1 of 120 images that cannot be read: 7.png") == 1
+def test_a_broken_image_is_named_once(tmp_path):
+    paint(tmp_path / "photos" / "a", 160)
+    (paint(tmp_path / "photos" / "b", 170) / "7.png").write_text("broken")
+    # A process of its own: here pytest would take the warnings.
+    command = [sys.executable, "-m", "lightning_decgan.cli.main", "train", "data=photos", *GOSSIP, "callbacks=default"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=300)
+    assert (ended.stdout + ended.stderr).count("left out 1 of 330 images that cannot be read: b/7.png") == 1
 
 
 @pytest.mark.parametrize(
