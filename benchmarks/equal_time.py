@@ -5,7 +5,7 @@
 
 Four workers train on coloured letters in several fonts, five classes, as by `decgan train data=letters`. A short run
 first finds out how many steps fit into the time, because the learning rate falls to zero at the last step. The picture
-shows what each network draws.
+shows what each network draws; look at it too, as the score hardly notices when all images of a class are alike.
 """
 
 from __future__ import annotations
