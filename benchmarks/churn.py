@@ -2,10 +2,10 @@
 
     python benchmarks/churn.py --minutes 10 --seeds 10
     python benchmarks/churn.py --minutes 3 --seeds 3 --machines 4    # so few that the processors keep up
-    python benchmarks/churn.py --parameters 200000 --step-seconds 0.3    # so small that several can run side by side
+    python benchmarks/churn.py --parameters 20000 --step-seconds 0.3 --side-by-side    # all seeds at once, not timed
 
-Machines on a network, each with one worker of a run that others can join. Every five seconds something happens:
-a worker is killed, frozen, sent away, or comes (back); the network is split, the way between two is cut, or all heals.
+Machines on a network, each with one worker of a run that others can join. All begin. Every five seconds a worker is
+killed, frozen, sent away, or comes back; or the network is split, the way between two is cut, or all heals.
 For every seed must hold: nobody hangs or crashes; all who are there in the end have the same step and the same model;
 and while nothing is learned, their mean does not move. The picture shows who was there. Needs root, for the network.
 
@@ -26,6 +26,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -46,6 +47,7 @@ QUIET_STEPS = 150
 BETWEEN_SECONDS = 5.0
 TIMEOUT_SECONDS = 4.0  # after which a silent worker is given up
 PORT = 7117
+_JOINS = 3  # to come back is so many times as likely as to leave, so that most machines are there
 HAS_LEFT, COMES_BACK = (0, -signal.SIGTERM, 128 + signal.SIGTERM), (-signal.SIGKILL, JOINS_AGAIN)  # exit codes
 
 
@@ -119,9 +121,9 @@ def give_way(niceness: int) -> None:
             os.setpriority(os.PRIO_PROCESS, int(thread), niceness)
 
 
-def work(invitations: str, may_begin: bool, diary: str, steps: int, *settings: Any) -> None:
+def work(invitations: str, may_begin: bool, diary: str, is_timed: bool, steps: int, *settings: Any) -> None:
     """One worker's life."""
-    give_way(19)
+    give_way(19 if is_timed else 0)
     os.environ |= {"DECGAN_INVITATIONS": invitations, "DECGAN_WAIT": "60", "LOCAL_RANK": "0"}
     if may_begin:
         os.environ["DECGAN_MAY_BEGIN"] = "1"
@@ -131,10 +133,10 @@ def work(invitations: str, may_begin: bool, diary: str, steps: int, *settings: A
 
 
 class Machines:
-    """Machines on a network, and what is done to them; `walk` are the arguments of the module that they train."""
+    """Machines on a network, and what is done to them; `settings` are the last arguments of `work`."""
 
-    def __init__(self, count: int, network: ShapedNetwork, folder: Path, walk: Sequence[Any]) -> None:
-        self._all, self._network, self._folder, self._walk = range(count), network, folder, walk
+    def __init__(self, count: int, network: ShapedNetwork, folder: Path, settings: Sequence[Any]) -> None:
+        self._all, self._network, self._folder, self._settings = range(count), network, folder, settings
         self.processes: dict[int, Any] = {}
         self.events: list[tuple[float, str, int]] = []
         self.crashed: list[int] = []
@@ -149,13 +151,13 @@ class Machines:
         if not file.exists():
             file.write_text(f"{Invitation(self._network.address(0), PORT, 'key')}\n")
         diary = str(self._folder / f"diary-{machine}")
-        arguments = (str(file), machine == 0, diary, *self._walk)
+        arguments = (str(file), machine == 0, diary, *self._settings)
         self.processes[machine] = start_process(work, arguments, self._network.namespace(machine))
 
     def happen(self, draw: random.Random) -> str:
         """Do something to the run, of which at least two workers stay."""
         there = [m for m, process in self.processes.items() if process.is_alive() and m not in self._frozen]
-        choices = ["join"] if len(there) < len(self._all) else []
+        choices = ["join"] * _JOINS * (len(self._all) - len(there) - len(self._frozen))
         training = [m for m in there if self._trains(m)]  # others have yet to enter
         if len(training) > 2:
             choices += ["kill", "freeze briefly", "freeze", "leave"]
@@ -164,9 +166,8 @@ class Machines:
             return "nothing"
         what, machine = draw.choice(choices), draw.choice(training or there)
         if what == "join":
-            machine = draw.choice([m for m in self._all if m not in there and m not in self._frozen] or [machine])
-            if machine not in there:
-                self.start(machine)
+            machine = draw.choice([m for m in self._all if m not in there and m not in self._frozen])
+            self.start(machine)
         elif what == "kill":
             os.kill(self.processes[machine].pid, signal.SIGKILL)
         elif what == "leave":
@@ -217,10 +218,11 @@ def read(folder: Path) -> dict[int, list[dict[str, Any]]]:
 def measure(case: Result) -> Result:
     """One seed."""
     draw, steps = random.Random(case["seed"]), int(case["minutes"] * 60 / case["step_seconds"] / 1.2) + QUIET_STEPS
-    walk = steps, case["parameters"], case["step_seconds"]
+    settings = not case["side_by_side"], steps, case["parameters"], case["step_seconds"]
     with tempfile.TemporaryDirectory() as name, ShapedNetwork(case["machines"], case["mbit"], 1) as network:
-        folder, machines = Path(name), Machines(case["machines"], network, Path(name), walk)
-        machines.start(0)
+        folder, machines = Path(name), Machines(case["machines"], network, Path(name), settings)
+        for machine in range(case["machines"]):
+            machines.start(machine)
         next_event, is_calm, until = time.monotonic() + 10, False, time.monotonic() + case["minutes"] * 150 + 240
         while any(process.is_alive() for process in machines.processes.values()) and time.monotonic() < until:
             time.sleep(0.1)
@@ -287,12 +289,20 @@ def judge(
         "events": events,
         "moved": moved,
         "workers": len(ends),
+        "training": training_on_average(diaries, events),
         "steps": {
             kind: [statistics.median(step for step, _ in steps), *map(max, zip(*steps, strict=True))]
             for kind, steps in longest.items()
         },
         "presence": presence,
     }
+
+
+def training_on_average(diaries: dict[int, list[dict[str, Any]]], events: list[tuple[float, str, int]]) -> float:
+    """How many machines have finished a batch in the five seconds after an event."""
+    moments = [[line["time"] for line in lines if line["what"] == "batch"] for lines in diaries.values()]
+    trained = [any(0 < moment - when < BETWEEN_SECONDS for moment in its) for when, _, _ in events for its in moments]
+    return sum(trained) / max(len(events), 1)
 
 
 _MOST_NAMED = 100  # events: there is no room for more names
@@ -319,7 +329,20 @@ def draw_story(results: list[Result], path: Path) -> None:
 
 
 def table(results: list[Result]) -> str:
-    """A row for each kind of event."""
+    """A row for each kind of event; if steps were not timed, for each seed."""
+    held = f"{sum(not result['broken'] for result in results)} of {len(results)} seeds held.\n\n"
+    if results[0]["side_by_side"]:
+        rows = [
+            [
+                str(one["seed"]),
+                str(len(one["events"])),
+                f"{one['training']:.1f}",
+                str(one["workers"]),
+                f"{one['moved']:.0e}",
+            ]
+            for one in results
+        ]
+        return held + markdown_table(["seed", "events", "training on average", "at the end", "the mean moved by"], rows)
     kinds = sorted({kind for result in results for kind in result["steps"]})
     rows = []
     for kind in kinds:
@@ -327,8 +350,7 @@ def table(results: list[Result]) -> str:
         count = sum(what == kind for result in results for _, what, _ in result["events"])
         seconds = statistics.median(median for median, *_ in mine), max(m[1] for m in mine), max(m[2] for m in mine)
         rows.append([kind, str(count), *(f"{1e3 * value:.0f}" for value in seconds)])
-    held = sum(not result["broken"] for result in results)
-    return f"{held} of {len(results)} seeds held.\n\n" + markdown_table(
+    return held + markdown_table(
         ["after", "events", "median step (ms)", "longest step (ms)", "the same on processors of its own (ms)"], rows
     )
 
@@ -343,11 +365,17 @@ def main() -> int:
     parser.add_argument("--mbit", type=int, default=1000, help="a second, of each machine's line")
     parser.add_argument("--parameters", type=int, default=2_750_000, help="of the model; by default 11 MB")
     parser.add_argument("--step-seconds", type=float, default=0.1)
+    parser.add_argument("--side-by-side", action="store_true", help="run all seeds at once, and time nothing")
     options = parser.parse_args()
-    settings = {name: getattr(options, name) for name in ("minutes", "machines", "mbit", "parameters", "step_seconds")}
+    names = "minutes", "machines", "mbit", "parameters", "step_seconds", "side_by_side"
+    settings = {name: getattr(options, name) for name in names}
     seeds = range(options.first_seed, options.first_seed + options.seeds)
     cases = [{"seed": seed, **settings} for seed in seeds]
-    results = measure_all(cases, measure, options, *settings)
+    with ThreadPoolExecutor(len(cases)) as pool:
+        begun = {case["seed"]: pool.submit(measure, case) for case in cases if options.side_by_side}
+        results = measure_all(
+            cases, lambda case: begun[case["seed"]].result() if begun else measure(case), options, *settings
+        )
     for result in results:
         for problem in result["broken"]:
             print(f"seed {result['seed']}: {problem}", file=sys.stderr)

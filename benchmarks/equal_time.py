@@ -4,14 +4,18 @@
     python benchmarks/equal_time.py --size 128 --networks DCGAN R3GAN SAGAN --seconds 3600
 
 Four workers train on coloured letters in several fonts, five classes, as by `decgan train data=letters`. A short run
-first finds out how many steps fit into the time, because the learning rate falls to zero at the last step. The picture
-shows what each network draws; look at it too, as the score hardly notices when all images of a class are alike.
+first finds out how many steps fit into the time, because the learning rate falls to zero at the last step.
+
+The score is the Frechet distance of DINOv2's features, which needs the extra `hub`. A classifier of the five letters
+would hardly notice when all images of a class are alike. Variety says by how much the pixels of a class differ from
+image to image, compared with the data: near 0 for one picture a class, about 1 as in the data.
 """
 
 from __future__ import annotations
 
 import argparse
 import colorsys
+import json
 import random
 import tempfile
 from collections.abc import Sequence
@@ -19,10 +23,14 @@ from operator import itemgetter
 from pathlib import Path
 
 import matplotlib
+import numpy as np
+import torch
 from harness import Result, make_parser, markdown_table, measure_all, write_report
 from matplotlib.figure import Figure
 from PIL import Image, ImageDraw, ImageFont
 
+from lightning_decgan import load_generator
+from lightning_decgan.cli import evaluate
 from lightning_decgan.cli.config import compose
 from lightning_decgan.cli.train import train
 
@@ -31,11 +39,14 @@ NETWORKS = {
     "R3GAN": "model=r3gan_small loss=relativistic_pairing lr=2e-3",
     "R3GAN, lazy": "model=r3gan_small loss=relativistic_pairing lr=2e-3 model.penalty_every_steps=4"
     " model.penalty_weight=0.5",
+    "R3GAN, lazy, weight 2": "model=r3gan_small loss=relativistic_pairing lr=1e-3 model.penalty_every_steps=4"
+    " model.penalty_weight=2",
     "ResNet": "model=resnet_spectral loss=hinge lr=1e-3 model.generator.width=32 model.discriminator.width=32",
     "SAGAN": "model=sagan loss=hinge lr=1e-3",
 }
 """What is typed behind `decgan train data=letters`."""
 LETTERS, IMAGES, TRIAL_STEPS = "ABEKS", 3000, 80
+SAMPLES = 300  # as many as are held back from training
 
 
 def draw_letters(folder: Path, size: int) -> None:
@@ -57,25 +68,45 @@ def draw_letters(folder: Path, size: int) -> None:
         image.save(folder / letter / f"{number}.png")
 
 
-def run(network: str, steps: int, callbacks: str, options: argparse.Namespace, folder: Path) -> Result:
-    """Train a network for so many steps; returns the run's summary."""
+def run(network: str, steps: int, options: argparse.Namespace, folder: Path) -> tuple[Path, Result]:
+    """Train a network for so many steps; returns the run's folder and summary."""
     words = f"image_size={options.size} workers={options.workers} steps={steps} validate_every_steps={steps}"
-    words += f" callbacks={callbacks} logger=none trainer.num_sanity_val_steps=0 {NETWORKS[network]}"
-    summary = train(compose([f"data={folder / 'letters'}", *words.split()], tempfile.mkdtemp(dir=folder)))
+    words += f" logger=none trainer.num_sanity_val_steps=0 {NETWORKS[network]}"
+    its_folder = tempfile.mkdtemp(dir=folder)
+    summary = train(compose([f"data={folder / 'letters'}", *words.split()], its_folder))
     assert summary is not None
-    return summary
+    return Path(its_folder), summary
 
 
 def steps_in_time(network: str, options: argparse.Namespace, folder: Path) -> int:
     """How many steps of a network fit into the time."""
-    trial = run(network, max(2, TRIAL_STEPS * 32 // options.size), "no_scores", options, folder)
+    _, trial = run(network, max(2, TRIAL_STEPS * 32 // options.size), options, folder)
     return max(1, round(options.seconds * trial["steps"] / (trial["seconds"] - trial["validation_seconds"])))
+
+
+def score(trained: Path, features: str) -> float:
+    """The Frechet distance that `decgan evaluate` finds."""
+    file = trained / "scores.json"
+    evaluate.main([str(trained), "--features", features, "--samples", str(SAMPLES), "--json", str(file)])
+    return float(json.loads(file.read_text())["scores"]["frechet_distance"])
+
+
+def variety(trained: Path, letters: Path) -> float:
+    """The standard deviation of a pixel within a class: that of samples, divided by that of the data."""
+    generator, count = load_generator(trained), SAMPLES // len(LETTERS)
+    latents = torch.randn(count, generator.latent_dim, generator=torch.Generator().manual_seed(0))
+    drawn = real = 0.0
+    for label, letter in enumerate(sorted(LETTERS)):
+        drawn += float(generator(latents, torch.full((count,), label)).std(0).mean())
+        images = np.stack([Image.open(file) for file in sorted((letters / letter).iterdir())[:count]])
+        real += float(images.std(0, ddof=1).mean()) / 127.5  # samples are in [-1, 1]
+    return drawn / real
 
 
 def table(results: Sequence[Result]) -> str:
     """A row for each network."""
-    rows = [[one["network"], str(one["steps"]), f"{one['score']:.3g}"] for one in results]
-    return markdown_table(["network", "steps", "Frechet distance"], rows)
+    rows = [[one["network"], str(one["steps"]), f"{one['score']:,.0f}", f"{one['variety']:.2f}"] for one in results]
+    return markdown_table(["network", "steps", "Frechet distance", "variety"], rows)
 
 
 def draw(results: Sequence[Result], folder: Path, path: Path) -> None:
@@ -86,7 +117,7 @@ def draw(results: Sequence[Result], folder: Path, path: Path) -> None:
     figure = Figure(figsize=(3 * len(shown), 2.1), layout="constrained")
     for axis, one in zip(figure.subplots(1, len(shown), squeeze=False)[0], shown, strict=True):
         axis.imshow(Image.open(folder / f"{one['network']}.png"))
-        axis.set_title(f"{one['network']}: {one['score']:.3g}", fontsize=10)
+        axis.set_title(f"{one['network']}: {one['score']:,.0f}", fontsize=10)
         axis.set_axis_off()
     figure.savefig(path, dpi=110)
 
@@ -98,6 +129,7 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=32, help="of the images, in pixels")
     parser.add_argument("--seconds", type=float, default=240, help="of each training")
     parser.add_argument("--workers", type=int, default=4)
+    parser.add_argument("--features", default="facebook/dinov2-small", help="as for decgan evaluate")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -105,12 +137,14 @@ def main() -> None:
 
         def measure(case: Result) -> Result:
             network = case["network"]
-            summary = run(network, steps_in_time(network, options, folder), "default", options, folder)
+            trained, summary = run(network, steps_in_time(network, options, folder), options, folder)
             Path(summary["last_sample_grid"]).rename(folder / f"{network}.png")
-            return {"steps": summary["steps"], "score": summary["scores"]["frechet_distance"]}
+            scores = {"score": score(trained, options.features), "variety": variety(trained, folder / "letters")}
+            return {"steps": summary["steps"], "seconds": round(summary["seconds"]), **scores}
 
         cases = [{"network": network} for network in options.networks]
-        results = sorted(measure_all(cases, measure, options, "size", "seconds", "workers"), key=itemgetter("score"))
+        results = measure_all(cases, measure, options, "size", "seconds", "workers", "features")
+        results.sort(key=itemgetter("score"))
         write_report(table(results), options)
         draw(results, folder, options.output / f"{options.name}.png")
 

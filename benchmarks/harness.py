@@ -43,7 +43,7 @@ os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # of the workers: nodes o
 _CONTEXT = multiprocessing.get_context("forkserver")
 # Imported once: a worker then starts in a fraction of a second.
 _CONTEXT.set_forkserver_preload(
-    ["lightning.pytorch", "lightning_decgan.strategy.gossip_strategy", "lightning_decgan.gan"]
+    ["lightning.pytorch", "lightning_decgan.strategy.gossip_strategy", "lightning_decgan.gan", "networkx"]
 )
 
 

@@ -24,6 +24,7 @@ import shutil
 import struct
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -131,7 +132,7 @@ class ShapedNetwork:
         self._undo.callback(_ip, "netns", "del", name, check=False)
         device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
         self._undo.callback(os.close, device)
-        label = f"s{os.getpid()}n{node}"
+        label = f"s{threading.get_native_id()}n{node}"  # until it has moved; threads may make networks at once
         fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", label.encode(), _IFF_TUN | _IFF_NO_PI | _IFF_VNET_HDR))
         # One read then moves up to 64 KB, which the kernel would cut into packets only on real wires.
         fcntl.ioctl(device, _TUNSETOFFLOAD, _TUN_F_CSUM | _TUN_F_TSO4)
