@@ -317,10 +317,14 @@ class OpenRun(LightningEnvironment):
         """Look for other sides of the run. In a thread, as a look at a machine that is gone takes seconds."""
         while self.lookout is lookout and self.move is None:
             time.sleep(_LOOK_SECONDS)
-            if not threading.main_thread().is_alive():
-                return  # Python is ending, and starts no threads any more
             self._tell_progress(lookout.mesh)
-            if (move := lookout.look_around(self._invitations)) and self.lookout is lookout:
+            try:
+                move = lookout.look_around(self._invitations)
+            except RuntimeError as error:
+                if "interpreter shutdown" in str(error):  # Python is ending, and starts no threads any more
+                    return
+                raise
+            if move and self.lookout is lookout:
                 self.move, lookout.mesh.about = move, dict  # nobody should come here any more
                 return
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import os
 import socket
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -409,3 +411,33 @@ def test_many_guests_leave_nothing_behind() -> None:
         after = held()
         assert len(host.mesh.members.to_json()) < 20_000
     assert all(later <= earlier * 1.02 + 1 for earlier, later in zip(before, after, strict=True)), (before, after)
+
+
+ENDS_DURING_A_LOOK = """
+import atexit, pathlib, sys, threading, time
+from lightning_decgan.invitation import Invitation
+from lightning_decgan.peers import Place, meet
+from lightning_decgan.strategy.open_run import OpenRun
+from lightning_decgan.strategy.reunion import Lookout
+
+looks, ends, look_around = threading.Event(), threading.Event(), Lookout.look_around
+
+def late(*arguments):
+    looks.set()
+    ends.wait()
+    return look_around(*arguments)
+
+Lookout.look_around = late
+here, lost = (Invitation("127.0.0.1", int(port), "key") for port in sys.argv[1:3])
+peers = meet(Place.of(here, 0))
+OpenRun([here, lost], 5.0, False, pathlib.Path(sys.argv[3])).follow(peers.mesh)
+assert looks.wait(60)
+atexit.register(lambda: ends.set() or time.sleep(1))  # as when it says goodbye
+"""
+
+
+@pytest.mark.processes
+def test_a_worker_that_ends_while_it_looks_for_lost_ones_prints_no_traceback(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", ENDS_DURING_A_LOOK, str(free_port()), str(free_port()), str(tmp_path / "known")]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+    assert "Traceback" not in ended.stderr
