@@ -2,7 +2,7 @@
 
     python benchmarks/churn.py --minutes 10 --seeds 10
     python benchmarks/churn.py --minutes 3 --seeds 3 --machines 4    # so few that the processors keep up
-    python benchmarks/churn.py --parameters 20000 --step-seconds 0.3 --side-by-side    # all seeds at once, not timed
+    python benchmarks/churn.py --parameters 20000 --step-seconds 0.4 --at-once 5    # five seeds side by side, not timed
 
 Machines on a network, each with one worker of a run that others can join. All begin. Every five seconds a worker is
 killed, frozen, sent away, or comes back; or the network is split, the way between two is cut, or all heals.
@@ -15,6 +15,7 @@ was ready to compute while others had them.
 
 from __future__ import annotations
 
+import gc
 import itertools
 import json
 import math
@@ -43,7 +44,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.invitation import JOINS_AGAIN, Invitation
 
-QUIET_STEPS = 150
+CALM_STEPS, QUIET_STEPS = 200, 150  # after the last event; then nothing is learned any more
 BETWEEN_SECONDS = 5.0
 TIMEOUT_SECONDS = 4.0  # after which a silent worker is given up
 PORT = 7117
@@ -123,8 +124,11 @@ def give_way(niceness: int) -> None:
 
 def work(invitations: str, may_begin: bool, diary: str, is_timed: bool, steps: int, *settings: Any) -> None:
     """One worker's life."""
-    give_way(19 if is_timed else 0)
-    os.environ |= {"DECGAN_INVITATIONS": invitations, "DECGAN_WAIT": "60", "LOCAL_RANK": "0"}
+    if is_timed:
+        give_way(19)
+    else:
+        gc.freeze()  # or a collection would copy all that this process shares with the fork server
+    os.environ |= {"DECGAN_INVITATIONS": invitations, "DECGAN_WAIT": "600", "LOCAL_RANK": "0"}
     if may_begin:
         os.environ["DECGAN_MAY_BEGIN"] = "1"
     strategy = DecentralizedGossipStrategy(timeout=timedelta(seconds=TIMEOUT_SECONDS))
@@ -217,17 +221,21 @@ def read(folder: Path) -> dict[int, list[dict[str, Any]]]:
 
 def measure(case: Result) -> Result:
     """One seed."""
-    draw, steps = random.Random(case["seed"]), int(case["minutes"] * 60 / case["step_seconds"] / 1.2) + QUIET_STEPS
-    settings = not case["side_by_side"], steps, case["parameters"], case["step_seconds"]
+    draw, stormy_steps = random.Random(case["seed"]), int(case["minutes"] * 60 / case["step_seconds"])
+    steps = stormy_steps + CALM_STEPS + QUIET_STEPS
+    settings = case["at_once"] == 1, steps, case["parameters"], case["step_seconds"]
     with tempfile.TemporaryDirectory() as name, ShapedNetwork(case["machines"], case["mbit"], 1) as network:
         folder, machines = Path(name), Machines(case["machines"], network, Path(name), settings)
         for machine in range(case["machines"]):
             machines.start(machine)
-        next_event, is_calm, until = time.monotonic() + 10, False, time.monotonic() + case["minutes"] * 150 + 240
+        next_event, is_calm, until = 0.0, False, time.monotonic() + 2.5 * steps * case["step_seconds"] + 120
         while any(process.is_alive() for process in machines.processes.values()) and time.monotonic() < until:
             time.sleep(0.1)
-            at = max((lines[-1]["step"] for lines in read_ends(folder)), default=0)
-            if at < steps - QUIET_STEPS - 200:
+            ends = read_ends(folder)
+            at = max((lines[-1]["step"] for lines in ends), default=0)
+            if len(ends) < case["machines"]:  # some have yet to begin
+                next_event = time.monotonic() + BETWEEN_SECONDS
+            elif at < stormy_steps:
                 machines.look_after()
                 if time.monotonic() > next_event:
                     next_event += BETWEEN_SECONDS
@@ -331,7 +339,7 @@ def draw_story(results: list[Result], path: Path) -> None:
 def table(results: list[Result]) -> str:
     """A row for each kind of event; if steps were not timed, for each seed."""
     held = f"{sum(not result['broken'] for result in results)} of {len(results)} seeds held.\n\n"
-    if results[0]["side_by_side"]:
+    if results[0]["at_once"] > 1:
         rows = [
             [
                 str(one["seed"]),
@@ -365,14 +373,16 @@ def main() -> int:
     parser.add_argument("--mbit", type=int, default=1000, help="a second, of each machine's line")
     parser.add_argument("--parameters", type=int, default=2_750_000, help="of the model; by default 11 MB")
     parser.add_argument("--step-seconds", type=float, default=0.1)
-    parser.add_argument("--side-by-side", action="store_true", help="run all seeds at once, and time nothing")
+    parser.add_argument(
+        "--at-once", type=int, default=1, help="seeds side by side; with more than one nothing is timed"
+    )
     options = parser.parse_args()
-    names = "minutes", "machines", "mbit", "parameters", "step_seconds", "side_by_side"
+    names = "minutes", "machines", "mbit", "parameters", "step_seconds", "at_once"
     settings = {name: getattr(options, name) for name in names}
     seeds = range(options.first_seed, options.first_seed + options.seeds)
     cases = [{"seed": seed, **settings} for seed in seeds]
-    with ThreadPoolExecutor(len(cases)) as pool:
-        begun = {case["seed"]: pool.submit(measure, case) for case in cases if options.side_by_side}
+    with ThreadPoolExecutor(options.at_once) as pool:
+        begun = {case["seed"]: pool.submit(measure, case) for case in cases if options.at_once > 1}
         results = measure_all(
             cases, lambda case: begun[case["seed"]].result() if begun else measure(case), options, *settings
         )
