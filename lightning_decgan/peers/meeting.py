@@ -158,7 +158,7 @@ def look(place: Place, seconds: float = 10.0, lost_by: Mesh | None = None) -> di
     tls = tls_contexts(place.key)[1]
     hello: dict[str, Any] = {"purpose": "look"}
     if lost_by is not None:
-        members = lost_by.members
+        members = lost_by.newest_members()
         card = members.cards[lost_by.worker]
         # An address of this machine alone says nothing to others: they get the one that it has on the way.
         card = replace(card, address="" if _is_loopback(card.address) else card.address)

@@ -370,6 +370,13 @@ def test_who_looks_at_its_own_side_by_another_address_is_not_taken_for_one_behin
         guest.mesh.close()
 
 
+def test_a_worker_that_was_given_up_and_forgotten_looks_for_nobody() -> None:
+    with _a_run("forgotten") as (_, invitation):
+        mesh = Mesh(1, Members(1, (0, 1), cards={0: Card(socket_name="first"), 1: Card(socket_name="second")}))
+        mesh.adopt(Members(60, (0,), cards={0: Card(socket_name="first")}))
+        assert Lookout(mesh, invitation).look_around([]) is None
+
+
 def test_of_two_workers_whose_connection_breaks_the_first_one_goes_on() -> None:
     with _a_run("two-cut-apart") as (host, invitation):
         for _ in range(12):  # either may notice it first
