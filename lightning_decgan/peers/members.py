@@ -158,6 +158,20 @@ class Members:
         direct = {other for other in self.workers if not self.are_apart(worker, other)}
         return {other for other in self.workers if all(self.are_apart(other, between) for between in direct)}
 
+    def within_reach(self, worker: int) -> Members:
+        """This list or a later one, without those whom some cannot reach; of two who cannot, this worker stays.
+
+        Example:
+            >>> Members(1, (1, 2, 3), apart=frozenset({(1, 2), (1, 3)})).within_reach(2).workers
+            (2, 3)
+        """
+        reason = f"{SILENT} all of the others"
+        for one in sorted(self.workers, key=lambda other: other != worker):
+            if unreachable := self.unreachable_from(one):
+                return self.without(dict.fromkeys(unreachable, reason)).within_reach(worker)
+        alone = [guest for guest in self.guests if all(self.are_apart(guest, other) for other in self.workers)]
+        return self.without(dict.fromkeys(alone, reason)) if alone else self
+
     def to_json(self) -> bytes:
         """The list as it travels."""
         fields = {**vars(self), "apart": sorted(self.apart), "cards": {w: vars(card) for w, card in self.cards.items()}}

@@ -353,6 +353,7 @@ class Mesh:
 
     def publish(self, members: Members) -> None:
         """Go by this list, and send it to all who are on it, or can still hear that they are not."""
+        members = members.within_reach(self.worker)  # whoever is gone may have passed on the messages of others
         with self.changed:
             others = (self.members.everybody | members.everybody | self.connections.keys()) - {self.worker}
             self.adopt(members)  # first: whoever is gone passes no messages on
@@ -492,13 +493,6 @@ class Mesh:
             return
         members = self.members.parted(apart) if apart else self.members
         members = members.without(gone) if gone else members
-        # Whoever was lost may have passed on the messages of others.
-        reason = f"{SILENT} all of the others"
-        for worker in (self.worker, *members.workers):
-            if worker in members.workers and (unreachable := members.unreachable_from(worker)):
-                members = members.without(dict.fromkeys(unreachable, reason))
-        if alone := [g for g in members.guests if all(members.are_apart(g, worker) for worker in members.workers)]:
-            members = members.without(dict.fromkeys(alone, reason))
         if members is not self.members:  # once: on a list in between, some might not reach each other
             self.publish(members)
 

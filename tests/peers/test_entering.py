@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import io
+import itertools
 import os
+import random
 import socket
 import subprocess
 import sys
@@ -32,6 +34,7 @@ from lightning_decgan.peers.security import tls_contexts
 from lightning_decgan.strategy import handover, start
 from lightning_decgan.strategy.open_run import OpenRun
 from lightning_decgan.strategy.reunion import Lookout, Move, Side
+from lightning_decgan.topology import Ring, rebuild
 from tests.distributed.workers import free_port
 
 GUESTS = int(os.environ.get("GUESTS", "300"))
@@ -375,6 +378,23 @@ def test_a_worker_that_was_given_up_and_forgotten_looks_for_nobody() -> None:
         mesh = Mesh(1, Members(1, (0, 1), cards={0: Card(socket_name="first"), 1: Card(socket_name="second")}))
         mesh.adopt(Members(60, (0,), cards={0: Card(socket_name="first")}))
         assert Lookout(mesh, invitation).look_around([]) is None
+
+
+def test_a_list_of_somebody_who_has_not_heard_of_a_loss_leaves_nobody_on_it_whom_only_the_lost_one_reached() -> None:
+    mesh = Mesh(0, Members(5, (0, 2, 3), gone={1: "it has not answered"}))
+    mesh.adopt(Members(6, (0, 1, 2, 3), apart=frozenset({(0, 3), (2, 3)})), source=2)
+    assert mesh.members.workers == (0, 2)
+
+
+def test_whichever_ways_are_cut_the_workers_of_the_next_list_can_gossip() -> None:
+    draw, pairs = random.Random(0), list(itertools.combinations(range(8), 2))
+    for _ in range(300):
+        mesh = Mesh(worker := draw.randrange(8), Members(1, tuple(range(8))))
+        mesh.report(apart=draw.sample(pairs, draw.randrange(12, 24)))
+        members = mesh.members
+        assert worker in members.workers
+        assert not any(map(members.unreachable_from, members.workers))
+        assert rebuild(Ring(8), members.workers, members.apart).workers == len(members.workers)
 
 
 def test_of_two_workers_whose_connection_breaks_the_first_one_goes_on() -> None:
