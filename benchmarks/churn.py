@@ -7,7 +7,8 @@
 Machines on a network, each with one worker of a run that others can join. All begin. Every five seconds a worker is
 killed, frozen, sent away, or comes back; or the network is split, the way between two is cut, or all heals.
 For every seed must hold: nobody hangs or crashes; all who are there in the end have the same step and the same model;
-and while nothing is learned, their mean does not move. The picture shows who was there. Needs root, for the network.
+and in an epoch in which nobody comes or goes, their mean moves by the mean of their own steps and nothing else. The
+picture shows who was there. Needs root, for the network.
 
 All machines share this one's processors. "On processors of its own" is a step less the time in which its main thread
 was ready to compute while others had them.
@@ -26,6 +27,7 @@ import statistics
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -47,7 +49,7 @@ from lightning_decgan.invitation import JOINS_AGAIN, Invitation
 CALM_STEPS, QUIET_STEPS = 200, 150  # after the last event; then nothing is learned any more
 BETWEEN_SECONDS = 5.0
 TIMEOUT_SECONDS = 4.0  # after which a silent worker is given up
-PORT = 7117
+PORT, RATE = 7117, 0.1
 _JOINS = 3  # to come back is so many times as likely as to leave, so that most machines are there
 HAS_LEFT, COMES_BACK = (0, -signal.SIGTERM, 128 + signal.SIGTERM), (-signal.SIGKILL, JOINS_AGAIN)  # exit codes
 
@@ -60,6 +62,7 @@ class Walk(LightningModule):
         self.steps, self.step_seconds = steps, step_seconds
         self.x = torch.nn.Parameter(torch.randn(parameters))
         self._gradient = torch.zeros(parameters)
+        self.walked = 0.0  # by how much this worker's own steps have moved the mean of its parameters
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         time.sleep(self.step_seconds)  # as if an accelerator were busy
@@ -69,12 +72,13 @@ class Walk(LightningModule):
         """Use the gradient's memory again, as an accelerator does: fresh pages of the host can take 30 ms and more."""
         self._gradient[:1000] = torch.randn(1000) * (self.global_step < self.steps - QUIET_STEPS)
         self.x.grad = self._gradient
+        self.walked -= RATE * self._gradient[:1000].double().sum().item() / len(self.x)
 
     def validation_step(self, batch: Any, batch_idx: int) -> None:
         self.log("size", self.x.square().mean(), sync_dist=True)
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.SGD(self.parameters(), lr=0.1)
+        return torch.optim.SGD(self.parameters(), lr=RATE)
 
     def train_dataloader(self) -> DataLoader:
         return DataLoader(TensorDataset(torch.zeros(400)))
@@ -104,15 +108,15 @@ class Diary(Callback):
 
     def on_validation_end(self, trainer: Trainer, module: Walk) -> None:  # type: ignore[override]
         if not trainer.sanity_checking:
-            self._write(trainer, "validation", mean=module.x.double().mean().item())
+            members = trainer.strategy.collectives.mesh.members.number  # type: ignore[attr-defined]
+            mean = module.x.double().mean().item()  # of the average of all workers
+            self._write(trainer, "validation", mean=mean, walked=module.walked, members=members)
 
     def on_train_epoch_end(self, trainer: Trainer, module: Walk) -> None:  # type: ignore[override]
         self._own_mean = module.x.double().mean().item()
 
     def on_train_end(self, trainer: Trainer, module: LightningModule) -> None:
-        distance = trainer.strategy.relative_consensus_distance  # type: ignore[attr-defined]
-        mean = module.x.double().mean().item()  # type: ignore[attr-defined]  # of the average of all workers
-        self._write(trainer, "end", mean=mean, own_mean=self._own_mean, distance=distance)
+        self._write(trainer, "end", own_mean=self._own_mean)
 
 
 def give_way(niceness: int) -> None:
@@ -275,11 +279,9 @@ def judge(
     # Sparse messages have not carried all differences yet.
     if {end["step"] for end in ends} != {steps} or not max(means) - min(means) < 3e-5:
         broken.append(f"the workers do not agree at the end: {[(end['step'], end['own_mean']) for end in ends]}")
-    quiet = [line for line in next(iter(diaries.values())) if line["what"] in ("validation", "end")]
-    quiet = [line for line in quiet if line["step"] > steps - QUIET_STEPS + 5 and line["workers"] == len(ends)]
-    moved = max((abs(line["mean"] - quiet[0]["mean"]) for line in quiet), default=0.0)
-    if moved > 1e-6:
-        broken.append(f"the mean moved by {moved:.1e} while nothing was learned")
+    errors = errors_of_the_mean(diaries) or [math.nan]
+    if not max(errors) < 1e-6:
+        broken.append(f"the mean moved by {max(errors):.1e} beside the workers' own steps")
     longest: dict[str, list[tuple[float, float]]] = {}  # steps, and without the time in which others had the processors
     for machine, lines in diaries.items():
         for one, other in itertools.pairwise(lines):
@@ -295,7 +297,8 @@ def judge(
     return {
         "broken": broken,
         "events": events,
-        "moved": moved,
+        "moved": max(errors),
+        "steady_epochs": len(errors),
         "workers": len(ends),
         "training": training_on_average(diaries, events),
         "steps": {
@@ -304,6 +307,20 @@ def judge(
         },
         "presence": presence,
     }
+
+
+def errors_of_the_mean(diaries: dict[int, list[dict[str, Any]]]) -> list[float]:
+    """For each epoch with one list of members: by how much their mean has moved, beside their own steps."""
+    walked = defaultdict[tuple[float, float, int], list[float]](list)  # by the means before and after, and how many
+    for lines in diaries.values():
+        for one, other in itertools.pairwise(line for line in lines if line["what"] == "validation"):
+            if one["members"] == other["members"] and other["workers"] > 1:
+                walked[one["mean"], other["mean"], other["workers"]].append(other["walked"] - one["walked"])
+    return [
+        abs(after - before - statistics.mean(steps))
+        for (before, after, workers), steps in walked.items()
+        if len(steps) == workers
+    ]
 
 
 def training_on_average(diaries: dict[int, list[dict[str, Any]]], events: list[tuple[float, str, int]]) -> float:
@@ -350,7 +367,7 @@ def table(results: list[Result]) -> str:
             ]
             for one in results
         ]
-        return held + markdown_table(["seed", "events", "training on average", "at the end", "the mean moved by"], rows)
+        return held + markdown_table(["seed", "events", "training on average", "at the end", "error of the mean"], rows)
     kinds = sorted({kind for result in results for kind in result["steps"]})
     rows = []
     for kind in kinds:
