@@ -11,7 +11,8 @@ and in an epoch in which nobody comes or goes, their mean moves by the mean of t
 picture shows who was there. Needs root, for the network.
 
 All machines share this one's processors. "On processors of its own" is a step less the time in which its main thread
-was ready to compute while others had them.
+was ready to compute while others had them. If this is a virtual machine, its host takes time away as well: a step is
+"left alone" if that was one tick of 10 ms at most.
 """
 
 from __future__ import annotations
@@ -57,9 +58,9 @@ HAS_LEFT, COMES_BACK = (0, -signal.SIGTERM, 128 + signal.SIGTERM), (-signal.SIGK
 class Walk(LightningModule):
     """Learns nothing: its parameters walk at random, and stand still at the end."""
 
-    def __init__(self, steps: int, parameters: int, step_seconds: float) -> None:
+    def __init__(self, steps: int, parameters: int, step_seconds: float, machines: int) -> None:
         super().__init__()
-        self.steps, self.step_seconds = steps, step_seconds
+        self.steps, self.step_seconds, self.machines = steps, step_seconds, machines
         self.x = torch.nn.Parameter(torch.randn(parameters))
         self._gradient = torch.zeros(parameters)
         self.walked = 0.0  # by how much this worker's own steps have moved the mean of its parameters
@@ -81,7 +82,7 @@ class Walk(LightningModule):
         return torch.optim.SGD(self.parameters(), lr=RATE)
 
     def train_dataloader(self) -> DataLoader:
-        return DataLoader(TensorDataset(torch.zeros(400)))
+        return DataLoader(TensorDataset(torch.zeros(50 * self.machines)))
 
     def val_dataloader(self) -> DataLoader:
         return DataLoader(TensorDataset(torch.zeros(8)))
@@ -98,6 +99,7 @@ class Diary(Callback):
         line = {"what": what, "time": time.time(), "step": trainer.global_step, "workers": trainer.world_size, **more}
         waited = Path("/proc/thread-self/schedstat").read_text().split()[1]  # for a processor, in nanoseconds
         line["waited"] = float(waited) / 1e9
+        line["stolen"] = int(Path("/proc/stat").read_text().split()[8])  # ticks, of all processors
         self._file.write(json.dumps(line) + "\n")
 
     def on_train_batch_end(self, trainer: Trainer, module: LightningModule, *_: Any) -> None:
@@ -227,7 +229,7 @@ def measure(case: Result) -> Result:
     """One seed."""
     draw, stormy_steps = random.Random(case["seed"]), int(case["minutes"] * 60 / case["step_seconds"])
     steps = stormy_steps + CALM_STEPS + QUIET_STEPS
-    settings = case["at_once"] == 1, steps, case["parameters"], case["step_seconds"]
+    settings = case["at_once"] == 1, steps, case["parameters"], case["step_seconds"], case["machines"]
     with tempfile.TemporaryDirectory() as name, ShapedNetwork(case["machines"], case["mbit"], 1) as network:
         folder, machines = Path(name), Machines(case["machines"], network, Path(name), settings)
         for machine in range(case["machines"]):
@@ -279,10 +281,12 @@ def judge(
     # Sparse messages have not carried all differences yet.
     if {end["step"] for end in ends} != {steps} or not max(means) - min(means) < 3e-5:
         broken.append(f"the workers do not agree at the end: {[(end['step'], end['own_mean']) for end in ends]}")
-    errors = errors_of_the_mean(diaries) or [math.nan]
-    if not max(errors) < 1e-6:
+    errors = errors_of_the_mean(diaries)
+    if not errors:
+        broken.append("the mean was not checked: in every epoch somebody came or went")
+    elif not max(errors) < 1e-6:
         broken.append(f"the mean moved by {max(errors):.1e} beside the workers' own steps")
-    longest: dict[str, list[tuple[float, float]]] = {}  # steps, and without the time in which others had the processors
+    longest: dict[str, list[tuple[float, float, float]]] = {}  # steps as in the columns of the table
     for machine, lines in diaries.items():
         for one, other in itertools.pairwise(lines):
             if not one["what"] == other["what"] == "batch" or one["worker"] != other["worker"]:
@@ -292,19 +296,21 @@ def judge(
             if machine not in disturbed:  # the others' steps count
                 kind = before[-1][1] if before else "start"
                 seconds = other["time"] - one["time"]
-                longest.setdefault(kind, []).append((seconds, seconds - other["waited"] + one["waited"]))
+                left_alone = seconds if other["stolen"] - one["stolen"] <= 1 else 0.0
+                longest.setdefault(kind, []).append((seconds, left_alone, seconds - other["waited"] + one["waited"]))
     presence = [(m, line["time"], line["workers"]) for m, lines in diaries.items() for line in lines[::10]]
     return {
         "broken": broken,
         "events": events,
-        "moved": max(errors),
+        "moved": max(errors, default=math.nan),
         "steady_epochs": len(errors),
         "workers": len(ends),
         "training": training_on_average(diaries, events),
         "steps": {
-            kind: [statistics.median(step for step, _ in steps), *map(max, zip(*steps, strict=True))]
+            kind: [statistics.median(step for step, *_ in steps), *map(max, zip(*steps, strict=True))]
             for kind, steps in longest.items()
         },
+        "left_alone": statistics.mean(bool(step[1]) for steps in longest.values() for step in steps),
         "presence": presence,
     }
 
@@ -373,11 +379,12 @@ def table(results: list[Result]) -> str:
     for kind in kinds:
         mine = [result["steps"][kind] for result in results if kind in result["steps"]]
         count = sum(what == kind for result in results for _, what, _ in result["events"])
-        seconds = statistics.median(median for median, *_ in mine), max(m[1] for m in mine), max(m[2] for m in mine)
+        medians, *longest = zip(*mine, strict=True)
+        seconds = statistics.median(medians), *map(max, longest)
         rows.append([kind, str(count), *(f"{1e3 * value:.0f}" for value in seconds)])
-    return held + markdown_table(
-        ["after", "events", "median step (ms)", "longest step (ms)", "the same on processors of its own (ms)"], rows
-    )
+    left_alone = f"longest of the {statistics.mean(result['left_alone'] for result in results):.0%} left alone"
+    heading = ["after", "events", "median step (ms)", "longest step", left_alone, "longest on processors of its own"]
+    return held + markdown_table(heading, rows)
 
 
 def main() -> int:
