@@ -106,7 +106,9 @@ class Diary(Callback):
         if not self._takes_part:  # it has joined the others at the end of its first batch
             self._takes_part = True
             give_way(0)
-        self._write(trainer, "batch", worker=trainer.strategy.worker)  # type: ignore[attr-defined]
+        mesh = trainer.strategy.collectives.mesh  # type: ignore[attr-defined]
+        # Not its number: whoever joins the other side of a split may get the same there.
+        self._write(trainer, "batch", worker=[os.getpid(), id(mesh)])
 
     def on_validation_end(self, trainer: Trainer, module: Walk) -> None:  # type: ignore[override]
         if not trainer.sanity_checking:

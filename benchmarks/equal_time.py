@@ -6,9 +6,8 @@
 Four workers train on coloured letters in several fonts, five classes, as by `decgan train data=letters`. A short run
 first finds out how many steps fit into the time, because the learning rate falls to zero at the last step.
 
-The score is the Frechet distance of DINOv2's features, which needs the extra `hub`. A classifier of the five letters
-would hardly notice when all images of a class are alike. Variety says by how much the pixels of a class differ from
-image to image, compared with the data: near 0 for one picture a class, about 1 as in the data.
+Look at the picture as well as the score, which hardly notices when all images of a class are alike. Variety says by
+how much the pixels of a class differ from image to image: near 0 for one picture a class, about 1 as in the data.
 """
 
 from __future__ import annotations
@@ -105,7 +104,7 @@ def variety(trained: Path, letters: Path) -> float:
 
 def table(results: Sequence[Result]) -> str:
     """A row for each network."""
-    rows = [[one["network"], str(one["steps"]), f"{one['score']:,.0f}", f"{one['variety']:.2f}"] for one in results]
+    rows = [[one["network"], str(one["steps"]), f"{one['score']:.4g}", f"{one['variety']:.2f}"] for one in results]
     return markdown_table(["network", "steps", "Frechet distance", "variety"], rows)
 
 
@@ -117,7 +116,7 @@ def draw(results: Sequence[Result], folder: Path, path: Path) -> None:
     figure = Figure(figsize=(3 * len(shown), 2.1), layout="constrained")
     for axis, one in zip(figure.subplots(1, len(shown), squeeze=False)[0], shown, strict=True):
         axis.imshow(Image.open(folder / f"{one['network']}.png"))
-        axis.set_title(f"{one['network']}: {one['score']:,.0f}", fontsize=10)
+        axis.set_title(f"{one['network']}: {one['score']:.4g}", fontsize=10)
         axis.set_axis_off()
     figure.savefig(path, dpi=110)
 
@@ -129,7 +128,7 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=32, help="of the images, in pixels")
     parser.add_argument("--seconds", type=float, default=240, help="of each training")
     parser.add_argument("--workers", type=int, default=4)
-    parser.add_argument("--features", default="facebook/dinov2-small", help="as for decgan evaluate")
+    parser.add_argument("--features", default="cnn", help="as for decgan evaluate")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
