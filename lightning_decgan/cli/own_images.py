@@ -43,7 +43,7 @@ class Folder:
 
 
 def choose(
-    folder: Folder, cores: int, gpus: int, image_size: int | None = None, workers: int | None = None
+    folder: Folder, cores: int, gpus: int, image_size: int | None = None, workers: int | None = None, model: str = ""
 ) -> dict[str, Any]:
     """The options that suit a folder and a machine, by their names on the command line.
 
@@ -53,6 +53,7 @@ def choose(
         gpus: of this machine.
         image_size: if the user has set it.
         workers: if the user has set them.
+        model: if the user has set it.
 
     Example:
         >>> options = choose(Folder(images=1448, side_pixels=64, is_grey=False, classes=None), cores=2, gpus=0)
@@ -64,10 +65,18 @@ def choose(
     image_size = image_size or min(max(folder.side_pixels, 8), 64)
     workers = workers or gpus or min(cores, 4)
     channels = 1 if folder.is_grey else 3
-    batch_size = 64 if gpus else max(1, 64 // workers)
+    # Above 64 pixels R3GAN is ahead after the same time: benchmarks/equal_time.py. It needs smaller batches.
+    is_r3gan = image_size > 64 and (not model or model.startswith("r3gan"))
+    batch_size = max(1, (2048 // image_size if is_r3gan else 64) // (1 if gpus else workers))
     width = (64 if gpus else 16) // (1 if image_size <= 64 else 2)
     loaders = max(2, min(cores // workers, 8)) if gpus else 2  # a GPU would wait while photographs are decoded
     groups = min(MOST_GROUPS, folder.images // LEAST_IMAGES_A_GROUP)
+    r3gan = {
+        "model": "r3gan_small",
+        "loss": "relativistic_pairing",
+        "model.penalty_weight": round(image_size**2 / 2048),  # the squared slope falls with the number of pixels
+        "lr": 1e-3,
+    }
     return {
         "image_size": image_size,
         "channels": channels,
@@ -88,7 +97,7 @@ def choose(
         "workers": workers,
         "batch_size": min(batch_size, folder.images * 4 // 5 // workers),
         "steps": 20_000 if gpus else 4000,
-    }
+    } | (r3gan if is_r3gan else {})
 
 
 def with_recipe(words: Sequence[str]) -> tuple[list[str], str]:
@@ -132,9 +141,9 @@ def with_recipe(words: Sequence[str]) -> tuple[list[str], str]:
         given["workers"] = 1
     share = os.environ.get("OMP_NUM_THREADS", "") if "DECGAN_INVITATIONS" in os.environ else ""  # of the cores
     cores = int(share) if share.isdecimal() else usable_cores()
-    options = choose(folder, cores, gpus, **given)
-    if "loss" in typed:  # the interval belongs to the loss that was chosen
-        del options["model.penalty_every_steps"]
+    options = choose(folder, cores, gpus, model=typed.get("model", ""), **given)
+    if "loss" in typed:  # the penalty's settings belong to the loss that was chosen
+        options = {name: option for name, option in options.items() if not name.startswith("model.penalty")}
     groups = "${num_classes}" if folder.classes is None else None
     wanted = typed.get("num_classes", options["num_classes"])
     if groups and wanted not in (None, "null"):

@@ -14,6 +14,7 @@ from lightning_decgan.cli.build import make
 from lightning_decgan.cli.checkpoint import load_trained
 from lightning_decgan.cli.config import compose
 from lightning_decgan.cli.own_images import Folder, choose, with_recipe
+from lightning_decgan.gan import R3GANGenerator
 from tests.cli.conftest import GOSSIP
 
 
@@ -63,6 +64,20 @@ def test_one_process_takes_the_whole_batch(classes, words, monkeypatch):
 def test_the_size_is_all_that_large_images_need(classes, size):
     gan = make(compose([f"data={classes}", f"image_size={size}"]), "model")
     assert gan.sample(2, seed=0).shape == (2, 3, size, size)
+    assert isinstance(gan.generator, R3GANGenerator)
+
+
+@pytest.mark.parametrize(
+    ("word", "loss", "weight"),
+    [
+        ("model=r3gan", "relativistic_pairing", 8),
+        ("model=dcgan_spectral", "non_saturating", None),
+        ("loss=wgan_gp", "wasserstein", None),
+    ],
+)
+def test_the_loss_and_weight_for_large_images_belong_to_r3gan(classes, word, loss, weight):
+    model = compose([f"data={classes}", "image_size=128", word]).model
+    assert (model.loss, model.get("penalty_weight")) == (loss, weight)
 
 
 def test_groups_take_the_place_of_classes_where_there_are_images_enough(tmp_path):
