@@ -6,7 +6,7 @@ others in later.
 """
 
 from lightning_decgan.peers.collectives import Collectives
-from lightning_decgan.peers.meeting import Peers, Place, alone, answers, enter, look, meet
+from lightning_decgan.peers.meeting import Peers, Place, alone, answers, enter, glance, look, meet
 from lightning_decgan.peers.members import GivenUp, Members, PeerError, WorkerFailed, WorkerLost
 from lightning_decgan.peers.mesh import Mesh
 
@@ -23,6 +23,7 @@ __all__ = [
     "alone",
     "answers",
     "enter",
+    "glance",
     "look",
     "meet",
 ]

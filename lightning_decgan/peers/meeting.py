@@ -166,6 +166,11 @@ def look(place: Place, seconds: float = 10.0, lost_by: Mesh | None = None) -> di
     return _call_until_there(place, tls, hello, seconds)[1]
 
 
+def glance(place: Place, seconds: float) -> dict[str, Any]:
+    """As `look`, but it is enough if the worker there says what it trains: another one may be silent."""
+    return _call_until_there(place, tls_contexts(place.key)[1], {"purpose": "look", "glance": True}, seconds)[1]
+
+
 def _begin(mesh: _Meeting, begin: Callable[[_Meeting], None]) -> Peers:
     # Before the first connection: this sets the handlers for frames that may come with it.
     peers = _peers_over(mesh)
@@ -388,6 +393,8 @@ class _Meeting(Mesh):
         if hello["version"] != VERSION:
             versions = f"version {hello['version']} of the protocol, the others version {VERSION}"
             answer = {"refusal": f"it speaks {versions}: install the same lightning_decgan everywhere"}
+        elif hello.get("glance") and (about := self.about()):
+            answer = {"members": self.members.to_json().decode(), "about": {self.worker: about}}
         elif purpose == "look":
             # Also one of this run: if it had left for the other side of a split, nobody here looks for it.
             members = self.members

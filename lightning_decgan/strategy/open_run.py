@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import functools
+import itertools
 import logging
 import math
 import os
@@ -36,7 +37,7 @@ from lightning_decgan.peers import (
     WorkerLost,
     alone,
     enter,
-    look,
+    glance,
     meet,
 )
 from lightning_decgan.peers.members import LEFT, Card
@@ -112,7 +113,7 @@ class OpenRun(LightningEnvironment):
         if may_begin:
             _take_port(invitations[0].port, file)
         try:
-            self._ask(look, self._seconds)
+            self._ask(glance, self._seconds)
             if not self._is_known_here:  # it was there: if it does not come back by then, it has ended
                 self._seconds = _JOIN_SECONDS
         except TimeoutError:
@@ -177,7 +178,7 @@ class OpenRun(LightningEnvironment):
     def check(self, own: Mapping[str, Any]) -> None:
         """Compare this worker with those of the run; if it does not train the same thing, say what differs, and end."""
         try:
-            about = self._ask(look, _ALONE_SECONDS if self.lookout else self._seconds)["about"]
+            about = self._ask(glance, _ALONE_SECONDS if self.lookout else self._seconds)["about"]
         except TimeoutError:
             if self.lookout is None and not self._is_known_here:
                 raise
@@ -211,8 +212,8 @@ class OpenRun(LightningEnvironment):
         together. Whoever finds nobody any more goes on alone, from its own progress, and can be joined.
         """
         move, self.move = self.move, None
-        if move is not None:
-            self._invitations = [move.to, *self._invitations]
+        other_side = [] if move is None else [move.to]  # its own side may answer sooner
+        self._invitations = [*other_side, *self._invitations]
 
         def call(place: Place, seconds: float) -> Peers:
             # New workers may call this machine where they were told to, though it has another contact itself.
@@ -227,7 +228,7 @@ class OpenRun(LightningEnvironment):
             # All may have left for each other's side of a split. Then one begins before the others, who find it.
             alone_after = _ALONE_SECONDS * (1 + os.getpid() % 100 / 100)
             try:
-                peers = self._ask(call, alone_after if self.lookout else max(self._seconds, _JOIN_SECONDS))
+                peers = self._ask(call, alone_after if self.lookout else max(self._seconds, _JOIN_SECONDS), other_side)
             except TimeoutError:
                 is_over = self._file.with_name(OVER).exists()
                 if self.lookout is None and not is_over and time.monotonic() < until and self._sees_workers():
@@ -259,7 +260,7 @@ class OpenRun(LightningEnvironment):
     def _sees_workers(self) -> bool:
         """Whether somebody answers who knows workers of the run, even if it is not one of them yet."""
         with suppress(TimeoutError, PeerError):
-            return bool(Members.from_json(self._ask(look, 0.0)["members"]).workers)
+            return bool(Members.from_json(self._ask(glance, 0.0)["members"]).workers)
         return False
 
     def _go_on_alone(self, timeout: timedelta, patience: timedelta) -> Peers:
@@ -339,8 +340,8 @@ class OpenRun(LightningEnvironment):
     def _to(self, card: Card) -> Invitation | None:
         return invitation_to(card, self._known_to_all.key)
 
-    def _ask(self, call: Callable[[Place, float], _T], seconds: float) -> _T:
-        """Call one after the other of those who may answer.
+    def _ask(self, call: Callable[[Place, float], _T], seconds: float, preferred: Sequence[Invitation] = ()) -> _T:
+        """Call one after the other of those who may answer, the preferred ones first.
 
         Raises:
             TimeoutError: none did; at once if nobody listens at any address and this worker may begin the run.
@@ -349,29 +350,30 @@ class OpenRun(LightningEnvironment):
         told = time.monotonic()
         until = told + seconds
         while True:
-            errors, is_final = list[TimeoutError | PeerError](), True
-            # Those who answer at once come first: one call to a machine that is gone may take seconds.
-            there = answering(self._invitations)
-            for invitation in distinct([*there, *self._invitations]):
-                if errors and seconds and invitation not in there and time.monotonic() > until:
-                    break  # each machine that is gone takes seconds
+            errors, is_final = dict[Invitation, TimeoutError | PeerError](), True
+            # A call to a machine that is gone takes seconds. So silent ones come last, and only while there is time.
+            silent = (
+                each for each in distinct(self._invitations) if not (errors and seconds and time.monotonic() > until)
+            )
+            for invitation in itertools.chain(preferred, answering(self._invitations), silent):
+                if invitation in errors:
+                    continue
                 try:
                     return call(Place.of(invitation), min(seconds, 1.0))
                 except (TimeoutError, PeerError) as error:
-                    errors.append(error)
+                    errors[invitation] = error
                     is_final &= self._is_final(invitation, error)
                     if invitation == self._here:
                         self._is_free_here = _is_free(invitation, error)
-            is_over = self._file.with_name(OVER).exists()
-            if time.monotonic() > until or is_over or is_final:
-                first = errors[0]
+            first, *_ = errors.values()
+            if time.monotonic() > until or is_final or self._file.with_name(OVER).exists():
                 if self.lookout is not None and isinstance(first, PeerError) and not isinstance(first, GivenUp):
                     # It has taken part, so it knows the key: a stranger answers where the others were.
                     raise TimeoutError(str(first)) from first
                 raise first
             if time.monotonic() - told > _NEWS_SECONDS and "DECGAN_MAY_BEGIN" in os.environ:  # one worker of a machine
                 told = time.monotonic()
-                _log.warning("%s (looking for %.0f s more)", errors[0], until - told)
+                _log.warning("%s (looking for %.0f s more)", first, until - told)
 
     def _is_final(self, invitation: Invitation, error: TimeoutError | PeerError) -> bool:
         may_begin = self._here is not None and self.lookout is None  # not if it knows the others: they may come back

@@ -6,8 +6,8 @@ both apply the same rule (`Side.should_join`), and the workers of one side join 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from dataclasses import dataclass
 from operator import itemgetter
@@ -148,12 +148,12 @@ def distinct(invitations: Iterable[Invitation | None]) -> list[Invitation]:
     return list(dict.fromkeys(invitation for invitation in invitations if invitation is not None))[:_MOST_INVITATIONS]
 
 
-def answering(invitations: Iterable[Invitation | None]) -> list[Invitation]:
-    """Those at whose address somebody answers; all are called at once."""
-    known = distinct(invitations)
-    with ThreadPoolExecutor(_MOST_INVITATIONS) as pool:
-        there = list(pool.map(answers, map(Place.of, known)))
-    return [invitation for invitation, is_there in zip(known, there, strict=True) if is_there]
+def answering(invitations: Iterable[Invitation | None]) -> Iterator[Invitation]:
+    """Those at whose address somebody answers, each as soon as it has; all are called at once."""
+    pool = ThreadPoolExecutor(_MOST_INVITATIONS)
+    calls = {pool.submit(answers, Place.of(invitation)): invitation for invitation in distinct(invitations)}
+    pool.shutdown(wait=False)
+    return (calls[call] for call in as_completed(calls) if call.result())
 
 
 def _is_ahead(other: Mapping[str, Any], own: Mapping[str, Any], share: float = 1.0) -> bool:

@@ -38,6 +38,7 @@ from lightning_decgan.topology import Ring, rebuild
 from tests.distributed.workers import free_port
 
 GUESTS = int(os.environ.get("GUESTS", "300"))
+WAITS = timedelta(seconds=5), timedelta(seconds=30)
 COPY = {"weights": torch.arange(100_000.0), "steps": 7}
 
 
@@ -156,12 +157,43 @@ def test_a_guest_that_is_given_up_while_it_enters_tries_again(tmp_path: Path) ->
     with _a_run("impatient", gives_up_first_guest=True) as (host, invitation):
         run = OpenRun([invitation], 5.0, False, tmp_path / "invitations")
         try:
-            guest, standing = run.join(MagicMock(), timedelta(seconds=5), timedelta(seconds=30))
+            guest, standing = run.join(MagicMock(), *WAITS)
             assert standing == {"batch": 7}
             assert guest.mesh.worker == 2
             assert host.mesh.members.workers == (0, 2)
         finally:
             start.disconnect()
+
+
+def test_a_newcomer_waits_for_no_machine_that_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    has_joined, gone, given_up = threading.Event(), Invitation("127.0.0.1", free_port(), "gone"), []
+
+    def answers_unless_gone(place: Place) -> bool:
+        if place.port == gone.port and not has_joined.wait(10):
+            given_up.append(place)
+        return place.port != gone.port
+
+    monkeypatch.setattr("lightning_decgan.strategy.reunion.answers", answers_unless_gone)
+    with _a_run("gone") as (host, invitation):
+        try:
+            OpenRun([gone, invitation], 5.0, False, tmp_path / "invitations").join(MagicMock(), *WAITS)
+            assert (host.mesh.members.workers, given_up) == ((0, 1), [])
+        finally:
+            has_joined.set()
+            start.disconnect()
+
+
+def test_a_newcomer_compares_itself_with_one_worker_as_others_may_be_silent(tmp_path: Path) -> None:
+    with _a_run("one-is-enough") as (host, invitation):
+        host.mesh.about = lambda: {"description": ["rounds: 1"], "code": {}}
+        silent, questions = enter(Place.of(invitation), timeout=5.0), []
+        silent.entrance.take_part()
+        silent.mesh.handlers[Kind.ABOUT] = lambda frame, payload: questions.append(frame)
+        run = OpenRun([invitation], 5.0, False, tmp_path / "invitations")
+        with pytest.raises(SystemExit):
+            run.check({"description": ["rounds: 2"], "code": {}})
+        assert not questions
+        silent.mesh.close()
 
 
 def test_whoever_can_reach_nobody_enters_through_a_members_call() -> None:
@@ -287,16 +319,15 @@ def test_a_worker_that_finds_nobody_any_more_goes_on_alone_and_can_be_joined(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("lightning_decgan.strategy.open_run._ALONE_SECONDS", 0.5)
-    waits = timedelta(seconds=5), timedelta(seconds=30)
     with _a_run("lonely") as (host, invitation):
         run = OpenRun([invitation], 5.0, False, tmp_path / "invitations")
-        before, _ = run.join(MagicMock(), *waits)
+        before, _ = run.join(MagicMock(), *WAITS)
         run.follow(before.mesh)
         host.mesh.stop_listening()
         name = host.mesh.members.run
     start.disconnect()
     try:
-        alone, standing = run.join(MagicMock(), *waits, _standing())
+        alone, standing = run.join(MagicMock(), *WAITS, _standing())
         assert (standing, alone.mesh.members.workers, alone.mesh.members.run) == ({"batch": 7}, (0,), name)
         own = alone.mesh.members.cards[0]
         guest = enter(Place.of(replace(invitation, port=own.port)), timeout=5.0)
@@ -324,7 +355,7 @@ def test_who_comes_from_the_other_side_of_a_split_keeps_its_weights_unless_it_is
             time.sleep(0.001)
         assert run.move is not None
         try:
-            run.join(MagicMock(), timedelta(seconds=5), timedelta(seconds=30))
+            run.join(MagicMock(), *WAITS)
             assert [copy["steps"] for copy in copies] == copied
         finally:
             start.disconnect()
