@@ -10,9 +10,9 @@ For every seed must hold: nobody hangs or crashes; all who are there in the end 
 and in an epoch in which nobody comes or goes, their mean moves by the mean of their own steps and nothing else. The
 picture shows who was there. Needs root, for the network.
 
-All machines share this one's processors. "On processors of its own" is a step less the time in which its main thread
-was ready to compute while others had them. If this is a virtual machine, its host takes time away as well: a step is
-"left alone" if that was one tick of 10 ms at most.
+All machines share this one's processors. The thread that trains has them first, as it would have a core of its own.
+"On processors of its own" is a step less the time in which it waited for one all the same. If this is a virtual
+machine, its host takes time away as well: a step is "left alone" if that was one tick of 10 ms at most.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.invitation import JOINS_AGAIN, Invitation
+from lightning_decgan.strategy.open_run import OpenRun
 
 CALM_STEPS, QUIET_STEPS = 200, 150  # after the last event; then nothing is learned any more
 BETWEEN_SECONDS = 5.0
@@ -93,7 +94,7 @@ class Diary(Callback):
 
     def __init__(self, file: Path) -> None:
         self._file = file.open("a", buffering=1)
-        self._takes_part = False
+        self._began: float | None = time.time()  # before the worker's first connection; None once it takes part
 
     def _write(self, trainer: Trainer, what: str, **more: Any) -> None:
         line = {"what": what, "time": time.time(), "step": trainer.global_step, "workers": trainer.world_size, **more}
@@ -103,12 +104,10 @@ class Diary(Callback):
         self._file.write(json.dumps(line) + "\n")
 
     def on_train_batch_end(self, trainer: Trainer, module: LightningModule, *_: Any) -> None:
-        if not self._takes_part:  # it has joined the others at the end of its first batch
-            self._takes_part = True
-            give_way(0)
+        began, self._began = self._began, None  # it has joined the others, and gossips, after its first batch
         mesh = trainer.strategy.collectives.mesh  # type: ignore[attr-defined]
         # Not its number: whoever joins the other side of a split may get the same there.
-        self._write(trainer, "batch", worker=[os.getpid(), id(mesh)])
+        self._write(trainer, "batch", worker=[os.getpid(), id(mesh)], began=began)
 
     def on_validation_end(self, trainer: Trainer, module: Walk) -> None:  # type: ignore[override]
         if not trainer.sanity_checking:
@@ -123,24 +122,47 @@ class Diary(Callback):
         self._write(trainer, "end", own_mean=self._own_mean)
 
 
-def give_way(niceness: int) -> None:
-    """Let others compute first, or no longer: a machine that starts and joins takes no time from those that train."""
+def set_niceness(niceness: int) -> None:
+    """Of all threads of this process."""
     for thread in os.listdir("/proc/self/task"):
         with suppress(ProcessLookupError):  # it has ended
             os.setpriority(os.PRIO_PROCESS, int(thread), niceness)
 
 
+class SharesProcessors(DecentralizedGossipStrategy):
+    """As on a machine of its own, no thread that trains waits for one that gossips, or for a worker that joins."""
+
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        if not self.is_outside:
+            self._go_first()
+
+    def _join(self, run: OpenRun) -> dict[str, Any]:
+        set_niceness(19)
+        progress = super()._join(run)
+        self._go_first()
+        return progress
+
+    def _go_first(self) -> None:
+        set_niceness(0)
+        os.sched_setscheduler(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, os.sched_param(0))  # new threads get 0
+        os.setpriority(os.PRIO_PROCESS, 0, -10)
+
+
 def work(invitations: str, may_begin: bool, diary: str, is_timed: bool, steps: int, *settings: Any) -> None:
     """One worker's life."""
     if is_timed:
-        give_way(19)
+        set_niceness(19)  # until it takes part
     else:
         gc.freeze()  # or a collection would copy all that this process shares with the fork server
     os.environ |= {"DECGAN_INVITATIONS": invitations, "DECGAN_WAIT": "600", "LOCAL_RANK": "0"}
     if may_begin:
         os.environ["DECGAN_MAY_BEGIN"] = "1"
-    strategy = DecentralizedGossipStrategy(timeout=timedelta(seconds=TIMEOUT_SECONDS))
-    trainer = make_trainer(strategy, max_steps=steps, max_epochs=-1, callbacks=[Diary(Path(diary))])
+    callbacks = [Diary(Path(diary))]
+    strategy = (SharesProcessors if is_timed else DecentralizedGossipStrategy)(
+        timeout=timedelta(seconds=TIMEOUT_SECONDS)
+    )
+    trainer = make_trainer(strategy, max_steps=steps, max_epochs=-1, callbacks=callbacks)
     trainer.fit(Walk(steps, *settings))
 
 
@@ -152,6 +174,7 @@ class Machines:
         self.processes: dict[int, Any] = {}
         self.events: list[tuple[float, str, int]] = []
         self.crashed: list[int] = []
+        self.silences: list[float] = []  # moments at which somebody was frozen, or a way was cut
         self._apart: list[int] = []
         self._frozen: dict[int, float] = {}  # machine: until when
 
@@ -204,6 +227,8 @@ class Machines:
 
     def look_after(self, restart: bool = True) -> None:
         """Thaw who has been frozen for long enough, and start again who has died, as `decgan run` does."""
+        if self._frozen or self._apart:
+            self.silences.append(time.time())
         for machine, until in list(self._frozen.items()):
             if time.monotonic() > until:
                 os.kill(self.processes[machine].pid, signal.SIGCONT)
@@ -256,7 +281,8 @@ def measure(case: Result) -> Result:
         hung = [machine for machine, process in machines.processes.items() if process.is_alive()]
         for process in machines.processes.values():
             process.kill()
-        result = judge(read(folder), machines.events, hung, steps)
+        diaries = read(folder)
+        result = judge(diaries, machines.events, hung, steps) | {"joins": time_joins(diaries, machines)}
         result["broken"] += [f"a worker of machine {machine} has crashed" for machine in machines.crashed]
         return result
 
@@ -315,6 +341,17 @@ def judge(
         "left_alone": statistics.mean(bool(step[1]) for steps in longest.values() for step in steps),
         "presence": presence,
     }
+
+
+def time_joins(diaries: dict[int, list[dict[str, Any]]], machines: Machines) -> list[tuple[float, bool]]:
+    """Of each new process: seconds from its first connection to its first gossip, and whether somebody was silent."""
+    storm = min((moment for moment, *_ in machines.events), default=math.inf)  # before it all begin together
+    joins = [(line["began"], line["time"]) for lines in diaries.values() for line in lines if line.get("began")]
+    return [
+        (end - began, any(began < moment < end for moment in machines.silences))
+        for began, end in joins
+        if began > storm
+    ]
 
 
 def errors_of_the_mean(diaries: dict[int, list[dict[str, Any]]]) -> list[float]:
@@ -386,7 +423,16 @@ def table(results: list[Result]) -> str:
         rows.append([kind, str(count), *(f"{1e3 * value:.0f}" for value in seconds)])
     left_alone = f"longest of the {statistics.mean(result['left_alone'] for result in results):.0%} left alone"
     heading = ["after", "events", "median step (ms)", "longest step", left_alone, "longest on processors of its own"]
-    return held + markdown_table(heading, rows)
+    return f"{held}{markdown_table(heading, rows)}\n\n{table_of_joins(results)}"
+
+
+def table_of_joins(results: list[Result]) -> str:
+    """How long newcomers have needed, with and without somebody silent."""
+    rows = []
+    for name, is_silent in ("all answer", False), ("somebody is frozen or cut off", True):
+        if joins := [seconds for result in results for seconds, silent in result["joins"] if silent == is_silent]:
+            rows.append([name, str(len(joins)), f"{statistics.median(joins):.1f}", f"{max(joins):.1f}"])
+    return markdown_table(["joins while", "how many", "first gossip after, median (s)", "longest"], rows)
 
 
 def main() -> int:
