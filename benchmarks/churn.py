@@ -173,7 +173,7 @@ class Machines:
         self._all, self._network, self._folder, self._settings = range(count), network, folder, settings
         self.processes: dict[int, Any] = {}
         self.events: list[tuple[float, str, int]] = []
-        self.crashed: list[int] = []
+        self.crashes: list[str] = []
         self.silences: list[float] = []  # moments at which somebody was frozen, or a way was cut
         self._apart: list[int] = []
         self._frozen: dict[int, float] = {}  # machine: until when
@@ -181,7 +181,7 @@ class Machines:
     def start(self, machine: int) -> None:
         """Start a worker, which finds the others by the first machine, or by those that it has known."""
         if machine in self.processes and self.processes[machine].exitcode not in (*HAS_LEFT, *COMES_BACK):
-            self.crashed.append(machine)
+            self.crashes.append(f"a worker of machine {machine} ended with {self.processes[machine].exitcode}")
         file = self._folder / f"invitations-{machine}"
         if not file.exists():
             file.write_text(f"{Invitation(self._network.address(0), PORT, 'key')}\n")
@@ -283,7 +283,7 @@ def measure(case: Result) -> Result:
             process.kill()
         diaries = read(folder)
         result = judge(diaries, machines.events, hung, steps) | {"joins": time_joins(diaries, machines)}
-        result["broken"] += [f"a worker of machine {machine} has crashed" for machine in machines.crashed]
+        result["broken"] += machines.crashes
         return result
 
 

@@ -286,6 +286,8 @@ def start_process(function: Callable[..., Any], args: tuple[Any, ...], namespace
     """Call a function in a new process on a node of an emulated network."""
     process = _CONTEXT.Process(target=_begin, args=(namespace, function, args))
     process.start()
+    # Or starting the next one asks whether this one has ended. Of two threads that ask at once, one gets the code 255.
+    multiprocessing.process._children.discard(process)  # type: ignore[attr-defined]
     return process
 
 

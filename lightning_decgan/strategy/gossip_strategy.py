@@ -414,8 +414,8 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
         self._gossiper.forget()  # an error in it would keep its buffers
         self._gossiper.vector.leave_device()  # or the GPU would hold them beside those of the next one
         self.collectives.forget_gossip()
-        if run.lookout is not None:  # a newcomer has none, and would lose half a second
-            gc.collect()  # buffers of the time before refer to themselves, and are as large as several models
+        if run.lookout is not None:  # it has taken part before; a newcomer would only lose half a second
+            gc.collect()  # buffers of that time refer to themselves, and are as large as several models
         progress = super()._join(run)
         self.collectives.mesh.about = self._about
         self.checkpoints.folders, self._consensus.differing = progress["folders_of_first"], set(progress["differing"])
