@@ -155,7 +155,6 @@ def look(place: Place, seconds: float = 10.0, lost_by: Mesh | None = None) -> di
         TimeoutError: nobody answers there; the message says what to do.
         PeerError: whoever answers speaks another version of the protocol.
     """
-    tls = tls_contexts(place.key)[1]
     hello: dict[str, Any] = {"purpose": "look"}
     if lost_by is not None:
         members = lost_by.newest_members()
@@ -163,12 +162,18 @@ def look(place: Place, seconds: float = 10.0, lost_by: Mesh | None = None) -> di
         # An address of this machine alone says nothing to others: they get the one that it has on the way.
         card = replace(card, address="" if _is_loopback(card.address) else card.address)
         hello |= {"run": members.run, "card": vars(card), "about": lost_by.about()}
-    return _call_until_there(place, tls, hello, seconds)[1]
+    return _ask(place, hello, seconds)
 
 
 def glance(place: Place, seconds: float) -> dict[str, Any]:
     """As `look`, but it is enough if the worker there says what it trains: another one may be silent."""
-    return _call_until_there(place, tls_contexts(place.key)[1], {"purpose": "look", "glance": True}, seconds)[1]
+    return _ask(place, {"purpose": "look", "glance": True}, seconds)
+
+
+def _ask(place: Place, hello: dict[str, Any], seconds: float) -> dict[str, Any]:
+    line, answer = _call_until_there(place, tls_contexts(place.key)[1], hello, seconds)
+    line.close()
+    return answer
 
 
 def _begin(mesh: _Meeting, begin: Callable[[_Meeting], None]) -> Peers:

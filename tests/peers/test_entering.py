@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import itertools
 import os
@@ -194,6 +195,14 @@ def test_a_newcomer_compares_itself_with_one_worker_as_others_may_be_silent(tmp_
             run.check({"description": ["rounds: 2"], "code": {}})
         assert not questions
         silent.mesh.close()
+
+
+def test_a_look_leaves_no_socket_open(recwarn: pytest.WarningsRecorder) -> None:
+    with _a_run("closed") as (_, invitation):
+        gc.collect()
+        recwarn.clear()
+        look(Place.of(invitation))
+        assert not [warning for warning in recwarn if warning.category is ResourceWarning]
 
 
 def test_whoever_can_reach_nobody_enters_through_a_members_call() -> None:
