@@ -526,11 +526,23 @@ def test_no_sparse_message_is_almost_empty(numbers: int) -> None:
     assert min(found) > 0.5 * max(found)
 
 
-def test_sparse_messages_of_a_small_model_carry_all_of_it() -> None:
+def test_sparse_messages_of_a_small_model_have_room_for_all_of_it() -> None:
     vector = _vector(torch.float32, (32, 2), (32,), (1, 32))
-    link, low, high = Link(Sparse(), vector), _random(vector, 0), _random(vector, 1)
+    link, low, high = Link(Sparse(), vector), _random(vector, 0), vector.new_buffer()
+    high.sections[0].copy_(low.sections[0] + 1)
     link.swap(0, low, high)
     assert link.swap(1, low, high)[0].sections[0].all()
+
+
+def test_if_few_numbers_differ_sparse_puts_no_noise_into_the_others() -> None:
+    vector = _vector(torch.float32, (60_000,))
+    link, low, high = Link(Sparse(), vector), _random(vector, 0), _random(vector, 0)
+    link.swap(0, low, high)
+    high.sections[0][:20] += 1
+    high.sections[0][20:] += 0.001
+    found = link.swap(1, low, high)[0].sections[0]
+    assert found[:20].tolist() == pytest.approx([1.25] * 20, rel=0.02)
+    assert found[20:].abs().max() < 0.02
 
 
 def test_sparse_agrees_with_numpy() -> None:
@@ -539,13 +551,18 @@ def test_sparse_agrees_with_numpy() -> None:
     low, high, link = _random(vector, 0), vector.new_buffer(), Link(Sparse(share=0.05), vector)
     low.sections[0].copy_(low.sections[0].bfloat16())  # so that the first message is exact
     link.swap(0, low, high.copy_(low))
-    public, fit = low.sections[0].float().numpy().copy(), 0
+    # A message has 512 bytes. Less 22 of its head, padded to 32, and a bit for each 128 numbers; 9 bits a coordinate.
+    public, fit = low.sections[0].float().numpy().copy(), (8 * (512 - 32) - 1257 // 128) // 9
 
     def message(snapshot: FlatBuffer) -> np.ndarray:
         own = snapshot.sections[0].numpy()
         error = (own - public).astype(np.float32)
         scores = np.abs(error) / np.sqrt(np.bincount(tensors, own**2))[tensors]
         chosen = np.isin(np.arange(len(own)), np.argsort(scores)[-fit:]) & (error != 0)
+        for inside in (chosen & (tensors == tensor) for tensor in range(3)):
+            choices = [inside & (np.abs(error) >= least) for least in np.abs(error[inside])] or [inside]
+            misses = [np.square(np.abs(error) - np.abs(error) @ its / max(its.sum(), 1) * its).sum() for its in choices]
+            chosen = chosen & ~inside | choices[np.argmin(misses)]
         sums, counts = np.bincount(tensors, np.abs(error) * chosen), np.bincount(tensors, chosen)
         sizes = torch.from_numpy(sums / counts.clip(min=1)).bfloat16().float().numpy()
         return np.sign(error) * sizes[tensors] * chosen
@@ -553,11 +570,9 @@ def test_sparse_agrees_with_numpy() -> None:
     for number in range(1, 6):
         _drift(low, *[high] * (number > 1), seed=number)
         found = link.swap(number, low, high)[0].sections[0].numpy()
-        fit = fit or np.count_nonzero(found)  # at first only one end has something to tell
         mine, its = message(low), message(high)
         np.testing.assert_allclose(found, 1.25 * (its - mine), rtol=1e-6, atol=0)
         public += (mine + its) / 2
-    assert 10 < fit < 0.05 * 8 * 1257
 
 
 def _public(end: Codec) -> Tensor:

@@ -45,6 +45,7 @@ class Sparse:
 
         e = s - z
         K = the coordinates with the largest |e| / |s_T|         T: the tensor of a coordinate
+            as many as fit, or fewer if q is nearer to e then
         q = sign(e) * (mean |e| over K in T)  on K, 0 elsewhere
 
     and both ends go on with
@@ -122,8 +123,10 @@ class _SparseCodec(Codec):
         at, errors = self._largest(real_sections(snapshot), self._public.numpy())
         _, sizes, lows, highs = split_message(message, self._pieces)
         of_tensors = np.split(np.abs(errors), np.searchsorted(at, self._ends[:-1]))
-        means = [part.mean() if len(part) else 0.0 for part in of_tensors]
+        means, are_sent = zip(*map(_one_size, of_tensors), strict=True)
         sizes.copy_(torch.tensor(means, dtype=torch.float32))
+        is_sent = np.concatenate(are_sent)
+        at, errors = at[is_sent], errors[is_sent]
         lows.numpy()[: len(at)] = (at << 1 & 0xFF) | (errors < 0)
         ones = np.zeros(8 * len(highs), dtype=bool)
         ones[(at >> _LOW_BITS) + np.arange(len(at))] = True
@@ -236,3 +239,21 @@ class _SparseCodec(Codec):
         check_state(public is None or len(public) == sum(self._sections))
         self._begin_at(None if public is None else public.clone(), state["tag"])
         self._bound, self._swaps = state["bound"], state["swaps"]
+
+
+def _one_size(sizes: np.ndarray) -> tuple[float, np.ndarray]:
+    """The one size to send for these deviations, and for which of them: the choice with the least squared error.
+
+    If a few large ones were sent with many small ones, their mean would put noise into all the small ones. The mean of
+    the n largest lowers the squared error by `sum ** 2 / n`.
+
+    Example:
+        >>> _one_size(np.array([1.0, 9.0, 1.0, 11.0]))
+        (10.0, array([False,  True, False,  True]))
+    """
+    if not len(sizes):
+        return 0.0, np.empty(0, bool)
+    falling = np.sort(sizes)[::-1]  # NaN first: it is sent
+    sums = np.cumsum(falling, dtype=np.float64)
+    last = int(np.argmax(sums * sums / np.arange(1, len(sums) + 1)))
+    return float(sums[last] / (last + 1)), ~(sizes < falling[last])
