@@ -48,7 +48,7 @@ class Kind(enum.IntEnum):
     WELCOME = 2  #: the answer to it; later: the sender has connected with all whom it can reach
     MEMBERS = 3  #: a new list of members
     REPORT = 4  #: a worker is gone, or cannot be reached: for whoever writes the next list
-    DIAL = 5  #: please connect to the sender, who cannot connect to you
+    DIAL = 5  #: please connect to the sender, who cannot connect to you; or the answer that this has failed too
     PING = 6  #: are you there?
     PONG = 7  #: yes
     REACHES = 8  #: can you reach that worker?
@@ -74,7 +74,7 @@ class Frame(NamedTuple):
 
     Attributes:
         kind: what it is.
-        part: depends on the kind; in a REACHES, ABOUT or PIECE, 1 marks the answer.
+        part: depends on the kind; in a DIAL, REACHES, ABOUT or PIECE, 1 marks the answer.
         source: the worker that sent it.
         target: the worker that it is for; others pass it on.
         members: number of the list of members by which the receiver was chosen; of a SWAP its version (`swaps.py`); of

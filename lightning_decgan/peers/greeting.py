@@ -25,7 +25,7 @@ from lightning_decgan.peers.members import Card, PeerError
 
 _log = logging.getLogger("lightning_decgan")
 
-VERSION = 7
+VERSION = 8
 """Of the protocol."""
 
 DIAL_SECONDS = 4.0
@@ -56,11 +56,17 @@ class Line(NamedTuple):
 
 
 def call(
-    card: Card, run: str, tls: ssl.SSLContext | None, hello: dict[str, Any], patience: float = DIAL_SECONDS
+    card: Card,
+    run: str,
+    tls: ssl.SSLContext | None,
+    hello: dict[str, Any],
+    patience: float = DIAL_SECONDS,
+    ring_seconds: float = DIAL_SECONDS,
 ) -> tuple[Line, dict[str, Any]]:
     """Greet a worker, and hear its answer; raises an OSError if it cannot be reached.
 
-    A `"card"` in the greeting that has no address gets the one that this machine has on the way.
+    Its machine has `ring_seconds` to take the call, and the worker `patience` to answer. A `"card"` in the greeting
+    that has no address gets the one that this machine has on the way.
     """
     streams: dict[str, socket.socket] = {}
     try:
@@ -74,7 +80,7 @@ def call(
             if tls is None or not card.address:
                 raise ConnectionRefusedError("it can only be reached on its own machine")
             for direction in ("in", "out"):
-                streams[direction] = connect(card, tls)
+                streams[direction] = connect(card, tls, DIAL_SECONDS, DIAL_SECONDS if streams else ring_seconds)
             if "card" in hello:
                 address = hello["card"]["address"] or streams["in"].getsockname()[0]
                 hello = {**hello, "card": {**hello["card"], "address": address}}
@@ -94,13 +100,14 @@ def call(
         raise
 
 
-def connect(card: Card, tls: ssl.SSLContext, seconds: float = DIAL_SECONDS) -> socket.socket:
+def connect(card: Card, tls: ssl.SSLContext, seconds: float, ring_seconds: float) -> socket.socket:
     """An encrypted stream to a worker on another machine."""
     try:
-        stream = socket.create_connection((card.address, card.port), seconds)
+        stream = socket.create_connection((card.address, card.port), ring_seconds)
     except UnicodeError as error:  # two dots in a row, say: Python does not even ask for such a name
         raise socket.gaierror(socket.EAI_NONAME, str(error)) from error
     try:
+        stream.settimeout(seconds)  # the worker may be busy, though its machine has answered
         _tune(stream)
         return tls.wrap_socket(stream)
     except OSError as error:

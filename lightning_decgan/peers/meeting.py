@@ -51,6 +51,7 @@ _log = logging.getLogger("lightning_decgan")
 _RETRY_SECONDS = 0.05
 _LOOK_SECONDS = 0.5
 _NEWS_SECONDS = 10.0  # between two messages about somebody who has not come yet
+_RESEND_SECONDS = 1.0  # after which TCP tries again, if its first packet was lost
 
 
 @dataclass(frozen=True)
@@ -137,7 +138,7 @@ def enter(place: Place, timeout: float = 30.0, patience: float = 1800.0, seconds
 def answers(place: Place) -> bool:
     """Whether somebody who knows the run's key answers there within two seconds."""
     try:
-        connect(Card(address=place.address, port=place.port), tls_contexts(place.key)[1], 2.0).close()
+        connect(Card(address=place.address, port=place.port), tls_contexts(place.key)[1], 2.0, 2.0).close()
     except OSError:
         return False
     return True
@@ -202,6 +203,8 @@ class _Meeting(Mesh):
         self._check_workers = check_workers
         self._place, self._reported = place, set[int]()
         self._list = ""  # of members, on which this worker became a guest
+        self._ring_seconds = DIAL_SECONDS  # for a member's machine to answer: routers drop calls without a word
+        self._cannot_call: set[int] = set()  # members who were asked to call this worker, and have tried in vain
         tls = tls_contexts(place.key) if place.address else (None, None)
         self._calling: ssl.SSLContext | None = tls[1]
         # Only those who are started together know each other by number; two runs may well have the same key.
@@ -283,11 +286,14 @@ class _Meeting(Mesh):
             return True
 
     def _connect_to_contact(self, contact: int) -> None:
+        began = time.monotonic()
         # It has answered there, whatever it knows of its address.
         here = replace(self.members.cards[contact], address=self._place.address, port=self._place.port)
         self.members = replace(self.members, cards={**self.members.cards, contact: here})
         if not self._connect_to(contact):
             raise TimeoutError(f"worker {contact} of the run answers at {here.address}, but cannot be connected")
+        # That took five round trips. One to another member will not take longer.
+        self._ring_seconds = min(_RESEND_SECONDS + time.monotonic() - began, DIAL_SECONDS)
 
     def invite(self, card: Card) -> None:
         if invitation := self._invite(card):
@@ -333,25 +339,28 @@ class _Meeting(Mesh):
 
     def _connect_to(self, worker: int) -> bool:
         """Call a worker, or have it call this one; whether there is a connection then."""
-        if self._reach(worker):
+        if self._reach(worker, self._ring_seconds):
             return True
         # Ask it through the worker that this one reached first, which all others can reach.
         for between in list(self.connections.values())[:1]:
-            between.post(Frame(Kind.DIAL, source=self.worker, target=worker))
+            request = Frame(Kind.DIAL, source=self.worker, target=worker, number=between.worker)
+            between.post(request._replace(value=self._ring_seconds))
         return self._has_called(worker, 2 * DIAL_SECONDS)
 
     def _has_called(self, worker: int, seconds: float) -> bool:
         """Wait for a member to call; whether there is a connection then."""
         with self.changed:
-            self.changed.wait_for(lambda: worker in self.connections or worker not in self.members.everybody, seconds)
+            self.changed.wait_for(
+                lambda: worker in self.connections or worker not in self.members.everybody - self._cannot_call, seconds
+            )
             return worker in self.connections
 
-    def _reach(self, worker: int) -> bool:
+    def _reach(self, worker: int, ring_seconds: float) -> bool:
         """Call a worker; whether there is a connection then."""
         if (card := self.members.cards.get(worker)) is None:  # a guest that is off the list by now
             return False
         try:
-            line, answer = call(card, self._place.run, self._calling, self._hello("join"))
+            line, answer = call(card, self._place.run, self._calling, self._hello("join"), ring_seconds=ring_seconds)
         except OSError:
             return False
         if refusal := answer.get("refusal"):
@@ -364,11 +373,16 @@ class _Meeting(Mesh):
         def reach() -> None:
             with self.changed:  # of a guest this worker may not have heard yet
                 is_known = self.changed.wait_for(lambda: frame.source in self.members.cards, DIAL_SECONDS)
-            if is_known:
-                with suppress(PeerError):
-                    self._reach(frame.source)
+            with suppress(PeerError):
+                if is_known and self._reach(frame.source, frame.value):
+                    return
+            if between := self.connections.get(frame.number):
+                between.post(Frame(Kind.DIAL, part=1, source=self.worker, target=frame.source))
 
-        threading.Thread(target=reach, daemon=True).start()
+        if frame.part:  # an answer
+            self._cannot_call.add(frame.source)
+        else:
+            threading.Thread(target=reach, daemon=True).start()
 
     def _still_there(self, worker: int) -> bool | str | None:
         if (card := self.members.cards.get(worker)) is None:  # a guest that is off the list by now

@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -27,7 +28,20 @@ import torch
 
 from lightning_decgan.cli.main import main
 from lightning_decgan.invitation import Invitation
-from lightning_decgan.peers import GivenUp, Members, Mesh, PeerError, Peers, Place, WorkerFailed, enter, look, meet
+from lightning_decgan.peers import (
+    GivenUp,
+    Members,
+    Mesh,
+    PeerError,
+    Peers,
+    Place,
+    WorkerFailed,
+    enter,
+    greeting,
+    look,
+    machine,
+    meet,
+)
 from lightning_decgan.peers.connection import Frame, Kind
 from lightning_decgan.peers.greeting import call
 from lightning_decgan.peers.members import Card
@@ -182,6 +196,30 @@ def test_a_newcomer_waits_for_no_machine_that_is_gone(tmp_path: Path, monkeypatc
         finally:
             has_joined.set()
             start.disconnect()
+
+
+def test_two_behind_routers_soon_know_that_they_cannot_reach_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    connect, rings = greeting.connect, []
+
+    def connect_to_host_alone(card: Card, tls: Any, seconds: float, ring_seconds: float) -> socket.socket:
+        if card.port != invitation.port:
+            rings.append(ring_seconds)
+            raise TimeoutError
+        return connect(card, tls, seconds, ring_seconds)
+
+    monkeypatch.setattr(machine, "name", partial(next, map(str, itertools.count())))  # no two share one
+    monkeypatch.setattr(greeting, "connect", connect_to_host_alone)
+    monkeypatch.setattr("lightning_decgan.peers.meeting.DIAL_SECONDS", 30.0)  # whoever waits for a call is seen to
+    with _a_run("two-routers") as (host, invitation), ThreadPoolExecutor() as pool:
+        first = enter(Place.of(invitation), timeout=5.0)
+        first.entrance.take_part()
+        second = pool.submit(enter, Place.of(invitation), 5.0).result(timeout=20)
+        second.entrance.take_part()
+        assert (host.mesh.members.workers, host.mesh.members.apart) == ((0, 1, 2), {(1, 2)})
+        assert len(rings) == 2
+        assert max(rings) < greeting.DIAL_SECONDS
+        for guest in first, second:
+            guest.mesh.close()
 
 
 def test_a_newcomer_compares_itself_with_one_worker_as_others_may_be_silent(tmp_path: Path) -> None:
