@@ -25,13 +25,14 @@ import os
 import random
 import signal
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -138,21 +139,35 @@ class SharesProcessors(DecentralizedGossipStrategy):
             self._go_first()
 
     def _join(self, run: OpenRun) -> dict[str, Any]:
-        set_niceness(19)
+        os.sched_setscheduler(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, os.sched_param(0))
+        set_niceness(10)
         progress = super()._join(run)
         self._go_first()
         return progress
 
     def _go_first(self) -> None:
         set_niceness(0)
-        os.sched_setscheduler(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, os.sched_param(0))  # new threads get 0
-        os.setpriority(os.PRIO_PROCESS, 0, -10)
+        # Also before the emulated network, which a real machine does not compute. New threads do not inherit it.
+        os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(60))
+
+
+@contextmanager
+def processors_awake() -> Iterator[None]:
+    """Within the block no processor sleeps: the host of a virtual machine may take long to give it back."""
+    loop = "chrt", "--idle", "0", "sh", "-c", "while kill -0 $PPID; do :; done"  # gives way to all; ends with us
+    processes = [subprocess.Popen(["taskset", "-c", str(core), *loop]) for core in os.sched_getaffinity(0)]
+    try:
+        yield
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
 
 
 def work(invitations: str, may_begin: bool, diary: str, is_timed: bool, steps: int, *settings: Any) -> None:
     """One worker's life."""
     if is_timed:
-        set_niceness(19)  # until it takes part
+        set_niceness(10)  # until it takes part
     else:
         gc.freeze()  # or a collection would copy all that this process shares with the fork server
     os.environ |= {"DECGAN_INVITATIONS": invitations, "DECGAN_WAIT": "600", "LOCAL_RANK": "0"}
@@ -453,7 +468,7 @@ def main() -> int:
     settings = {name: getattr(options, name) for name in names}
     seeds = range(options.first_seed, options.first_seed + options.seeds)
     cases = [{"seed": seed, **settings} for seed in seeds]
-    with ThreadPoolExecutor(options.at_once) as pool:
+    with ThreadPoolExecutor(options.at_once) as pool, processors_awake() if options.at_once == 1 else nullcontext():
         begun = {case["seed"]: pool.submit(measure, case) for case in cases if options.at_once > 1}
         results = measure_all(
             cases, lambda case: begun[case["seed"]].result() if begun else measure(case), options, *settings
