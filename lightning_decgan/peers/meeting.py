@@ -204,7 +204,7 @@ class _Meeting(Mesh):
         self._place, self._reported = place, set[int]()
         self._list = ""  # of members, on which this worker became a guest
         self._ring_seconds = DIAL_SECONDS  # for a member's machine to answer: routers drop calls without a word
-        self._cannot_call: set[int] = set()  # members who were asked to call this worker, and have tried in vain
+        self._cannot_call: set[int] = set()  # members who were asked to call this worker, and will not
         tls = tls_contexts(place.key) if place.address else (None, None)
         self._calling: ssl.SSLContext | None = tls[1]
         # Only those who are started together know each other by number; two runs may well have the same key.
@@ -369,6 +369,16 @@ class _Meeting(Mesh):
         self.connect(worker, *line)
         return True
 
+    def _receive(self, frame: Frame, payload: Tensor) -> None:
+        if frame.kind is Kind.DIAL and not frame.part and frame.target not in (self.worker, *self.connections):
+            self._say_that_no_call_comes(frame, through=frame.source)  # of a guest that has not come, say
+        else:
+            super()._receive(frame, payload)
+
+    def _say_that_no_call_comes(self, request: Frame, through: int) -> None:
+        if connection := self.connections.get(through):
+            connection.post(Frame(Kind.DIAL, part=1, source=request.target, target=request.source))
+
     def _hear_request_to_call(self, frame: Frame, payload: Tensor) -> None:
         def reach() -> None:
             with self.changed:  # of a guest this worker may not have heard yet
@@ -376,8 +386,7 @@ class _Meeting(Mesh):
             with suppress(PeerError):
                 if is_known and self._reach(frame.source, frame.value):
                     return
-            if between := self.connections.get(frame.number):
-                between.post(Frame(Kind.DIAL, part=1, source=self.worker, target=frame.source))
+            self._say_that_no_call_comes(frame, through=frame.number)
 
         if frame.part:  # an answer
             self._cannot_call.add(frame.source)

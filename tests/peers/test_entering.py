@@ -222,6 +222,16 @@ def test_two_behind_routers_soon_know_that_they_cannot_reach_each_other(monkeypa
             guest.mesh.close()
 
 
+def test_a_newcomer_does_not_wait_for_a_guest_that_has_never_come(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lightning_decgan.peers.meeting.DIAL_SECONDS", 30.0)
+    with _a_run("never-come") as (host, invitation), ThreadPoolExecutor() as pool:
+        host.mesh.report(guest=Card("elsewhere", "ghost", "127.0.0.1", free_port()))
+        guest = pool.submit(enter, Place.of(invitation), 5.0).result(timeout=20)
+        guest.entrance.take_part()
+        assert host.mesh.members.everybody == {0, 2}
+        guest.mesh.close()
+
+
 def test_a_newcomer_compares_itself_with_one_worker_as_others_may_be_silent(tmp_path: Path) -> None:
     with _a_run("one-is-enough") as (host, invitation):
         host.mesh.about = lambda: {"description": ["rounds: 1"], "code": {}}
