@@ -1,7 +1,7 @@
 """What happens to a run whose workers come and go all the time?
 
     python benchmarks/churn.py --minutes 10 --seeds 10
-    python benchmarks/churn.py --minutes 3 --seeds 3 --machines 4    # so few that the processors keep up
+    python benchmarks/churn.py --minutes 2 --seeds 2 --machines 4    # so few that the processors keep up
     python benchmarks/churn.py --parameters 20000 --step-seconds 0.4 --at-once 5    # five seeds side by side, not timed
 
 Machines on a network, each with one worker of a run that others can join. All begin. Every five seconds a worker is
@@ -459,7 +459,7 @@ def main() -> int:
     parser.add_argument("--machines", type=int, default=8)
     parser.add_argument("--mbit", type=int, default=1000, help="a second, of each machine's line")
     parser.add_argument("--parameters", type=int, default=2_750_000, help="of the model; by default 11 MB")
-    parser.add_argument("--step-seconds", type=float, default=0.1)
+    parser.add_argument("--step-seconds", type=float, default=0.1, help="of sleep; the rest of a step comes on top")
     parser.add_argument(
         "--at-once", type=int, default=1, help="seeds side by side; with more than one nothing is timed"
     )

@@ -292,7 +292,7 @@ class _Meeting(Mesh):
         self.members = replace(self.members, cards={**self.members.cards, contact: here})
         if not self._connect_to(contact):
             raise TimeoutError(f"worker {contact} of the run answers at {here.address}, but cannot be connected")
-        # That took five round trips. One to another member will not take longer.
+        # That took five round trips: on a slow network other members get longer. Who is slower still calls back.
         self._ring_seconds = min(_RESEND_SECONDS + time.monotonic() - began, DIAL_SECONDS)
 
     def invite(self, card: Card) -> None:

@@ -45,7 +45,7 @@ class Sparse:
 
         e = s - z
         K = the coordinates with the largest |e| / |s_T|         T: the tensor of a coordinate
-            as many as fit, or fewer if q is nearer to e then
+            as many as fit, or fewer where that brings q nearer to e
         q = sign(e) * (mean |e| over K in T)  on K, 0 elsewhere
 
     and both ends go on with
