@@ -283,7 +283,7 @@ def measure(case: Result) -> Result:
             at = max((lines[-1]["step"] for lines in ends), default=0)
             if len(ends) < case["machines"]:  # some have yet to begin
                 next_event = time.monotonic() + BETWEEN_SECONDS
-            elif at < stormy_steps:
+            elif at < stormy_steps and not is_calm:  # the step goes back when a side that is ahead joins the other
                 machines.look_after()
                 if time.monotonic() > next_event:
                     next_event += BETWEEN_SECONDS
