@@ -7,8 +7,9 @@
 Machines on a network, each with one worker of a run that others can join. All begin. Every five seconds a worker is
 killed, frozen, sent away, or comes back; or the network is split, the way between two is cut, or all heals.
 For every seed must hold: nobody hangs or crashes; all who are there in the end have the same step and the same model;
-and in an epoch in which nobody comes or goes, their mean moves by the mean of their own steps and nothing else. The
-picture shows who was there. Needs root, for the network.
+and between two validations, if nobody comes or goes, their mean moves by the mean of their own steps and nothing else.
+A step may have the end of an epoch in it, but no validation. The picture shows who was there. Needs root, for the
+network.
 
 All machines share this one's processors. The thread that trains has them first, as it would have a core of its own.
 "On processors of its own" is a step less the time in which it waited for one all the same. If this is a virtual
@@ -51,6 +52,7 @@ from lightning_decgan.strategy.open_run import OpenRun
 
 CALM_STEPS, QUIET_STEPS = 200, 150  # after the last event; then nothing is learned any more
 BETWEEN_SECONDS = 5.0
+EPOCH_STEPS, VALIDATED_EPOCHS, CYCLE_EPOCHS = 25, 4, 12  # if all are there; so many of every so many
 TIMEOUT_SECONDS = 4.0  # after which a silent worker is given up
 PORT, RATE = 7117, 0.1
 _JOINS = 3  # to come back is so many times as likely as to leave, so that most machines are there
@@ -77,6 +79,11 @@ class Walk(LightningModule):
         self.x.grad = self._gradient
         self.walked -= RATE * self._gradient[:1000].double().sum().item() / len(self.x)
 
+    def on_train_batch_end(self, *_: Any) -> None:
+        """Validate after some epochs only: after the others, workers must agree on the next one without a meeting."""
+        is_validated = self.current_epoch % CYCLE_EPOCHS < VALIDATED_EPOCHS
+        self.trainer.check_val_every_n_epoch = 1 if is_validated else sys.maxsize
+
     def validation_step(self, batch: Any, batch_idx: int) -> None:
         self.log("size", self.x.square().mean(), sync_dist=True)
 
@@ -84,7 +91,7 @@ class Walk(LightningModule):
         return torch.optim.SGD(self.parameters(), lr=RATE)
 
     def train_dataloader(self) -> DataLoader:
-        return DataLoader(TensorDataset(torch.zeros(50 * self.machines)))
+        return DataLoader(TensorDataset(torch.zeros(EPOCH_STEPS * self.machines)))
 
     def val_dataloader(self) -> DataLoader:
         return DataLoader(TensorDataset(torch.zeros(8)))
@@ -120,7 +127,7 @@ class Diary(Callback):
         self._own_mean = module.x.double().mean().item()
 
     def on_train_end(self, trainer: Trainer, module: LightningModule) -> None:
-        self._write(trainer, "end", own_mean=self._own_mean)
+        self._write(trainer, "end", own_mean=self._own_mean, epoch=trainer.current_epoch)
 
 
 def set_niceness(niceness: int) -> None:
@@ -324,9 +331,11 @@ def judge(
     # Sparse messages have not carried all differences yet.
     if {end["step"] for end in ends} != {steps} or not max(means) - min(means) < 3e-5:
         broken.append(f"the workers do not agree at the end: {[(end['step'], end['own_mean']) for end in ends]}")
+    if len(epochs := {end["epoch"] for end in ends}) > 1:
+        broken.append(f"the workers end in different epochs: {sorted(epochs)}")
     errors = errors_of_the_mean(diaries)
     if not errors:
-        broken.append("the mean was not checked: in every epoch somebody came or went")
+        broken.append("the mean was not checked: between all validations somebody came or went")
     elif not max(errors) < 1e-6:
         broken.append(f"the mean moved by {max(errors):.1e} beside the workers' own steps")
     longest: dict[str, list[tuple[float, float, float]]] = {}  # steps as in the columns of the table
@@ -370,7 +379,7 @@ def time_joins(diaries: dict[int, list[dict[str, Any]]], machines: Machines) -> 
 
 
 def errors_of_the_mean(diaries: dict[int, list[dict[str, Any]]]) -> list[float]:
-    """For each epoch with one list of members: by how much their mean has moved, beside their own steps."""
+    """From one validation to the next with the same members: how far their mean has moved, beside their own steps."""
     walked = defaultdict[tuple[float, float, int], list[float]](list)  # by the means before and after, and how many
     for lines in diaries.values():
         for one, other in itertools.pairwise(line for line in lines if line["what"] == "validation"):

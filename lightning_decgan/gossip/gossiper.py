@@ -26,6 +26,7 @@ from lightning_decgan.gossip.vector import FlatBuffer, FlatVector
 
 _BATCHES = 9  # of which the median says how long one takes
 _LATE_SECONDS = 1.0  # for which steps wait for a late exchange, each up to `max_wait`
+_IDLE_SECONDS = 0.02
 
 
 @dataclass
@@ -139,6 +140,13 @@ class Gossiper:
             self._start()
         if not self.overlap:
             self.finish()
+
+    def idle(self) -> None:
+        """Call this again and again in the place of `step`, while there is no batch: slower neighbours gossip on."""
+        time.sleep(_IDLE_SECONDS)
+        if self._in_flight is None or self._in_flight.done():
+            self.finish()
+            self._start()
 
     def _may_stay_in_flight(self) -> bool:
         if self._in_flight is None or self._in_flight.done() or self._wait_during_compute(self._in_flight):

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from lightning_decgan.peers import memory
 from lightning_decgan.peers.connection import Frame, Kind
-from lightning_decgan.peers.members import LEFT, Members, WorkerLost
+from lightning_decgan.peers.members import LEFT, Members, PeerError, WorkerLost
 from lightning_decgan.peers.mesh import Mesh
 
 Shares = dict[int, Tensor]
@@ -54,7 +54,13 @@ class Average(NamedTuple):
 class Collectives:
     """The collectives of one worker; all workers call the same ones in the same order.
 
+    Args:
+        mesh: over which they go.
+        is_background: these are a second series, which a thread of their own calls. They outlive all losses.
+
     Attributes:
+        have_met: set by each collective of all workers, for whoever clears it.
+        is_stopped: a collective that waits raises a PeerError instead.
         outlive_losses: go on without a worker that is lost; else its loss is an error.
         gives_up_the_late: also go on without one that is alive, but does not come in time.
         stored: keys and values that all workers know (`store`).
@@ -66,8 +72,9 @@ class Collectives:
         on_wait: called, with the mesh's lock held, when this worker begins to wait in a collective.
     """
 
-    def __init__(self, mesh: Mesh) -> None:
-        self.mesh, self.outlive_losses, self.gives_up_the_late = mesh, False, False
+    def __init__(self, mesh: Mesh, is_background: bool = False) -> None:
+        self.mesh, self.outlive_losses, self.gives_up_the_late = mesh, is_background, is_background
+        self.have_met = self.is_stopped = False
         self.stored: dict[str, bytes] = {}
         self.forget_gossip()
         self.on_wait: Callable[[], None] = lambda: None
@@ -81,10 +88,11 @@ class Collectives:
         self._running = 0  # the number of the collective that goes on
         self._result: Shares = {}  # what others have found in it
         self._messages = defaultdict[tuple[int, int], list[Tensor]](list)  # by worker and tag
-        mesh.handlers[Kind.SHARE] = self._hear_share
-        mesh.handlers[Kind.RESULT] = self._hear_result
-        mesh.handlers[Kind.MESSAGE] = lambda frame, payload: self._messages[frame.source, frame.number].append(payload)
-        mesh.handlers[Kind.STORED] = self._hear_stored
+        self._share_kind = Kind.BACKGROUND_SHARE if is_background else Kind.SHARE
+        self._result_kind = Kind.BACKGROUND_RESULT if is_background else Kind.RESULT
+        mesh.handlers |= {self._share_kind: self._hear_share, self._result_kind: self._hear_result}
+        if not is_background:
+            mesh.handlers |= {Kind.MESSAGE: self._hear_message, Kind.STORED: self._hear_stored}
 
     def forget_gossip(self) -> None:
         """There is none, or no more: meet without `on_begin` and `on_end`, which would keep its buffers."""
@@ -150,6 +158,7 @@ class Collectives:
                         for worker in shares.keys() - {self.mesh.worker}:
                             self._answer(worker, number, result)
             if group is None:
+                self.have_met = True
                 self.on_end(self._exchanges[number])
             return result
 
@@ -276,7 +285,7 @@ class Collectives:
 
     def _answer(self, worker: int, number: int, result: Shares) -> None:
         for source, share in result.items():
-            frame = Frame(Kind.RESULT, part=len(result), members=self._exchanges[number], number=number, value=source)
+            frame = Frame(self._result_kind, len(result), members=self._exchanges[number], number=number, value=source)
             self.mesh.send(worker, frame, share)
 
     def _hear_result(self, frame: Frame, payload: Tensor) -> None:
@@ -286,6 +295,9 @@ class Collectives:
             self._exchanges[frame.number] = max(self._exchanges[frame.number], frame.members)
             if len(self._result) == frame.part:
                 self._shares[(frame.number, -1, 0)] = dict(sorted(self._result.items()))
+
+    def _hear_message(self, frame: Frame, payload: Tensor) -> None:
+        self._messages[frame.source, frame.number].append(payload)
 
     def _hear_stored(self, frame: Frame, payload: Tensor) -> None:
         text = payload.numpy().tobytes()
@@ -311,8 +323,8 @@ class _Attempt:
         mesh, collectives, part = self._mesh, self._collectives, self._first_part + is_last
         for worker, share in shares.items():
             if worker != mesh.worker:
-                exchange = collectives._exchanges[self._number]
-                frame = Frame(Kind.SHARE, part, members=self._members.number, number=self._number, value=exchange)
+                kind, exchange = collectives._share_kind, collectives._exchanges[self._number]
+                frame = Frame(kind, part, members=self._members.number, number=self._number, value=exchange)
                 mesh.send(worker, frame, share)
         with mesh.changed:
             found = collectives._shares.setdefault((self._number, self._members.number, part), {})
@@ -322,6 +334,8 @@ class _Attempt:
             collectives.on_wait()
 
         def ready() -> bool:
+            if collectives.is_stopped:
+                raise PeerError("this worker takes part in these collectives no more")
             if (self._number, -1, 0) in collectives._shares:
                 raise _Interrupted
             missing = collectives.missing

@@ -64,6 +64,8 @@ class Kind(enum.IntEnum):
     ABOUT = 18  #: what do you say of yourself? Somebody who has lost a worker may ask, and says who it is
     ENTER = 19  #: what a guest and the first member say to each other
     PIECE = 20  #: a part of a file, or the answer that it has arrived
+    BACKGROUND_SHARE = 21  #: as SHARE, of a collective that goes on beside the training
+    BACKGROUND_RESULT = 22  #: as RESULT, of such a collective
 
 
 _MEASURED_KINDS = (Kind.SWAP, Kind.PING)  # others share the line with what goes to everybody else

@@ -25,7 +25,7 @@ from lightning_decgan.peers.members import Card, PeerError
 
 _log = logging.getLogger("lightning_decgan")
 
-VERSION = 8
+VERSION = 9
 """Of the protocol."""
 
 DIAL_SECONDS = 4.0

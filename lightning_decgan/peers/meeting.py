@@ -92,6 +92,7 @@ class Peers(NamedTuple):
     collectives: Collectives
     swaps: Swaps
     entrance: Entrance
+    background: Collectives
 
 
 def alone(worker: int = 0) -> Peers:
@@ -190,7 +191,7 @@ def _begin(mesh: _Meeting, begin: Callable[[_Meeting], None]) -> Peers:
 
 def _peers_over(mesh: Mesh) -> Peers:
     collectives = Collectives(mesh)
-    return Peers(mesh, collectives, Swaps(collectives), Entrance(mesh))
+    return Peers(mesh, collectives, Swaps(collectives), Entrance(mesh), Collectives(mesh, is_background=True))
 
 
 class _Meeting(Mesh):

@@ -8,6 +8,7 @@ Here each worker acts on the signal that it receives itself: the launcher forwar
 from __future__ import annotations
 
 import csv
+import math
 import os
 import sys
 import time
@@ -299,14 +300,15 @@ def _begin_validation(loop: Any) -> None:
 def _setup_data(loop: Any, is_training: bool) -> None:
     trainer, strategy = loop.trainer, loop.trainer.strategy
     if is_training:
-        is_outdated = strategy.have_workers_changed()
+        is_outdated, strategy.training_data_is_outdated = strategy.training_data_is_outdated, False
     else:
         strategy.random_state = get_random_state()  # put back after the evaluation that begins here
         strategy.finish_late_exchange()  # now: hooks may put other weights in place, such as a moving average
         is_outdated, strategy.validation_data_is_outdated = strategy.validation_data_is_outdated, False
     if is_outdated:
         loop._combined_loader = None
-    if is_training and (loop._combined_loader is None or loop._should_reload_train_dl):
+    has_new_share = is_training and (loop._combined_loader is None or loop._should_reload_train_dl)
+    if has_new_share:
         strategy.forget_loaders()
     # Where only some workers make loaders anew, user code cannot wait for the others either.
     strategy.is_without_collectives = is_outdated or strategy.is_open
@@ -330,14 +332,8 @@ def _setup_data(loop: Any, is_training: bool) -> None:
     is_empty = not loop.max_batches and trainer.limit_train_batches
     if is_empty and strategy.world_size > 1 and not strategy.is_open:  # the others would wait for it
         raise RuntimeError("this worker has no batch to train on, and each needs one: its training loader is empty")
-    everybodys = strategy.collectives.gather_values(loop.max_batches) if strategy.is_open else []
-    least = min(filter(None, everybodys), default=loop.max_batches)  # machines that joined may use other batch sizes
-    if least < loop.max_batches:
-        interval = trainer.val_check_interval
-        every = min(trainer.val_check_batch, least) if isinstance(interval, int) else max(1, int(least * interval))
-        if trainer.check_val_every_n_epoch is None:  # batches are counted through all epochs
-            every = trainer.val_check_batch
-        set_epoch(trainer, least, every)
+    if strategy.epochs is not None:
+        strategy.epochs.begin_epoch(has_new_share)
 
 
 def _make_loaders(loop: Any, limit: str) -> None:
@@ -352,15 +348,31 @@ def _make_loaders(loop: Any, limit: str) -> None:
             type(loop).setup_data(loop)
 
 
-def set_epoch(trainer: Trainer, batches: float, val_check_batch: float) -> None:
-    """Let the epoch that goes on have so many batches, and a validation after every so many."""
-    loop = trainer.fit_loop
+def set_epoch(trainer: Trainer, batches: float) -> None:
+    """Let the epoch that goes on have so many batches, and its validations where they belong then."""
+    loop, interval = trainer.fit_loop, trainer.val_check_interval
     require(loop, "_data_fetcher")
-    loop.max_batches, trainer.val_check_batch = batches, val_check_batch
-    fetcher = loop._data_fetcher
+    if batches != loop.max_batches and math.isfinite(batches):
+        if isinstance(interval, float):
+            trainer.val_check_batch = max(1, int(batches * interval))
+        elif isinstance(interval, int) and trainer.check_val_every_n_epoch is not None:  # else epochs do not count
+            trainer.val_check_batch = min(interval, batches)
+    loop.max_batches, fetcher = batches, loop._data_fetcher
     if fetcher is not None and fetcher.length is not None:
         fetcher.length = int(batches)
         fetcher.done = fetcher.fetched >= fetcher.length
+
+
+def repeat_data(trainer: Trainer) -> None:
+    """Let this worker's training data begin again if it ends before the epoch that goes on."""
+
+    def again_and_again(loader: Any) -> Iterator[Any]:
+        while batch := next(loader, None) or next(iter(loader), None):
+            yield batch
+
+    fetcher = trainer.fit_loop._data_fetcher
+    if fetcher is not None and fetcher.length is not None and fetcher.iterator is fetcher.combined_loader:
+        fetcher.iterator = again_and_again(fetcher.combined_loader)
 
 
 def validate_equally_often(trainer: Trainer) -> bool:

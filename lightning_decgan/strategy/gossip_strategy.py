@@ -9,7 +9,6 @@ from __future__ import annotations
 import gc
 import itertools
 import logging
-import math
 import re
 import time
 from collections.abc import Callable
@@ -45,6 +44,7 @@ from lightning_decgan.lightning_api import (
     DDPStrategy,
     LightningModule,
     Precision,
+    SIGTERMException,
     TensorBoardLogger,
 )
 from lightning_decgan.peers import GivenUp
@@ -353,7 +353,7 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
 
     def _start_gossip(self) -> None:
         assert self._peers is not None
-        mesh, collectives, swaps, entrance = self._peers
+        mesh, collectives, swaps, entrance, _ = self._peers
         collectives.outlive_losses = self.on_failure == "continue"
         collectives.gives_up_the_late = self._open_run is not None
         swaps.restart()
@@ -408,7 +408,6 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
     def _join(self, run: OpenRun) -> dict[str, Any]:
         """With `decgan run`: end the gossip here, and begin it anew with the others, from where they are."""
         assert self._gossiper is not None
-        assert self._data_order is not None
         earlier, totals = self.events, self.totals
         self._gossiper.close()
         self._gossiper.forget()  # an error in it would keep its buffers
@@ -423,8 +422,6 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
         self.events[:0] = earlier
         self._gossiper.totals = totals  # what this worker has sent and waited so far
         self._gossiper.number, self._gossiper.totals.steps = progress["round"], progress["steps"]
-        if math.isfinite(progress["max_batches"]):
-            self._data_order.repeat()
         return progress
 
     @override
@@ -441,7 +438,9 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
 
     @override
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """Give all worker 0's buffers, once: a hook may have set them there alone, as DDP allows."""
+        if self.epochs is not None:
+            self.epochs.begin_batch()
+        # Give all worker 0's buffers, once: a hook may have set them there alone, as DDP allows.
         has_hook = type(self._module).on_train_batch_start is not LightningModule.on_train_batch_start
         if has_hook and not self.is_open and not self._module.trainer.fit_loop.total_batch_idx:
             self.collectives.copy_from_first([*self._module.buffers()])
@@ -476,14 +475,22 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
 
     def _gossip(self) -> None:
         if self._open_run is not None and self._stage_has_begun:
-            self._join_or_let_in(self._open_run)
-            self._end_epoch_with_others()
+            self._keep_up_with_others(self._open_run)
         assert self._gossiper is not None
         self._layout.follow(self.optimizers, self._gossiper)
         self._gossiper.tamper = self.tamper
         self._gossiper.step()
         self.collectives.mesh.check()  # any worker's failure ends all; a wait looks only at those it waits for
         self._follow_members()
+
+    def _keep_up_with_others(self, run: OpenRun) -> None:
+        """Join the run, or let others in. If this worker is far ahead, it only gossips until the slowest comes near."""
+        self._join_or_let_in(run)
+        while self.epochs is not None and self._gossiper is not None and not self.epochs.may_go_on():
+            if self._module.trainer.received_sigterm:
+                raise SIGTERMException
+            self._gossiper.idle()
+            self._join_or_let_in(run)
 
     # ---- data ----
 
@@ -527,5 +534,5 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
             self.accelerator.teardown()  # frees what these copies took on the GPU
 
     def __getstate__(self) -> dict[str, Any]:
-        own = ("_peers", "_events", "_gossiper", "_layout", "_data_order")  # connections and threads stay here
+        own = ("_peers", "_events", "_gossiper", "_layout", "_data_order", "epochs")  # connections and threads stay
         return super().__getstate__() | dict.fromkeys(own)

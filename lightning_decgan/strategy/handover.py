@@ -14,7 +14,7 @@ import torch
 
 from lightning_decgan.lightning_api import BaseFinetuning, ModelCheckpoint, StochasticWeightAveraging, Timer
 from lightning_decgan.strategy.checkpoint import explain_unpickling_error, with_plain_settings
-from lightning_decgan.strategy.compat import require, set_epoch
+from lightning_decgan.strategy.compat import repeat_data, require, set_epoch
 
 if TYPE_CHECKING:
     from lightning_decgan.lightning_api import Trainer
@@ -98,7 +98,9 @@ def restore_progress(trainer: Trainer, progress: Mapping[str, Any]) -> None:
         each.on_iteration_done()  # nothing is to be started again
     if loop._data_fetcher is not None:
         loop._data_fetcher.fetched = loop.epoch_loop.batch_progress.current.ready
-    set_epoch(trainer, progress["max_batches"], progress["val_check_batch"])
+    set_epoch(trainer, progress["max_batches"])
+    repeat_data(trainer)
+    trainer.val_check_batch = progress["val_check_batch"]
     trainer._logger_connector._callback_metrics.update(progress["metrics"])
     trainer.should_stop, trainer.accumulate_grad_batches = progress["should_stop"], progress["accumulate"]
     if progress["batches_seen"] is not None:

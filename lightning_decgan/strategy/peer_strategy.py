@@ -40,6 +40,7 @@ from lightning_decgan.peers import Collectives, PeerError, Peers, alone, meet
 from lightning_decgan.peers.backend import make_default_group, reduction
 from lightning_decgan.peers.members import LEFT, SILENT, Members, WorkerLost
 from lightning_decgan.strategy import compat, handover, start
+from lightning_decgan.strategy.epochs import Epochs
 from lightning_decgan.strategy.launcher import ScriptLauncher, SpawnLauncher
 from lightning_decgan.strategy.open_run import OpenRun
 
@@ -82,8 +83,7 @@ class PeerStrategy(DDPStrategy):
         self._suffix_apart = ""  # of a split that is over: later ones write over its files
         self.own_suffix = ""  # where this machine has files of another run under the same names
         self._fell_silent: dict[int, float] = {}  # when workers were lost to the network, as it may seem
-        self._data_workers: tuple[int, ...] = ()  # the workers that share the training data, where others can join
-        self._joined_in = ""  # the `_last_batch_key` of the epoch in which this worker joined
+        self.epochs: Epochs | None = None  # where others can join
         self.lost_workers: tuple[int, ...] = ()  # while training
         self._gone_since: dict[int, float] = {}  # by worker: clocks of machines differ, and events are forgotten
         self._is_over = False
@@ -92,7 +92,8 @@ class PeerStrategy(DDPStrategy):
         self.is_without_collectives = False  # `barrier`, `broadcast` and `reduce` do not wait for the others
         self.all_save = False  # the checkpoint that this worker saves
         self.next_look = 0  # the batch after which all workers compare their clocks, if a callback has one
-        self.validation_data_is_outdated = False  # it is shared out again before the next validation
+        self.training_data_is_outdated = False  # it is shared out again before the next epoch
+        self.validation_data_is_outdated = False  # and this before the next validation
 
     def __repr__(self) -> str:
         # The other Lightning's Trainer quotes this when it refuses the object.
@@ -243,6 +244,7 @@ class PeerStrategy(DDPStrategy):
                 self._ranks = ()  # of workers that it has left
             self._peers = run.begin(self.silence_timeout, self.world_timeout)
             self._peers.collectives.outlive_losses = True
+            self.epochs = Epochs(self._module.trainer, self._peers)
         else:
             environment, check_workers = self.cluster_environment, self._launcher.check_workers
             if isinstance(self._launcher, ScriptLauncher):
@@ -261,13 +263,6 @@ class PeerStrategy(DDPStrategy):
         self._follow_members()
         make_default_group(self.collectives)  # the user's code may have destroyed it, or another Trainer replaced it
 
-    def have_workers_changed(self) -> bool:
-        """Whether others share the training data since it was dealt out; where some can join, all meet for this."""
-        before = self._data_workers
-        if self._open_run is not None:
-            self._data_workers = tuple(self.gather_values(self.worker))
-        return self._data_workers != before
-
     def _may_leave(self) -> bool:
         """Whether this worker does nothing but wait for others, who can go on without it."""
         return self.is_open and self._peers is not None and (self.is_joining or bool(self.collectives.missing))
@@ -285,6 +280,8 @@ class PeerStrategy(DDPStrategy):
 
     @override
     def teardown(self) -> None:
+        if self.epochs is not None:
+            self.epochs.close()
         if self._peers is not None:
             self.collectives.outlive_losses = self._open_run is not None
             self.collectives.forget_gossip()
@@ -357,18 +354,15 @@ class PeerStrategy(DDPStrategy):
     @property
     @override
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        if self.is_outside and not self._module.trainer.training:
-            return {"num_replicas": 1, "rank": 0}  # nobody shares an evaluation with it yet
-        if self._open_run is None or not self._module.trainer.training:
+        if not self.is_outside:
             return {"num_replicas": self.world_size, "rank": self.global_rank}
-        share = {"num_replicas": len(self._data_workers), "rank": self._data_workers.index(self.worker)}
-        # Before it enters, a worker draws from all data, in an order of its own.
-        return share | {"seed": os.getpid()} if self.is_outside else share
+        # Before it enters, a worker has all data to itself, and trains on it in an order of its own.
+        return {"num_replicas": 1, "rank": 0} | ({"seed": os.getpid()} if self._module.trainer.training else {})
 
     def _follow_members(self) -> None:
         """Go by the newest list of members: who is lost, and which rank this worker has now."""
         assert self._peers is not None
-        mesh, collectives, _, _ = self._peers
+        mesh, collectives, *_ = self._peers
         members, before = mesh.newest_members(), self._ranks
         # Whoever has yet to enter is not the first, who writes logs and checkpoints.
         workers = (0, *members.workers) if self.is_outside else members.workers
@@ -391,7 +385,7 @@ class PeerStrategy(DDPStrategy):
             raise WorkerLost(f"{len(workers)} workers are left, fewer than min_workers={self.min_workers}")
         if not before:
             return
-        self.validation_data_is_outdated = True
+        self.training_data_is_outdated, self.validation_data_is_outdated = self.is_open, True
         takes_over = before[0] != self.worker
         if takes_over and self.global_rank == 0:
             self._note("took_over", self.worker, "this worker logs and writes checkpoints from now on")
@@ -460,12 +454,11 @@ class PeerStrategy(DDPStrategy):
         if (run_name := self.collectives.mesh.members.run) != old_run:  # else the files that are here are this run's
             has_others = handover.has_files_of_another_run(trainer, progress, mine)
             self.own_suffix = f"-{run_name[:4]}" if has_others else ""
-        self._joined_in = self._last_batch_key
         self._follow_members()
         if self.global_rank == 0:  # nobody else is left
             suffix = self.file_suffix + self.own_suffix
             compat.continue_logs(trainer, suffix, suffix)
-        self.validation_data_is_outdated = True
+        self.training_data_is_outdated = self.validation_data_is_outdated = True
         start.draw_own_random_numbers(self.worker)
         others = f"{self.world_size - 1} other{'s' * (self.world_size > 2)}"
         self._note("joined", self.worker, f"{others}, in {time.monotonic() - began:.1f} s")
@@ -473,6 +466,8 @@ class PeerStrategy(DDPStrategy):
     def _join(self, run: OpenRun) -> dict[str, Any]:
         """Become a worker of the run, on its list of members; returns how far the others are."""
         trainer = self._module.trainer
+        assert self.epochs is not None
+        self.epochs.close()
         own = handover.describe_progress(trainer, self._progress())
         self.is_joining = True
         try:
@@ -482,7 +477,7 @@ class PeerStrategy(DDPStrategy):
         finally:
             self.is_joining = False
         self.collectives.mesh.session, self.collectives.counts = progress["session"], Counter(progress["collectives"])
-        self._data_workers, self._ranks = tuple(progress["data_workers"]), ()
+        self.epochs, self._ranks = Epochs(trainer, self._peers, progress["epochs"]), ()
         self._suffix_apart = self._suffix_apart or self.file_suffix
         self.file_suffix, self.next_look = progress["file_suffix"], progress["next_look"]
         return progress
@@ -496,27 +491,7 @@ class PeerStrategy(DDPStrategy):
         return {
             "session": self.collectives.mesh.session,
             "collectives": dict(self.collectives.counts),
-            "data_workers": self._data_workers,
+            "epochs": self.epochs and self.epochs.state_dict(),
             "file_suffix": self.file_suffix,
             "next_look": self.next_look,
         }
-
-    @property
-    def _last_batch_key(self) -> str:
-        """The key under which workers store how many batches this epoch has, for those who join during it."""
-        return f"last batch of epoch {self._module.trainer.current_epoch} of run {self.collectives.mesh.session}"
-
-    @override
-    def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        batches = self._module.trainer.fit_loop.epoch_loop.batch_progress
-        if self._open_run is not None:  # Lightning goes by this worker's own data, which may last longer
-            batches.is_last_batch |= batches.current.ready == self._module.trainer.num_training_batches
-        if self._open_run is not None and batches.is_last_batch:
-            self.collectives.store(self._last_batch_key, str(batches.current.ready).encode())
-        return super().training_step(*args, **kwargs)
-
-    def _end_epoch_with_others(self) -> None:
-        """If this worker has joined in the middle of the epoch, end it after as many batches as the others."""
-        batches, key = self._module.trainer.fit_loop.epoch_loop.batch_progress, self._last_batch_key
-        if self._joined_in == key and batches.current.ready >= float(self.collectives.stored.get(key, b"inf")):
-            batches.is_last_batch = True

@@ -79,7 +79,6 @@ class DataOrder:
         self._loaders: list[DataLoader] = []
         self._epoch_start: dict[str, Any] | None = None
         self._restored: dict[str, Any] | None = None
-        self._repeats = False
         self.has_restored = False  # the random numbers to go on with
 
     def follow(self, loader: DataLoader) -> None:
@@ -99,10 +98,6 @@ class DataOrder:
         for loader in self._loaders:
             loader.__dict__.pop("_iterate", None)  # which keeps its processes alive until Python looks for cycles
         self._loaders.clear()
-
-    def repeat(self) -> None:
-        """Let this epoch last as long as that of the others, whom this worker has joined."""
-        self._repeats = True
 
     def state_dict(self, now: dict[str, Any] | None = None) -> dict[str, Any]:
         """What a resumed run needs; `now` are the random states to go on with, by default the present ones."""
@@ -130,7 +125,7 @@ class DataOrder:
             if skip or not self.has_restored:  # else hooks may have drawn from them since
                 self._restore(restored["epoch_start"] if skip else restored["now"])
             self.has_restored = True
-        self._epoch_start, self._repeats = get_random_state() | self._generators(), False
+        self._epoch_start = get_random_state() | self._generators()
         iterator: Any = batches()
         unread = 0
         if skip and not getattr(getattr(loader.dataset, "dataset", None), "is_random", True):
@@ -141,13 +136,9 @@ class DataOrder:
             next(iterator, None)
         if restored is not None and skip:
             self._restore(restored["now"])
-        while True:
-            # `yield from` would call iter() once more, and a loader may be its own iterator: it would begin for ever.
-            while (batch := next(iterator, self)) is not self:
-                yield batch
-            if not self._repeats:
-                return
-            iterator = batches()
+        # `yield from` would call iter() once more, and a loader may be its own iterator: it would begin for ever.
+        while (batch := next(iterator, self)) is not self:
+            yield batch
 
     def _generators(self) -> dict[str, Any]:
         generators = (loader.generator for loader in self._loaders)

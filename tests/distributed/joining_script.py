@@ -4,6 +4,7 @@ import json
 import os
 import sys
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +13,8 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint, StochasticWeightAveraging
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+
+from lightning_decgan import DecentralizedGossipStrategy
 
 
 class Line(LightningModule):
@@ -29,8 +32,10 @@ class Line(LightningModule):
         assert self.prepared.exists()
 
     def training_step(self, batch, batch_idx):
-        time.sleep(0.03)
+        time.sleep(float(os.environ.get("STEP_SECONDS", "0.03")))
         loss = (self.layer(batch[0]) - batch[1]).square().mean()
+        if "SELDOM" in os.environ:  # nothing makes the workers meet at the end of an epoch
+            return loss
         if self.current_epoch == 0:  # others, which join later, log it in their first batch
             self.log("early", loss, on_step=False, on_epoch=True, sync_dist=True)
         self.log("late", loss, on_step=False, on_epoch=True, sync_dist=True)
@@ -70,6 +75,8 @@ class Diary(Callback):
 
     def on_train_epoch_end(self, trainer, module) -> None:
         self.epochs.append([trainer.current_epoch, trainer.world_size, trainer.num_training_batches])
+        with Path(self.folder, f"steps-{os.getpid()}").open("a") as file:
+            print(json.dumps([*self.epochs[-1], trainer.global_step, trainer.strategy.totals.swaps]), file=file)
         Path(self.folder, f"epoch-{os.getpid()}").write_text(json.dumps(self.epochs[-1]))
 
 
@@ -88,10 +95,12 @@ def main(folder: str, steps: int, width: int, least: int) -> None:
     callbacks = [diary, saver]
     if "AVERAGE" in os.environ:
         callbacks.append(StochasticWeightAveraging(1e-3, swa_epoch_start=1))
+    seldom = "SELDOM" in os.environ
     trainer = Trainer(
-        strategy="decentralized_gossip", accelerator="cpu", devices=4, max_steps=steps, default_root_dir=disk,
+        strategy=DecentralizedGossipStrategy(timeout=timedelta(seconds=3)) if seldom else "decentralized_gossip",
+        accelerator="cpu", devices=4, max_steps=steps, default_root_dir=disk,
         enable_progress_bar=False, enable_model_summary=False, callbacks=callbacks, log_every_n_steps=5,
-        limit_val_batches=float(os.environ.get("PART", "1")),
+        limit_val_batches=float(os.environ.get("PART", "1")), check_val_every_n_epoch=100_000 if seldom else 1,
     )  # fmt: skip
     module = Line(width, folder)
     if "STREAM" in os.environ:

@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -18,6 +19,16 @@ from tests.distributed.workers import free_port
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SAME = ("loss", "tested", "weights", "lr", "saved")
 SCRIPT = str(Path(__file__).with_name("joining_script.py"))
+
+
+class Epoch(NamedTuple):
+    """What a worker has seen at the end of one; steps and swaps are all so far."""
+
+    number: int
+    workers: int
+    batches: int
+    step: int
+    swaps: int
 
 
 class Lab:
@@ -63,6 +74,10 @@ class Lab:
         """How many workers took part in the latest epoch."""
         return max((json.loads(file.read_text() or "[0, 0]")[1] for file in self.folder.glob("epoch-*")), default=0)
 
+    def epochs(self, pid: int) -> list[Epoch]:
+        """All that a worker has ended so far."""
+        return [Epoch(*json.loads(line)) for line in (self.folder / f"steps-{pid}").read_text().split("\n")[:-1]]
+
     def results(self) -> list[dict]:
         for machine in self.machines:
             self.wait_until(lambda machine=machine: machine.poll() is not None)
@@ -104,6 +119,43 @@ def test_whoever_joins_ends_the_epoch_of_a_stream_with_the_others(lab: Lab, monk
     first, second = lab.results()
     assert first["steps"] == second["steps"] == 300
     assert [first[key] for key in SAME] == [second[key] for key in SAME]
+
+
+def test_epochs_follow_the_workers_and_nobody_waits_at_their_end_for_one_that_is_frozen(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SELDOM", "yes")
+    lab.begin("--workers", "3", steps=100_000)
+    lab.wait_until(lambda: len(lab.pids()) == 3)
+    first, *others = lab.pids()
+    lab.wait_until(lambda: lab.epochs(first)[-1][1:3] == (3, 14))
+    os.kill(first, signal.SIGSTOP)
+    frozen_in = lab.epochs(others[0])[-1].number + 1
+    try:
+        lab.wait_until(lambda: all(lab.epochs(pid)[-1][1:3] == (2, 20) for pid in others))
+    finally:
+        os.kill(first, signal.SIGCONT)
+    assert (frozen_in + 1, 3) in [epoch[:2] for epoch in lab.epochs(others[0])], "before it was given up"
+    lab.wait_until(lambda: all(lab.epochs(pid)[-1][1:3] == (3, 14) for pid in others))
+    ends = {(epoch.number, epoch.step) for pid in lab.pids() for epoch in lab.epochs(pid)}
+    assert len(ends) == len(dict(ends)), "all end each epoch after the same step"
+
+
+def test_a_fast_worker_stays_near_a_slow_one_and_gossips_with_it(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SELDOM", "yes")
+    monkeypatch.setenv("STEP_SECONDS", "0.2")
+    lab.begin(steps=100_000)
+    lab.wait_until(lambda: lab.workers_seen() == 1)
+    monkeypatch.setenv("STEP_SECONDS", "0")
+    lab.start("--join", lab.invitation, steps=100_000)
+    lab.wait_until(lambda: len(lab.pids()) == 2)
+    slow, fast = lab.pids()
+    lab.wait_until(lambda: lab.epochs(slow)[-1].batches == 20)
+    before = lab.epochs(slow)[-1]
+    lab.wait_until(lambda: lab.epochs(slow)[-1].number > before.number)
+    now = lab.epochs(slow)[-1]
+    assert now.step < lab.epochs(fast)[-1].step < now.step + 100, "three timeouts are 45 steps of the slow one"
+    assert now.swaps - before.swaps > 0.8 * (now.step - before.step)
 
 
 def test_a_worker_that_was_killed_comes_back_and_one_that_leaves_does_not(
