@@ -11,7 +11,7 @@ import hashlib
 import json
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -161,6 +161,25 @@ class Collectives:
                 self.have_met = True
                 self.on_end(self._exchanges[number])
             return result
+
+    def state_dict(self) -> dict[str, Any]:
+        """What a newcomer needs to take part in the next collective, and to answer those who repeat the last one."""
+        results = {
+            name: (number, {worker: share.tolist() for worker, share in shares.items()})
+            for name, (number, shares) in self._finished.items()
+        }
+        return {"counts": dict(self.counts), "results": results}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Go on from there."""
+        with self.mesh.changed:
+            self.counts = Counter(state["counts"])
+            for name, (number, shares) in state["results"].items():
+                result = {worker: torch.tensor(share, dtype=torch.uint8) for worker, share in shares.items()}
+                self._finished[name] = number, result
+                for known in [known for known in self._shares if known[0] == number]:
+                    for worker in self._shares.pop(known):
+                        self._answer(worker, number, result)
 
     def gather_bytes(self, payload: bytes) -> list[bytes]:
         """Everybody's bytes, in the order of the workers."""

@@ -300,6 +300,8 @@ def _begin_validation(loop: Any) -> None:
 def _setup_data(loop: Any, is_training: bool) -> None:
     trainer, strategy = loop.trainer, loop.trainer.strategy
     if is_training:
+        if strategy.epochs is not None and math.isinf(strategy.epochs.length):
+            strategy.barrier()  # streams end together only if all share them out among the same workers
         is_outdated, strategy.training_data_is_outdated = strategy.training_data_is_outdated, False
     else:
         strategy.random_state = get_random_state()  # put back after the evaluation that begins here

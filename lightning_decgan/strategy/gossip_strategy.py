@@ -439,11 +439,20 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
     @override
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         if self.epochs is not None:
+            with suppress(GivenUp):  # it joins the others again after this batch
+                self.epochs.wait_for_plan(self._idle)
             self.epochs.begin_batch()
         # Give all worker 0's buffers, once: a hook may have set them there alone, as DDP allows.
         has_hook = type(self._module).on_train_batch_start is not LightningModule.on_train_batch_start
         if has_hook and not self.is_open and not self._module.trainer.fit_loop.total_batch_idx:
             self.collectives.copy_from_first([*self._module.buffers()])
+
+    def _idle(self) -> None:
+        """This worker is far ahead of the slowest one, and only gossips for a moment."""
+        if self._module.trainer.received_sigterm:
+            raise SIGTERMException
+        assert self._gossiper is not None
+        self._gossiper.idle()
 
     @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -475,22 +484,13 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
 
     def _gossip(self) -> None:
         if self._open_run is not None and self._stage_has_begun:
-            self._keep_up_with_others(self._open_run)
+            self._join_or_let_in(self._open_run)
         assert self._gossiper is not None
         self._layout.follow(self.optimizers, self._gossiper)
         self._gossiper.tamper = self.tamper
         self._gossiper.step()
         self.collectives.mesh.check()  # any worker's failure ends all; a wait looks only at those it waits for
         self._follow_members()
-
-    def _keep_up_with_others(self, run: OpenRun) -> None:
-        """Join the run, or let others in. If this worker is far ahead, it only gossips until the slowest comes near."""
-        self._join_or_let_in(run)
-        while self.epochs is not None and self._gossiper is not None and not self.epochs.may_go_on():
-            if self._module.trainer.received_sigterm:
-                raise SIGTERMException
-            self._gossiper.idle()
-            self._join_or_let_in(run)
 
     # ---- data ----
 

@@ -430,11 +430,14 @@ class PeerStrategy(DDPStrategy):
             if self.is_outside:
                 self._join_and_continue(run)
             assert self._peers is not None
+            assert self.epochs is not None
+            self.epochs.start()  # also during a pause: the others' threads wait for it
             mesh = self._peers.mesh
             self._peers.entrance.let_in(lambda: handover.copy_training(trainer), self._describe_progress)
             # Those who wait in an evaluation let nobody in: it comes first.
             here = len(mesh.members.workers)
             if (here >= self.min_workers and run.is_complete(here)) or self.collectives.keeps_others_waiting:
+                self.epochs.end_step()
                 return
             mesh.check()
             if trainer.received_sigterm:
@@ -477,7 +480,8 @@ class PeerStrategy(DDPStrategy):
         finally:
             self.is_joining = False
         self.collectives.mesh.session, self.collectives.counts = progress["session"], Counter(progress["collectives"])
-        self.epochs, self._ranks = Epochs(trainer, self._peers, progress["epochs"]), ()
+        self.epochs, self._ranks = Epochs(trainer, self._peers), ()
+        self.epochs.load_state_dict(progress["epochs"])
         self._suffix_apart = self._suffix_apart or self.file_suffix
         self.file_suffix, self.next_look = progress["file_suffix"], progress["next_look"]
         return progress

@@ -91,6 +91,8 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
     for machine in lab.machines:
         machine.kill()
         machine.wait()
+    for log in tmp_path.glob("machine-*.log"):
+        assert "exit code 1;" not in log.read_text(), "a worker has crashed, and was started again"
 
 
 def test_a_worker_joins_and_all_end_as_one(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -36,6 +36,7 @@ from lightning_decgan.peers import (
     Peers,
     Place,
     WorkerFailed,
+    alone,
     enter,
     greeting,
     look,
@@ -99,6 +100,17 @@ def test_a_guest_gets_a_copy_and_takes_part() -> None:
         assert guest.entrance.take_part() == _standing()
         assert guest.mesh.members.workers == host.mesh.members.workers == (0, 1)
         assert look(Place.of(invitation))["about"]["0"] == {"steps": 7}
+        guest.mesh.close()
+
+
+def test_a_newcomer_answers_whoever_repeats_a_collective_that_the_lost_first_member_had_finished() -> None:
+    lost = alone().background
+    lost.gather_values("what it has found")
+    with _a_run("repeats") as (host, invitation):
+        guest = enter(Place.of(invitation), timeout=5.0)
+        guest.entrance.take_part()
+        threading.Timer(0.2, guest.background.load_state_dict, [lost.state_dict()]).start()
+        assert host.background.gather_values("something else") == ["what it has found"]
         guest.mesh.close()
 
 
