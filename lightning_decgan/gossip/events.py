@@ -33,7 +33,7 @@ class GossipEvent:
     time: float
 
     def __str__(self) -> str:
-        about = "" if self.neighbor is None else f", neighbour {self.neighbor}"
+        about = "" if self.neighbor in (None, self.worker) else f", neighbour {self.neighbor}"
         return f"worker {self.worker}, step {self.step}{about}: {self.kind}: {self.detail}"
 
 

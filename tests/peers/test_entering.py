@@ -221,7 +221,7 @@ def test_two_behind_routers_soon_know_that_they_cannot_reach_each_other(monkeypa
 
     monkeypatch.setattr(machine, "name", partial(next, map(str, itertools.count())))  # no two share one
     monkeypatch.setattr(greeting, "connect", connect_to_host_alone)
-    monkeypatch.setattr("lightning_decgan.peers.meeting.DIAL_SECONDS", 30.0)  # whoever waits for a call is seen to
+    monkeypatch.setattr("lightning_decgan.peers.calls.DIAL_SECONDS", 30.0)  # whoever waits for a call is seen to
     with _a_run("two-routers") as (host, invitation), ThreadPoolExecutor() as pool:
         first = enter(Place.of(invitation), timeout=5.0)
         first.entrance.take_part()
@@ -235,7 +235,7 @@ def test_two_behind_routers_soon_know_that_they_cannot_reach_each_other(monkeypa
 
 
 def test_a_newcomer_does_not_wait_for_a_guest_that_has_never_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("lightning_decgan.peers.meeting.DIAL_SECONDS", 30.0)
+    monkeypatch.setattr("lightning_decgan.peers.calls.DIAL_SECONDS", 30.0)
     with _a_run("never-come") as (host, invitation), ThreadPoolExecutor() as pool:
         host.mesh.report(guest=Card("elsewhere", "ghost", "127.0.0.1", free_port()))
         guest = pool.submit(enter, Place.of(invitation), 5.0).result(timeout=20)
