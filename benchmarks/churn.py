@@ -80,8 +80,9 @@ class Walk(LightningModule):
         self.walked -= RATE * self._gradient[:1000].double().sum().item() / len(self.x)
 
     def on_train_batch_end(self, *_: Any) -> None:
-        """Validate after some epochs only: after the others, workers must agree on the next one without a meeting."""
-        is_validated = self.current_epoch % CYCLE_EPOCHS < VALIDATED_EPOCHS
+        """In the storm, validate after some epochs only: after the others, workers must agree without a meeting."""
+        is_calm = self.global_step > self.steps - CALM_STEPS - QUIET_STEPS
+        is_validated = is_calm or self.current_epoch % CYCLE_EPOCHS < VALIDATED_EPOCHS
         self.trainer.check_val_every_n_epoch = 1 if is_validated else sys.maxsize
 
     def validation_step(self, batch: Any, batch_idx: int) -> None:
