@@ -125,7 +125,8 @@ class Diary(Callback):
             self._write(trainer, "validation", mean=mean, walked=module.walked, members=members)
 
     def on_train_epoch_end(self, trainer: Trainer, module: Walk) -> None:  # type: ignore[override]
-        self._own_mean = module.x.double().mean().item()
+        if trainer.global_step >= module.steps:  # not earlier: with a large model it would be the longest step
+            self._own_mean = module.x.double().mean().item()
 
     def on_train_end(self, trainer: Trainer, module: LightningModule) -> None:
         self._write(trainer, "end", own_mean=self._own_mean, epoch=trainer.current_epoch)
