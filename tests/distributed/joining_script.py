@@ -14,8 +14,6 @@ from lightning.pytorch.callbacks import ModelCheckpoint, StochasticWeightAveragi
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from lightning_decgan import DecentralizedGossipStrategy
-
 
 class Line(LightningModule):
     def __init__(self, width: int, folder: str) -> None:
@@ -95,10 +93,13 @@ def main(folder: str, steps: int, width: int, least: int) -> None:
     callbacks = [diary, saver]
     if "AVERAGE" in os.environ:
         callbacks.append(StochasticWeightAveraging(1e-3, swa_epoch_start=1))
-    seldom = "SELDOM" in os.environ
+    strategy, seldom = "decentralized_gossip", "SELDOM" in os.environ
+    if seldom:
+        from lightning_decgan import DecentralizedGossipStrategy  # only here: the name must work without an import
+
+        strategy = DecentralizedGossipStrategy(timeout=timedelta(seconds=3))
     trainer = Trainer(
-        strategy=DecentralizedGossipStrategy(timeout=timedelta(seconds=3)) if seldom else "decentralized_gossip",
-        accelerator="cpu", devices=4, max_steps=steps, default_root_dir=disk,
+        strategy=strategy, accelerator="cpu", devices=4, max_steps=steps, default_root_dir=disk,
         enable_progress_bar=False, enable_model_summary=False, callbacks=callbacks, log_every_n_steps=5,
         limit_val_batches=float(os.environ.get("PART", "1")), check_val_every_n_epoch=100_000 if seldom else 1,
     )  # fmt: skip
