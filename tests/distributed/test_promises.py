@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -211,7 +212,8 @@ def fit_until(seconds: float, folder: str) -> tuple[int, int]:
                            limit_val_batches=0, callbacks=[saver], enable_checkpointing=True)  # fmt: skip
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Collectives, "gather", count)
-        patch.setattr("lightning_decgan.strategy.compat._LOOK_SECONDS", seconds / 10)
+        # A second for each batch, however busy this machine is: they compare their true clocks after every fifth.
+        patch.setattr("lightning_decgan.strategy.compat.time", SimpleNamespace(monotonic=lambda: trainer.global_step))
         trainer.fit(Averaged(), DataLoader(torch.ones(100_000, 200), batch_size=1))
     return trainer.global_step, len(set(calls))
 
@@ -329,7 +331,7 @@ def test_a_gan_is_told_the_same_groups_of_images_on_all_workers(outcomes: Outcom
 def test_a_time_limit_does_not_make_workers_meet_after_every_batch(outcomes: Outcomes) -> None:
     (steps, meetings), *others = outcomes["time"]
     assert others == [(steps, meetings)] * 3
-    assert steps > 3 * meetings
+    assert meetings <= 3 + steps // 5
 
 
 def test_a_job_that_slurm_requeues_saves_between_two_batches(outcomes: Outcomes) -> None:
