@@ -11,7 +11,7 @@ from lightning.pytorch import Trainer
 from lightning_decgan.cli.build import make
 from lightning_decgan.cli.checkpoint import EmbedConfig
 from lightning_decgan.cli.config import compose
-from lightning_decgan.strategy.checkpoint import MANIFEST_KEY, make_manifest, write_shards
+from lightning_decgan.strategy.checkpoint import MANIFEST_KEY, make_manifest, shard_entry, write_shard
 
 
 def tiny_checkpoint(folder: Path, *overrides: str) -> Path:
@@ -45,8 +45,8 @@ def with_shards(checkpoint: Path, path: Path, scales: list[float], workers: Sequ
         own = {
             name: value * scale if value.is_floating_point() else value for name, value in content["state_dict"].items()
         }
-        shard = {"worker": worker, "checkpoint": {"state_dict": own}}
-        shards += write_shards(path, worker, lambda shard=shard: shard, lambda value: [value])
+        shards.append(shard_entry(worker, "mark"))
+        write_shard(path, shards[-1], {"worker": worker, "checkpoint": {"state_dict": own}})
     content[MANIFEST_KEY] = make_manifest(content["state_dict"], shards)
     torch.save(content, path)
     return path

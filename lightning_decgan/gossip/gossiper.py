@@ -11,6 +11,7 @@ and goes on with the next batch while the exchange runs. What an exchange does i
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from collections import deque
@@ -113,8 +114,12 @@ class Gossiper:
         if vector.device.type == "cuda":  # a thread begins with the first GPU, and would take memory there
             self._thread.submit(torch.cuda.set_device, vector.device).result()
 
-    def step(self) -> None:
+    def step(self, postpone: bool = False) -> None:
         """Call this after each batch.
+
+        Args:
+            postpone: do not start the exchange that is due, as all workers are about to meet. The next batch hides it
+                all the same, but the meeting need not wait for it, nor a checkpoint hold its increments.
 
         Raises:
             PeerError: this worker was given up by the others, or one of them has failed.
@@ -122,11 +127,11 @@ class Gossiper:
         self.vector.wait_for_previous_batch()  # a GPU may be one batch behind, not more
         began = time.monotonic()
         self._batch_seconds.append(began - self._step_ended)
-        self._step()
+        self._step(postpone and self.overlap)
         # While a GPU has this batch left to do, what the step has taken is a part of the batch's time.
         self._step_ended = began if self.vector.is_computing() else time.monotonic()
 
-    def _step(self) -> None:
+    def _step(self, postpone: bool) -> None:
         self.totals.steps += 1
         if self.exchange.neighborhood.is_alone():
             self.finish()
@@ -136,17 +141,22 @@ class Gossiper:
         if self._may_stay_in_flight():
             return
         self.finish()
-        if self._is_due:
-            self._start()
+        if self._is_due and not postpone:
+            self.start()
         if not self.overlap:
             self.finish()
+
+    @property
+    def has_postponed(self) -> bool:
+        """Whether an exchange is due, and `start` is to be called before the next batch."""
+        return self._is_due and self._in_flight is None
 
     def idle(self) -> None:
         """Call this again and again in the place of `step`, while there is no batch: slower neighbours gossip on."""
         time.sleep(_IDLE_SECONDS)
         if self._in_flight is None or self._in_flight.done():
             self.finish()
-            self._start()
+            self.start()
 
     def _may_stay_in_flight(self) -> bool:
         if self._in_flight is None or self._in_flight.done() or self._wait_during_compute(self._in_flight):
@@ -174,9 +184,10 @@ class Gossiper:
                 return True
         return False
 
-    def _start(self) -> None:
+    def start(self) -> None:
+        """Take a snapshot and start its exchange; none must be in flight."""
         self._is_due, self._started_step = False, self.totals.steps
-        self.exchange.free_seconds = statistics.median(self._batch_seconds)
+        self.exchange.free_seconds = statistics.median(self._batch_seconds or [math.inf])  # none in a resumed run
         self.vector.write(self.exchange.snapshot)
         self._in_flight = self._thread.submit(self.exchange.run, self.number, self.totals.steps, self.tamper)
         self.number += 1

@@ -1,7 +1,7 @@
 """A checkpoint of a decentralized run: an ordinary file with the average model, and beside it a shard per worker.
 
 `x.ckpt` loads anywhere. `.x.ckpt.workers/` holds what each worker needs to continue bit for bit. Every shard has a new
-name, and `x.ckpt`, which lists them (the manifest), is written last: a checkpoint is there as a whole or not at all,
+name, and `x.ckpt`, which lists them (the manifest), appears last: a checkpoint is there as a whole or not at all,
 even if it replaces an older one of the same name. Under a new name it reaches the disk a moment later, while training
 goes on (`saving.py`). Nothing is unpickled unless the user passes `weights_only=False`.
 """
@@ -10,13 +10,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import uuid
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
 from pathlib import Path
 from pickle import UnpicklingError
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -31,6 +30,7 @@ from lightning_decgan.lightning_api import TorchCheckpointIO
 
 MANIFEST_KEY = "decentralized_gossip"
 _FORMAT = 4
+_WRITE_BYTES = 1 << 16  # at a time: in a virtual machine, writing 11 MB at once took up to eight times as long
 
 
 class WholeFiles(TorchCheckpointIO):
@@ -53,8 +53,12 @@ class WholeFiles(TorchCheckpointIO):
 
 def _save(content: dict[str, Any], file: Any) -> None:
     """`torch.save`, but a full disk or quota is the system's error: torch would say "unexpected pos" instead."""
+
+    def write(data: memoryview) -> int:
+        return sum(file.write(data[begin : begin + _WRITE_BYTES]) for begin in range(0, len(data), _WRITE_BYTES))
+
     try:
-        torch.save(content, file)
+        torch.save(content, SimpleNamespace(write=write, flush=file.flush))
     except RuntimeError as error:
         if isinstance(error.__context__, OSError):
             raise error.__context__ from None
@@ -65,30 +69,14 @@ class CheckpointError(RuntimeError):
     """A checkpoint is incomplete, has been altered, or could not be written."""
 
 
-def write_shards(
-    path: str | os.PathLike,
-    worker: int,
-    make_shard: Callable[[], Mapping[str, Any]],
-    gather_values: Callable[[Any], list[Any]],
-    own_values: Callable[[], AbstractContextManager[None]] = contextlib.nullcontext,
-) -> list[dict[str, Any]]:
-    """Write this worker's shard; returns the list of all. A collective.
+def shard_entry(worker: int, mark: str) -> dict[str, Any]:
+    """What the manifest says of a worker's shard; each checkpoint has a mark of its own."""
+    return {"worker": worker, "file": f"worker-{worker}.{mark}.pt"}
 
-    Raises:
-        CheckpointError: on every worker, when one could not write its shard.
-    """
-    entry: dict[str, Any] = {"worker": worker}
-    try:
-        with own_values():
-            entry |= _write_shard(path, worker, make_shard())
-    except Exception as error:  # the others wait for this worker and have to hear of it
-        entry["error"] = f"{type(error).__name__}: {error}"
-    entries = gather_values(entry)
-    if failed := [f"worker {other['worker']}: {other['error']}" for other in entries if "error" in other]:
-        if "file" in entry:
-            remove_shards(path, [entry["file"]])
-        raise CheckpointError(f"checkpoint {path} was not written: " + "; ".join(failed))
-    return entries
+
+def draft_of(path: str | os.PathLike, mark: str) -> str:
+    """Where a file may wait for its shards: among them, so that it is removed with them if it is left behind."""
+    return os.path.join(_shard_directory(os.path.expanduser(path)), f"draft.{mark}.pt")
 
 
 def make_manifest(
@@ -99,23 +87,16 @@ def make_manifest(
     return manifest if own is None else manifest | {"workers": 1, "own": dict(own)}
 
 
-def _write_shard(path: str | os.PathLike, worker: int, shard: Mapping[str, Any]) -> dict[str, Any]:
+def write_shard(path: str | os.PathLike, entry: Mapping[str, Any], shard: Mapping[str, Any]) -> None:
+    """Write a worker's shard beside a checkpoint."""
     fs, directory = url_to_fs(_shard_directory(path))
     fs.makedirs(directory, exist_ok=True)
-    prefix = f"worker-{worker}."
-    name = f"{prefix}{uuid.uuid4().hex[:16]}.pt"
+    prefix = f"worker-{entry['worker']}."
     has_older = any(os.path.basename(file).startswith(prefix) for file in other_shards(path, ()))
-    try:
-        with fs.open(f"{directory}/{name}", "wb") as file:
-            _save(dict(shard), file)
-            size = file.tell()
-        if has_older:  # the checkpoint is about to be replaced
-            flush(path, [name])
-        return {"file": name, "bytes": size}
-    except BaseException:
-        with contextlib.suppress(OSError):
-            fs.rm_file(f"{directory}/{name}")
-        raise
+    with fs.open(f"{directory}/{entry['file']}", "wb") as file:
+        _save(dict(shard), file)
+    if has_older:  # the checkpoint is about to be replaced
+        flush(path, [entry["file"]])
 
 
 def flush(path: str | os.PathLike, names: Sequence[str] = (), with_file: bool = False) -> None:
@@ -171,8 +152,6 @@ def open_shard(path: str | os.PathLike, entry: Mapping[str, Any], weights_only: 
     file = f"{_shard_directory(checkpoint)}/{os.path.basename(entry['file'])}"
     if not fs.exists(file):
         raise CheckpointError(f"its shard {file} is missing")
-    if fs.size(file) != entry["bytes"]:
-        raise CheckpointError(f"its shard {file} has {fs.size(file)} bytes instead of {entry['bytes']}")
     with fs.open(file, "rb") as content:  # never as a whole beside its tensors: it is several times the model
         try:
             # torch.save writes a checksum of every tensor, at which torch.load does not look.
@@ -180,7 +159,7 @@ def open_shard(path: str | os.PathLike, entry: Mapping[str, Any], weights_only: 
         except zipfile.BadZipFile:
             is_sound = False
         if not is_sound:
-            raise CheckpointError(f"its shard {file} is damaged")
+            raise CheckpointError(f"its shard {file} is damaged or cut short")
         content.seek(0)
         with explain_unpickling_error(file):
             return dict(torch.load(content, map_location="cpu", weights_only=weights_only))
@@ -205,7 +184,7 @@ def verify(path: str | os.PathLike, checkpoint: Mapping[str, Any]) -> dict[str, 
 
 
 def other_shards(path: str | os.PathLike, shards: Sequence[Mapping[str, Any]]) -> list[str]:
-    """What is left beside a checkpoint of an older one: all but the shards that `write_shards` has returned."""
+    """What is left beside a checkpoint of an older one: all shards but these."""
     fs, directory = url_to_fs(_shard_directory(path))
     listed = {entry["file"] for entry in shards}
     with contextlib.suppress(FileNotFoundError):

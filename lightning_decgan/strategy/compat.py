@@ -141,7 +141,7 @@ def meet_before_saving(trainer: Trainer) -> None:
 
 def _save_together(trainer: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
     # A hook may save another one meanwhile: after it, this one has its own name again.
-    with patch.multiple(trainer.strategy, all_save=False, _writer=None, _dumped=None):
+    with patch.multiple(trainer.strategy, all_save=False, _offers=[], _dumped=None):
         trainer.strategy.all_save = trainer.strategy.meet_to_save(filepath)
         type(trainer).save_checkpoint(trainer, filepath, *args, **kwargs)
 
@@ -403,6 +403,15 @@ def load_what_others_load(trainer: Trainer) -> None:
         type(connector).resume_start(connector, path, *args, **kwargs)
 
     _replace(trainer._checkpoint_connector, "resume_start", resume_start)
+
+
+def is_before_meeting(trainer: Trainer) -> bool:
+    """Whether a validation follows this batch, or the end of an epoch at which callbacks may save."""
+    loop = trainer.fit_loop
+    if loop._data_fetcher is None:  # a step outside of the loop
+        return False
+    may_save = trainer.is_last_batch and bool(trainer.checkpoint_callbacks)
+    return may_save or loop.epoch_loop._should_check_val_fx(loop._data_fetcher)
 
 
 def average_before_last_hooks(trainer: Trainer) -> None:

@@ -45,7 +45,7 @@ class ConsensusStrategy(PeerStrategy):
         self._data_order: resume.DataOrder | None = None
         self._consensus = Consensus()
         self._restored: dict[str, Any] | None = None  # this worker's shard of the checkpoint that is resumed
-        self._writer = Writer(0, "", "")  # of the checkpoint that is being saved
+        self._offers: list[Writer] = []  # of all workers, to write the checkpoint that is being saved
         self._dumped: dict[str, Any] | None = None  # the state dict of the checkpoint that is being saved
         self._may_be_late = False  # whether some workers may have added an exchange that others have not
 
@@ -154,8 +154,7 @@ class ConsensusStrategy(PeerStrategy):
             self._consensus.restore()
         is_recent, is_evaluating = self._has_recent_average(), self._consensus.is_applied
         try:
-            own = self.worker, os.path.basename(path), self.checkpoints.place(path), is_recent
-            everybodys = self.gather_values(own)
+            everybodys = self.gather_values([self.checkpoints.offer(path), is_recent])
         except WorkerLost:
             if not trainer.state.finished:
                 raise
@@ -163,8 +162,8 @@ class ConsensusStrategy(PeerStrategy):
             self.is_without_collectives = True
             self._ranks = self.collectives.mesh.members.workers  # if the first is gone, the next one writes
             return False
-        self._writer = Writer(*everybodys[0][:-1])
-        if not all(its for *_, its in everybodys):  # maybe only one worker's model has changed
+        self._offers = [Writer(*offer) for offer, _ in everybodys]
+        if not all(its for _, its in everybodys):  # maybe only one worker's model has changed
             self._consensus.restore()
             self._take_average()
             if is_evaluating:
@@ -200,7 +199,7 @@ class ConsensusStrategy(PeerStrategy):
         # All have met: whoever is lost from here on has died, and the others save without it, also after `fit`.
         outlive = self.collectives.outlive_losses or self._module.trainer.state.finished
         with patch.object(self.collectives, "outlive_losses", outlive):
-            self.checkpoints.save(checkpoint, filepath, write, self._consensus, make_shard, self._writer)
+            self.checkpoints.save(checkpoint, filepath, write, self._consensus, make_shard, self._offers)
 
     def _shard(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
         """What this worker, and no other, needs to continue. The tensors are the live ones."""

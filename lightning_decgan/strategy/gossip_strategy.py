@@ -457,6 +457,9 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
     @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         self._consensus.forget()  # its copies of the model would take memory that the batch needs
+        if self._gossiper is not None and self._gossiper.has_postponed and not self._may_be_late:
+            self._layout.follow(self.optimizers, self._gossiper)  # hooks may have replaced tensors since
+            self._gossiper.start()
         output = super().training_step(*args, **kwargs)
         if not self._module.automatic_optimization:  # all optimizers have stepped in there
             self._after_batch()
@@ -488,7 +491,7 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
         assert self._gossiper is not None
         self._layout.follow(self.optimizers, self._gossiper)
         self._gossiper.tamper = self.tamper
-        self._gossiper.step()
+        self._gossiper.step(postpone=not self._may_be_late and compat.is_before_meeting(self._module.trainer))
         self.collectives.mesh.check()  # any worker's failure ends all; a wait looks only at those it waits for
         self._follow_members()
 

@@ -10,6 +10,7 @@ import math
 import os
 import tempfile
 import time
+import uuid
 import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -34,11 +35,21 @@ _INDEX_BYTES = 1 << 16  # at the end of what torch saves, with a checksum of eac
 
 
 class Writer(NamedTuple):
-    """The worker that writes a checkpoint, and where. All call the file by that name."""
+    """The worker that writes a checkpoint, and how.
+
+    Attributes:
+        worker: who it is.
+        name: by which all call the file.
+        file: its path on that worker's machine.
+        mark: random; tells the shards from those of an older checkpoint of this name.
+        drafts: whether it writes the file under a hidden name while the others write their shards.
+    """
 
     worker: int
     name: str
     file: str
+    mark: str
+    drafts: bool
 
 
 class Checkpoints:
@@ -63,6 +74,14 @@ class Checkpoints:
         self._has_warned = False  # of objects that torch does not load by default
         self._tasks: list[Future[None]] = []  # each in a thread, which ends with it
 
+    def offer(self, path: str | Path) -> Writer:
+        """How this worker would write the checkpoint that callbacks name so."""
+        file, strategy = self.place(path), self._strategy
+        # Plugins and stores cannot rename. And what is replaced must be, before anybody removes its shards.
+        is_plain = type(strategy.checkpoint_io) is files.WholeFiles and "://" not in file
+        drafts = is_plain and not os.path.lexists(os.path.expanduser(file))
+        return Writer(strategy.worker, os.path.basename(path), file, uuid.uuid4().hex[:16], drafts)
+
     def save(
         self,
         checkpoint: dict[str, Any],
@@ -70,48 +89,92 @@ class Checkpoints:
         write: Callable[[dict[str, Any], str], None],
         consensus: Consensus,
         make_shard: Callable[[], dict[str, Any]] | None,
-        writer: Writer,
+        offers: list[Writer],
     ) -> None:
         """Save a file with the average model and, to continue from it, what `make_shard` makes on each worker."""
         self.finish()
-        strategy, first, self.elsewhere = self._strategy, writer.worker, None
-        file = self.place(_renamed(path, writer.name))
+        strategy, writer, self.elsewhere = self._strategy, offers[0], None
+        file = self._saved_as[str(path)] = self.place(_renamed(path, writer.name))
+        self._removed.discard(_renamed(path, file))  # it is there again
         own: dict[str, Any] | None = None
         shards: list[dict[str, Any]] = []
+
+        def write_file(target: str, shards: list[dict[str, Any]]) -> None:
+            with consensus.averages(checkpoint):  # a callback may have put tensors of the model into it
+                if make_shard:
+                    checkpoint[files.MANIFEST_KEY] = files.make_manifest(checkpoint["state_dict"], shards, own)
+                write(checkpoint, target)
+
+        first, written_by = writer.worker, None
         if make_shard and strategy.world_size == 1:
             own = make_shard()
             del own["checkpoint"]  # is in the file already
         elif make_shard and not strategy.is_open:
-            own_values = consensus.own_values
-            shards = files.write_shards(file, strategy.worker, make_shard, strategy.gather_values, own_values)
+            shards, written_by = self._write_shards(file, offers, consensus, make_shard, write_file)
             first = shards[0]["worker"]
         elif strategy.is_open and first != strategy.worker:  # any number of workers goes on from the file alone
             self.elsewhere = f"{strategy.collectives.mesh.members.cards[first].host}:{writer.file}"
-        self._saved_as[str(path)] = file
-        self._removed.discard(_renamed(path, file))  # it is there again
-        # Later the next checkpoint may have some there already.
+        # Now: by the time of the thread, the next checkpoint may have some there.
         outdated = files.other_shards(file, shards) if strategy.is_first_of_machine else []
         # The first worker writes the file; if it is lost meanwhile, the next one does. Who that is comes from a
         # collective, so all workers leave this loop together.
-        written_by = None
         while written_by != first:
             written_by = first
             if strategy.worker == written_by:
-                with consensus.averages(checkpoint):  # a callback may have put tensors of the model into it
-                    if make_shard:
-                        checkpoint[files.MANIFEST_KEY] = files.make_manifest(checkpoint["state_dict"], shards, own)
-                    try:
-                        write(checkpoint, file)
-                    except Exception:  # the disk may be full
-                        files.remove_shards(file, [shard["file"] for shard in shards])
-                        raise
-            first = self.wait_for_all()
+                try:
+                    write_file(file, shards)
+                except Exception:  # the disk may be full
+                    files.remove_shards(file, [shard["file"] for shard in shards])
+                    raise
+            first = min(self.wait_for_all())
         if strategy.is_first_of_machine or strategy.worker == written_by:
             self._do_later(partial(files.flush, file, [shard["file"] for shard in shards], with_file=True))
             self._do_later(partial(files.remove_shards, file, outdated))
-        if make_shard and strategy.is_global_zero and not self._has_warned and (advice := files.explain_unsafe(file)):
+        if make_shard and strategy.is_global_zero:
+            self._do_later(partial(self._warn_of_unsafe_objects, file))
+
+    def _warn_of_unsafe_objects(self, file: str) -> None:
+        if not self._has_warned and (advice := files.explain_unsafe(file)):
             self._has_warned = True
             rank_zero_warn(advice)
+
+    def _write_shards(
+        self,
+        file: str,
+        offers: list[Writer],
+        consensus: Consensus,
+        make_shard: Callable[[], dict[str, Any]],
+        write_file: Callable[[str, list[dict[str, Any]]], None],
+    ) -> tuple[list[dict[str, Any]], int | None]:
+        """Write all workers' shards; returns them, and who has written the file, if its draft has served.
+
+        Raises:
+            CheckpointError: on every worker, when one could not write.
+        """
+        worker, writer = self._strategy.worker, offers[0]
+        own, expected = files.shard_entry(worker, writer.mark), [offer.worker for offer in offers]
+        draft, problem = files.draft_of(file, writer.mark), ""
+        try:
+            with consensus.own_values():
+                files.write_shard(file, own, make_shard())
+            if writer.drafts and worker == writer.worker:
+                write_file(draft, [files.shard_entry(each, writer.mark) for each in expected])
+        except Exception as error:  # the others wait for this worker and have to hear of it
+            problem = f"{type(error).__name__}: {error}"
+        problems = self.wait_for_all(problem)
+        if failed := [f"worker {other}: {text}" for other, text in problems.items() if text]:
+            files.remove_shards(file, [own["file"], draft])
+            raise files.CheckpointError(f"checkpoint {file} was not written: " + "; ".join(failed))
+        shards = [files.shard_entry(each, writer.mark) for each in problems]
+        if not writer.drafts or [*problems] != expected:  # the draft would list somebody who is lost
+            return shards, None
+        # Whoever sees the draft renames it. So nobody goes on before the file is there, and they need not meet again.
+        try:
+            os.replace(draft, os.path.expanduser(file))
+        except OSError:
+            if worker == writer.worker and not os.path.isfile(os.path.expanduser(file)):
+                raise
+        return shards, writer.worker
 
     def save_alone(
         self, checkpoint: dict[str, Any], path: str | Path, write: Callable[[dict[str, Any], str], None]
@@ -124,14 +187,14 @@ class Checkpoints:
         if self._strategy.is_global_zero:  # what it has replaced may have had shards
             self._do_later(partial(files.remove_shards, file, files.other_shards(file, ())))
 
-    def wait_for_all(self) -> int:
-        """The number of the first worker; waits for all, who hear which checkpoints that one has removed."""
-        first, removed = self._strategy.gather_values([self._strategy.worker, list(self._removed)])[0]
+    def wait_for_all(self, problem: str = "") -> dict[int, str]:
+        """Each worker's problem; waits for all, who hear which checkpoints the first one has removed."""
+        everybodys = self._strategy.gather_values([self._strategy.worker, problem, list(self._removed)])
         self._removed.clear()
         if self._strategy.is_first_of_machine:
-            for path in map(self.on_this_machine, removed):
+            for path in map(self.on_this_machine, everybodys[0][-1]):
                 self._do_later(partial(files.remove_shards, path, files.other_shards(path, ())))
-        return first
+        return {worker: its for worker, its, _ in everybodys}
 
     def load(
         self, path: str | Path, read: Callable[..., dict[str, Any]], weights_only: bool

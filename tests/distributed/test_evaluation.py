@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
+from lightning.pytorch.callbacks import LambdaCallback
 from torch import Tensor
+from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 
 from lightning_decgan.callbacks import FidelityCallback
@@ -158,9 +160,23 @@ def _trained(model: LightningModule) -> list[Tensor]:
     return [parameter for parameter in model.parameters() if parameter.requires_grad]
 
 
+def _validate_or_not() -> dict[str, Any]:
+    """By the number of batches in a validation: the trained weights, and how many exchanges had begun before each."""
+    found = {}
+    for batches in (0, 1):
+        seed_everything(1)
+        model, begun = users.Regression(), []
+        note = LambdaCallback(on_validation_start=lambda trainer, _: begun.append(trainer.strategy._gossiper.number))  # noqa: B023
+        limits = {"limit_train_batches": 4, "val_check_interval": 2, "limit_val_batches": batches}
+        make_trainer("decentralized_gossip", 3, max_epochs=2, callbacks=[note], **limits).fit(model)
+        found[batches] = parameters_to_vector(model.parameters()).detach(), begun
+    return found
+
+
 @pytest.fixture(scope="module")
 def three() -> Outcomes:
     cases: dict[str, tuple] = {evaluate: (_watch, evaluate) for evaluate in ("consensus", "local")}
+    cases["postponed"] = (_validate_or_not,)
     return run_cases(
         3,
         cases
@@ -171,6 +187,13 @@ def three() -> Outcomes:
 def test_workers_meet_for_a_value_of_a_step_only_if_it_is_monitored(three: Outcomes) -> None:
     for rank, worker in enumerate(three["steps"]):
         assert worker == {"rank": 1.0, "rank_step": rank, "rank_epoch": 1.0, "judged": 1.0, "meetings": 4}
+
+
+def test_the_exchange_before_a_validation_is_postponed_and_the_training_stays_the_same(three: Outcomes) -> None:
+    for worker in three["postponed"]:
+        (without, _), (with_validations, begun) = worker[0], worker[1]
+        assert begun == [1, 3, 5, 7]
+        assert torch.equal(without, with_validations)
 
 
 def test_a_frozen_network_does_not_travel(three: Outcomes) -> None:

@@ -199,7 +199,7 @@ def test_a_damaged_checkpoint_is_refused_by_all_workers_with_the_reason(
     forms["overlapped"]
     damaged = {
         "missing": "worker 2: its shard .* is missing",
-        "truncated": r"worker 2: its shard .* has \d+ bytes instead of \d+",
+        "truncated": r"worker 2: its shard .* is damaged or cut short",
         "altered": "worker 2: its shard .* is damaged",
         "consensus": "has been altered: its weights",
     }

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import uuid
+from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,18 +15,22 @@ import pytest
 import torch
 from fsspec.implementations.memory import MemoryFileSystem
 
+from lightning_decgan.files import write_bytes_atomically
 from lightning_decgan.strategy.checkpoint import (
     MANIFEST_KEY,
     CheckpointError,
+    WholeFiles,
+    draft_of,
     make_manifest,
     open_shard,
     other_shards,
     read_shard,
     remove_shards,
+    shard_entry,
     verify,
-    write_shards,
+    write_shard,
 )
-from lightning_decgan.strategy.saving import Checkpoints, Writer
+from lightning_decgan.strategy.saving import Checkpoints
 
 
 def alone(value: Any) -> list[Any]:
@@ -32,10 +38,36 @@ def alone(value: Any) -> list[Any]:
     return [value]
 
 
+def add_shard(path: Path | str, own: Any, worker: int = 0) -> dict[str, Any]:
+    entry = shard_entry(worker, uuid.uuid4().hex)
+    write_shard(path, entry, {"own": own})
+    return entry
+
+
+def save_as_one_of_two(worker: int, path: Path, other: Callable[[], list[Any] | None], write: Any = torch.save) -> None:
+    """`other` is called at each meeting, and returns what the other worker brings to it; None: that one is lost."""
+
+    def meet(own: list[Any]) -> list[Any]:
+        return sorted(filter(None, [own, other()]))
+
+    strategy: Any = SimpleNamespace(
+        worker=worker, world_size=2, is_open=False, is_first_of_machine=True, is_global_zero=False, file_suffix="",
+        own_suffix="", gather_values=meet, checkpoint_io=WholeFiles(),
+    )  # fmt: skip
+    consensus: Any = SimpleNamespace(own_values=nullcontext, averages=nullcontext)
+    checkpoints = Checkpoints(strategy)
+    offers = [checkpoints.offer(path)._replace(worker=each, mark="mark") for each in (0, 1)]
+    checkpoints.save({"state_dict": {}}, path, write, consensus, dict, offers)
+
+
+def full(*_: Any) -> None:
+    raise OSError(28, "No space left on device")
+
+
 def save(path: Path, value: float) -> dict[str, Any]:
     """As the strategy does: the shard, the file that lists it, then what is no longer listed goes."""
     consensus = {"weight": torch.full((3,), value)}
-    shards = write_shards(path, 0, lambda: {"own": torch.full((5,), value)}, alone)
+    shards = [add_shard(path, torch.full((5,), value))]
     manifest = make_manifest(consensus, shards)
     torch.save({"state_dict": consensus, MANIFEST_KEY: manifest}, path)
     remove_shards(path, other_shards(path, shards))
@@ -67,7 +99,7 @@ def test_shards_go_to_stores_without_empty_folders() -> None:
     fsspec.register_implementation("objects", ObjectStore)
     path = "objects://bucket/run/x.ckpt"
     for value in (1.0, 2.0):
-        shards = write_shards(path, 0, lambda: {"own": torch.tensor(value)}, alone)  # noqa: B023
+        shards = [add_shard(path, torch.tensor(value))]
     assert len(other_shards(path, shards)) == 1
     assert open_shard(path, shards[0])["own"] == 2
 
@@ -76,23 +108,42 @@ def test_a_worker_that_tidies_up_late_leaves_the_shards_of_the_next_save(tmp_pat
     path, following = tmp_path / "x.ckpt", []
     old = save(path, 1.0)["shards"][0]["file"]
 
-    def meet(value: Any) -> list[Any]:
+    def other() -> list[Any]:
         """A faster machine comes out of the last meeting and saves again."""
-        if isinstance(value, list):
-            following.extend(write_shards(path, 1, lambda: {"own": torch.zeros(5)}, alone))
-        return [value]
+        following.append(add_shard(path, torch.zeros(5), worker=1))
+        return [1, "", []]
 
-    strategy: Any = SimpleNamespace(
-        worker=0, world_size=2, is_open=False, is_first_of_machine=True, is_global_zero=False, file_suffix="",
-        own_suffix="", gather_values=meet,
-    )  # fmt: skip
-    consensus: Any = SimpleNamespace(own_values=nullcontext, averages=nullcontext)
-    shard, write = {"own": torch.ones(5)}, torch.save
-    checkpoints = Checkpoints(strategy)
-    checkpoints.save({"state_dict": {}}, path, write, consensus, lambda: shard, Writer(0, path.name, str(path)))
+    save_as_one_of_two(0, path, other)
     left = os.listdir(tmp_path / ".x.ckpt.workers")
-    assert following[0]["file"] in left
+    assert following[-1]["file"] in left
     assert old not in left
+
+
+def test_a_new_file_appears_after_one_meeting_and_not_before_all_shards_are_there(tmp_path: Path) -> None:
+    path, was_there = tmp_path / "x.ckpt", []
+
+    def other() -> list[Any]:
+        was_there.append(path.exists())
+        return [1, "", []]
+
+    save_as_one_of_two(0, path, other)
+    assert was_there == [False]
+    assert sorted(os.listdir(tmp_path)) == [".x.ckpt.workers", "x.ckpt"]
+    assert [shard["worker"] for shard in torch.load(path)[MANIFEST_KEY]["shards"]] == [0, 1]
+
+
+def test_a_worker_on_the_writers_disk_does_not_go_on_before_the_file_is_there(tmp_path: Path) -> None:
+    write_bytes_atomically(draft_of(tmp_path / "x.ckpt", "mark"), b"the draft of a writer that is slow to go on")
+    save_as_one_of_two(1, tmp_path / "x.ckpt", lambda: [0, "", []])
+    assert (tmp_path / "x.ckpt").read_text().startswith("the draft")
+
+
+@pytest.mark.parametrize("survivor", [0, 1])
+def test_the_file_lists_only_the_shards_of_those_who_outlive_the_saving(tmp_path: Path, survivor: int) -> None:
+    write_bytes_atomically(draft_of(tmp_path / "x.ckpt", "mark"), b"the draft, which lists both")
+    save_as_one_of_two(survivor, tmp_path / "x.ckpt", lambda: None)
+    assert os.listdir(tmp_path / ".x.ckpt.workers") == [f"worker-{survivor}.mark.pt"]
+    assert [shard["worker"] for shard in torch.load(tmp_path / "x.ckpt")[MANIFEST_KEY]["shards"]] == [survivor]
 
 
 def test_a_write_that_fails_leaves_no_file_and_the_older_checkpoint_intact(
@@ -101,42 +152,28 @@ def test_a_write_that_fails_leaves_no_file_and_the_older_checkpoint_intact(
     path = tmp_path / "x.ckpt"
     save(path, 1.0)
     before = os.listdir(tmp_path / ".x.ckpt.workers")
-
-    def full(*_: Any) -> None:
-        raise OSError(28, "No space left on device")
-
-    with monkeypatch.context() as disk:
-        disk.setattr(torch, "save", full)
-        with pytest.raises(CheckpointError, match=r"x\.ckpt was not written: worker 0: .*No space left"):
-            write_shards(path, 0, lambda: {"own": torch.zeros(1000)}, alone)
+    with pytest.raises(OSError, match="No space left"):
+        save_as_one_of_two(0, path, lambda: [1, "", []], write=full)
+    monkeypatch.setattr(torch, "save", full)
+    with pytest.raises(CheckpointError, match=r"x\.ckpt was not written: worker 0: .*No space left"):
+        save_as_one_of_two(0, path, lambda: [1, "", []])
     assert os.listdir(tmp_path / ".x.ckpt.workers") == before
     assert load(path) == 1.0
 
 
 def test_nothing_is_left_of_a_checkpoint_for_which_there_was_no_room(tmp_path: Path) -> None:
-    path = tmp_path / "x.ckpt"
-    other = {"worker": 1, "error": "No space left on device"}
     with pytest.raises(CheckpointError, match="worker 1: No space left"):
-        write_shards(path, 0, lambda: {"own": torch.zeros(5)}, lambda own: [own, other])
+        save_as_one_of_two(0, tmp_path / "x.ckpt", lambda: [1, "No space left on device", []])
     assert not os.listdir(tmp_path)
-
-    def full(*_: Any) -> None:
-        raise OSError(28, "No space left on device")
-
-    strategy: Any = SimpleNamespace(
-        worker=0, world_size=2, is_open=False, is_first_of_machine=True, file_suffix="", own_suffix="",
-        gather_values=alone,
-    )  # fmt: skip
-    consensus: Any = SimpleNamespace(own_values=nullcontext, averages=nullcontext)
-    with pytest.raises(OSError, match="No space left"):
-        Checkpoints(strategy).save({"state_dict": {}}, path, full, consensus, dict, Writer(0, path.name, str(path)))
+    with pytest.raises(CheckpointError, match=r"worker 0: .*No space left"):
+        save_as_one_of_two(0, tmp_path / "x.ckpt", lambda: [1, "", []], write=full)
     assert not os.listdir(tmp_path)
 
 
 def test_a_crash_before_the_file_is_written_leaves_the_older_checkpoint_resumable(tmp_path: Path) -> None:
     path = tmp_path / "x.ckpt"
     save(path, 1.0)
-    write_shards(path, 0, lambda: {"own": torch.full((5,), 2.0)}, alone)
+    add_shard(path, torch.full((5,), 2.0))
     assert load(path) == 1.0
 
 
@@ -180,7 +217,7 @@ def test_removing_a_checkpoint_removes_its_shards_and_nothing_else(tmp_path: Pat
 
 def test_a_shard_is_unpickled_only_if_the_user_says_so(tmp_path: Path) -> None:
     path = tmp_path / "x.ckpt"
-    (shard,) = write_shards(path, 0, lambda: {"own": Path("somewhere")}, alone)
+    shard = add_shard(path, Path("somewhere"))
     with pytest.raises(CheckpointError, match=r"holds pathlib\.PosixPath: loading that can run code"):
         open_shard(path, shard)
     assert open_shard(path, shard, weights_only=False) == {"own": Path("somewhere")}
