@@ -24,7 +24,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from lightning_decgan.peers import PeerError, Peers
-from lightning_decgan.strategy import compat
+from lightning_decgan.strategy import loaders
 
 if TYPE_CHECKING:
     from lightning_decgan.lightning_api import Trainer
@@ -123,7 +123,7 @@ class Epochs:
             self._skipped += max(batches) - self._batch
             self._met = _Length(0, min(filter(None, lengths), default=loop.max_batches), self._met.meetings + 1)
         if self._own_length:
-            compat.set_epoch(self._trainer, self.length)
+            loaders.set_epoch(self._trainer, self.length)
 
     def wait_for_plan(self, idle: Callable[[], None]) -> None:
         """Call `idle` again and again, until the plan covers the batch that begins.
@@ -151,12 +151,12 @@ class Epochs:
             if batches.is_last_batch:
                 self._peers.collectives.store(self._end_of_stream, str(batches.current.ready).encode())
             return
-        compat.set_epoch(self._trainer, max(length, batches.current.ready))
+        loaders.set_epoch(self._trainer, max(length, batches.current.ready))
         batches.is_last_batch = batches.current.ready >= length
         if batches.current.ready > length and self._trainer.check_val_every_n_epoch is not None:
             self._trainer.val_check_batch = batches.current.ready  # those of so short an epoch were due earlier
         if length > self._own_length:
-            compat.repeat_data(self._trainer)
+            loaders.repeat_data(self._trainer)
 
     def end_step(self) -> None:
         """Call this after an optimizer's step, where newcomers begin: their streams must end with the others'."""

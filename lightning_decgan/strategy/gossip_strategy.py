@@ -49,7 +49,7 @@ from lightning_decgan.lightning_api import (
 )
 from lightning_decgan.peers import GivenUp
 from lightning_decgan.peers.members import SILENT
-from lightning_decgan.strategy import compat, resume, start
+from lightning_decgan.strategy import compat, loaders, logs, resume, start
 from lightning_decgan.strategy.checkpoint import WholeFiles
 from lightning_decgan.strategy.consensus_strategy import ConsensusStrategy
 from lightning_decgan.strategy.evaluation import Consensus
@@ -238,8 +238,8 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
         compat.disarm_world_broadcasts(self._module.trainer, self._may_leave)
         turn = nullcontext if self._open_run is None else self._open_run.turn_to_prepare_data
         compat.wait_for_prepared_data(self._module.trainer, turn)
-        compat.keep_trainer_here(self._module.trainer)
-        compat.reduce_logged_values_at_once(self._module.trainer)
+        loaders.keep_trainer_here(self._module.trainer)
+        logs.reduce_logged_values_at_once(self._module.trainer)
         compat.compare_clocks_seldom(self._module.trainer)
         compat.look_for_checkpoints_locally(self._module.trainer)
         compat.average_before_last_hooks(self._module.trainer)
@@ -381,8 +381,8 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
         trainer = self._module.trainer
         self.checkpoints.folders = self.broadcast(self.checkpoints.own_folders())
         self.checkpoints.is_training = True
-        compat.agree_on_log_versions(trainer)
-        has_uneven_epochs = compat.validate_equally_often(trainer)
+        logs.agree_on_log_versions(trainer)
+        has_uneven_epochs = loaders.validate_equally_often(trainer)
         self._consensus.trained = {id(parameter) for parameter in self._module.parameters() if parameter.requires_grad}
         is_late = self.max_delay != 0 or self.is_open or isinstance(self.compression, Auto)
         self._may_be_late = has_uneven_epochs or is_late or self.outer is not None  # whose step moves the mean

@@ -14,7 +14,8 @@ import torch
 
 from lightning_decgan.lightning_api import BaseFinetuning, ModelCheckpoint, StochasticWeightAveraging, Timer
 from lightning_decgan.strategy.checkpoint import explain_unpickling_error, with_plain_settings
-from lightning_decgan.strategy.compat import repeat_data, require, set_epoch
+from lightning_decgan.strategy.compat import require
+from lightning_decgan.strategy.loaders import repeat_data, set_epoch
 
 if TYPE_CHECKING:
     from lightning_decgan.lightning_api import Trainer

@@ -46,7 +46,7 @@ from lightning_decgan.lightning_api import (
     move_data_to_device,
 )
 from lightning_decgan.peers import GivenUp, PeerError
-from lightning_decgan.strategy import compat, start
+from lightning_decgan.strategy import logs, start
 
 if TYPE_CHECKING:
     from lightning_decgan.strategy.peer_strategy import PeerStrategy
@@ -190,7 +190,7 @@ class SpawnLauncher(_MultiProcessingLauncher):
             _end(self.procs)
             if trainer.is_global_zero:
                 with suppress(OSError):
-                    compat.follow_logs(trainer)
+                    logs.follow_logs(trainer)
         return output.trainer_results
 
     def check_workers(self) -> None:

@@ -39,7 +39,7 @@ from lightning_decgan.lightning_api import (
 from lightning_decgan.peers import Collectives, PeerError, Peers, alone, meet
 from lightning_decgan.peers.backend import make_default_group, reduction
 from lightning_decgan.peers.members import LEFT, SILENT, Members, WorkerLost
-from lightning_decgan.strategy import compat, handover, start
+from lightning_decgan.strategy import compat, handover, loaders, logs, start
 from lightning_decgan.strategy.epochs import Epochs
 from lightning_decgan.strategy.launcher import ScriptLauncher, SpawnLauncher
 from lightning_decgan.strategy.open_run import OpenRun
@@ -259,7 +259,7 @@ class PeerStrategy(DDPStrategy):
             if isinstance(self._launcher, SpawnLauncher):
                 self._launcher.all_have_met()
         compat.load_what_others_load(self._module.trainer)
-        compat.make_loaders_locally(self._module.trainer)
+        loaders.make_loaders_locally(self._module.trainer)
         self._follow_members()
         make_default_group(self.collectives)  # the user's code may have destroyed it, or another Trainer replaced it
 
@@ -319,7 +319,7 @@ class PeerStrategy(DDPStrategy):
     def barrier(self, name: str | None = None) -> None:
         if name == "run-stage":
             self._is_over, self._stage_has_begun = False, True
-        if self.is_fitting and name and name.endswith("_dataloader()"):  # see `compat.make_loaders_locally`
+        if self.is_fitting and name and name.endswith("_dataloader()"):  # see `loaders.make_loaders_locally`
             self.is_without_collectives = True  # the user's hook is over; what Lightning asks now, each can answer
         if self._peers is None:
             return
@@ -390,7 +390,7 @@ class PeerStrategy(DDPStrategy):
         if takes_over and self.global_rank == 0:
             self._note("took_over", self.worker, "this worker logs and writes checkpoints from now on")
         if self.global_rank == 0 and (takes_over or self.file_suffix != old):
-            compat.continue_logs(self._module.trainer, old + self.own_suffix, self.file_suffix + self.own_suffix)
+            logs.continue_logs(self._module.trainer, old + self.own_suffix, self.file_suffix + self.own_suffix)
 
     def _note_changes(self, members: Members, before: tuple[int, ...]) -> None:
         """Note who has come and gone, and whether the network has split the run."""
@@ -460,7 +460,7 @@ class PeerStrategy(DDPStrategy):
         self._follow_members()
         if self.global_rank == 0:  # nobody else is left
             suffix = self.file_suffix + self.own_suffix
-            compat.continue_logs(trainer, suffix, suffix)
+            logs.continue_logs(trainer, suffix, suffix)
         self.training_data_is_outdated = self.validation_data_is_outdated = True
         start.draw_own_random_numbers(self.worker)
         others = f"{self.world_size - 1} other{'s' * (self.world_size > 2)}"
