@@ -4,7 +4,8 @@
     python benchmarks/evaluation.py --networks loopback          # without root
 
 Four workers train 11 MB of parameters and validate and save every few steps. A pause goes from the end of the batch
-before a validation to the end of the one after it, less what a batch takes otherwise.
+before a validation to the end of the one after it, less what a batch takes otherwise. The validation is also timed
+without a checkpoint.
 """
 
 from __future__ import annotations
@@ -49,13 +50,13 @@ class BatchEnds(Callback):
         self.seconds.append(time.perf_counter())
 
 
-def train(name: str, evaluations: int, between: int, width: int, folder: str) -> list[float]:
+def train(name: str, evaluations: int, between: int, width: int, folder: str | None) -> list[float]:
     """One worker's pauses in seconds, without the first, in which much is done for the first time."""
     workers = int(os.environ["WORLD_SIZE"])
     torch.manual_seed(0)
-    ends, checkpoints = BatchEnds(), ModelCheckpoint(folder, save_top_k=1, every_n_epochs=1)
+    ends, saving = BatchEnds(), [ModelCheckpoint(folder, save_top_k=1, every_n_epochs=1)] if folder else []
     trainer = make_trainer(
-        make_strategy(name), max_epochs=evaluations + 2, enable_checkpointing=True, callbacks=[ends, checkpoints]
+        make_strategy(name), max_epochs=evaluations + 2, enable_checkpointing=bool(saving), callbacks=[ends, *saving]
     )
     training, validation = make_batches(workers, 8, between), make_batches(workers, 8, 2)
     trainer.fit(make_module("accelerator", width), training, validation)
@@ -68,18 +69,19 @@ def train(name: str, evaluations: int, between: int, width: int, folder: str) ->
 def measure(case: Result, options: argparse.Namespace) -> Result:
     """One form on one network; a pause is as long as that of the worker that stands still for longest."""
     with tempfile.TemporaryDirectory() as folder:
-        args = (case["form"], options.evaluations, options.steps, options.width, folder)
+        args = (case["form"], options.evaluations, options.steps, options.width, folder if case["saves"] else None)
         answers = run_workers(options.workers, train, *args, network=NETWORKS[case["network"]])
     return {"pauses": [round(max(pauses), 4) for pauses in zip(*answers.values(), strict=True)]}
 
 
 def table(results: Sequence[Result]) -> str:
-    """One line a network and form."""
+    """One line for each case."""
     rows = []
     for result in results:
         low, median, high = quartiles(result["pauses"])
-        rows.append([result["network"], result["form"], f"{median:.2f}", f"{low:.2f} - {high:.2f}"])
-    return markdown_table(["network", "form", "median s", "quartiles"], rows)
+        saves = "yes" if result["saves"] else "no"
+        rows.append([result["network"], result["form"], saves, f"{median:.2f}", f"{low:.2f} - {high:.2f}"])
+    return markdown_table(["network", "form", "checkpoint", "median s", "quartiles"], rows)
 
 
 def draw(results: Sequence[Result], path: Path) -> None:
@@ -89,7 +91,7 @@ def draw(results: Sequence[Result], path: Path) -> None:
         headings.get(network, network): {
             names.get(result["form"], result["form"]): statistics.median(result["pauses"]) for result in mine
         }
-        for network, mine in group(results, "network").items()
+        for network, mine in group([result for result in results if result["saves"]], "network").items()
     }
     draw_bars(path, "Standing still for a validation with two metrics and a checkpoint", "seconds", panels)
 
@@ -104,7 +106,8 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=10, help="between two evaluations")
     parser.add_argument("--width", type=int, default=42, help="of the networks; 42 makes 11 MB of parameters")
     options = parser.parse_args()
-    cases = [{"network": network, "form": name} for network in options.networks for name in options.forms]
+    ways = itertools.product(options.networks, (True, False), options.forms)
+    cases = [{"network": network, "form": name, "saves": saves} for network, saves, name in ways]
     results = measure_all(
         cases, lambda case: measure(case, options), options, "workers", "evaluations", "steps", "width"
     )
