@@ -171,7 +171,8 @@ def test_the_picture_of_the_readme_is_drawn_from_the_results(tmp_path: Path) -> 
 def test_evaluations_are_timed_beside_ddp(run: Any) -> None:
     words = "--networks loopback --workers 2 --evaluations 1 --steps 2 --width 4"
     results = run(evaluation.main, words, "evaluation")
-    assert [(result["form"], len(result["pauses"])) for result in results] == [("DDP", 1), ("one peer", 1)]
+    assert [(result["form"], len(result["pauses"])) for result in results] == 2 * [("DDP", 1), ("one peer", 1)]
+    assert [result["saves"] for result in results] == [True, True, False, False]
 
 
 def test_the_joint_step_asks_for_less_than_the_usual_one(run: Any) -> None:
