@@ -161,6 +161,14 @@ class RandomWalk(LightningModule):
         return DataLoader(TensorDataset(torch.zeros(2 * WORKERS)))
 
 
+def stolen_seconds() -> float:
+    """For how long the host of a virtual machine has kept a core from it, on average; steps are timed without that."""
+    if sys.platform != "linux":
+        return 0.0
+    with open("/proc/stat") as file:
+        return int(file.readline().split()[8]) / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
+
+
 class Witness(Callback):
     """Notes when batches end, this worker's own parameters before and after the last epoch, and what it holds on to."""
 
@@ -174,7 +182,7 @@ class Witness(Callback):
             self.parameters.append(module.x.tolist())
 
     def on_train_batch_end(self, *_: Any) -> None:
-        self.ends.append(time.monotonic())
+        self.ends.append(time.monotonic() - stolen_seconds())
 
     def on_train_epoch_end(self, trainer: Trainer, module: LightningModule) -> None:
         pages = int(Path("/proc/self/statm").read_text().split()[1]) if sys.platform == "linux" else 0
