@@ -457,6 +457,7 @@ class DecentralizedGossipStrategy(ConsensusStrategy):
     @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         self._consensus.forget()  # its copies of the model would take memory that the batch needs
+        # Where exchanges may be late nothing is postponed: one that is due there starts after this batch.
         if self._gossiper is not None and self._gossiper.has_postponed and not self._may_be_late:
             self._layout.follow(self.optimizers, self._gossiper)  # hooks may have replaced tensors since
             self._gossiper.start()
