@@ -12,11 +12,14 @@ and goes on with the next batch while the exchange runs. What an exchange does i
 from __future__ import annotations
 
 import math
+import os
 import statistics
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -111,6 +114,7 @@ class Gossiper:
         self._thread.submit(torch.get_num_threads).result()
         self._thread.submit(torch.set_num_threads, 1).result()
         torch.set_num_threads(threads)
+        self._thread.submit(_let_training_go_first).result()
         if vector.device.type == "cuda":  # a thread begins with the first GPU, and would take memory there
             self._thread.submit(torch.cuda.set_device, vector.device).result()
 
@@ -263,3 +267,10 @@ class Gossiper:
     def close(self) -> None:
         """Let the exchange in flight end, because neighbours need its other half."""
         self._thread.shutdown(wait=True)
+
+
+def _let_training_go_first() -> None:
+    """When this thread wakes, it takes a core from nobody; it gets its fair share all the same. Only Linux can."""
+    with suppress(OSError):  # a sandbox may forbid it
+        if sys.platform == "linux" and os.sched_getscheduler(0) == os.SCHED_OTHER:  # else the user has chosen
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
