@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import os
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -337,6 +339,15 @@ def test_the_gossip_thread_takes_one_core():
         gossiper.close()
     finally:
         torch.set_num_threads(before)
+
+
+@pytest.mark.skipif(sys.platform != "linux" or os.sched_getscheduler(0) != os.SCHED_OTHER, reason="Linux's usual way")
+def test_the_gossip_thread_does_not_interrupt_training():
+    vector = FlatVector([("weight", torch.ones(3))])
+    gossiper = Gossiper(vector, Exchange(vector, Neighborhood(0, Ring(1))))
+    policies = gossiper._thread.submit(os.sched_getscheduler, 0).result(), os.sched_getscheduler(0)
+    gossiper.close()
+    assert policies == (os.SCHED_BATCH, os.SCHED_OTHER)
 
 
 def test_the_last_losses_are_kept_and_the_first_of_what_happens_all_the_time():
