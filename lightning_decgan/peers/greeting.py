@@ -35,6 +35,9 @@ _GREETING_SECONDS = 10.0  # that somebody who has connected may take to show who
 _ANSWER_BYTES = 1 << 26
 _MOST_STRANGERS = 32  # connections that have not shown yet who they are
 _FEW_STRANGERS = 4  # of one address, which may be workers that call at the same time
+# A handshake takes milliseconds of the processor. So an address may fail 100 times, and then ten times a second.
+_PENALTY_SECONDS, _MOST_PENALTY_SECONDS = 0.1, 10.0
+_MOST_PENALTIES = 1024  # addresses that are remembered
 _RETRY_SECONDS = 0.05
 
 
@@ -134,6 +137,7 @@ class Reception:
         self._listeners, self._tls, self._answer = listeners, tls, answer
         self._lock = threading.Lock()
         self._strangers: collections.deque[tuple[str, socket.socket]] = collections.deque()
+        self._penalties: dict[str, float] = {}  # by address: when its failed calls are forgiven
         self._halves: dict[str, tuple[str, socket.socket, float]] = {}  # calls whose other stream has yet to arrive
         closed_in_child.update(listeners)
         self._threads = [
@@ -159,6 +163,10 @@ class Reception:
             except OSError:
                 time.sleep(_RETRY_SECONDS)  # closed, or this process has no descriptors left for now
                 continue
+            origin = _network(address[0]) if isinstance(address, tuple) else ""
+            if self._penalties.get(origin, 0.0) > time.monotonic() + _MOST_PENALTY_SECONDS:
+                stream.close()
+                continue
             try:
                 if listener.family != socket.AF_UNIX:
                     assert self._tls is not None
@@ -167,7 +175,6 @@ class Reception:
             except OSError:
                 stream.close()  # whoever called is gone again
                 continue
-            origin = _network(address[0]) if isinstance(address, tuple) else ""
             with self._lock:
                 if len(self._strangers) >= self._most_strangers:
                     # The oldest, and if one address has many, the oldest of these: no flood keeps anybody else out.
@@ -186,6 +193,7 @@ class Reception:
     def _greet(self, origin: str, stream: socket.socket) -> None:
         """Learn who has connected, and what for; whoever is no worker of this run is cut off."""
         line: Line | None = Line(stream, stream)  # to be closed in the end
+        is_stranger = True
         try:
             stream.settimeout(_GREETING_SECONDS)
             if isinstance(stream, ssl.SSLSocket):
@@ -195,6 +203,7 @@ class Reception:
             frame, payload = read_frame(stream, _ANSWER_BYTES)  # it knows the key
             if frame.kind is not Kind.HELLO:
                 raise ProtocolError("it did not greet")
+            is_stranger = False
             self._forget_stranger(origin, stream)
             hello = json.loads(payload.numpy().tobytes())
             line = self._complete(stream, hello)
@@ -203,9 +212,17 @@ class Reception:
         except (OSError, ValueError, LookupError, TypeError, PeerError) as error:
             _log.debug("a connection from %s was refused: %s", origin or "this machine", error)
         finally:
+            if is_stranger and origin:  # callers on this machine have no address that tells them apart
+                self._penalize(origin)
             self._forget_stranger(origin, stream)
             if line is not None:
                 line.close()
+
+    def _penalize(self, origin: str) -> None:
+        with self._lock:
+            self._penalties[origin] = max(self._penalties.pop(origin, 0.0), time.monotonic()) + _PENALTY_SECONDS
+            if len(self._penalties) > _MOST_PENALTIES:
+                del self._penalties[next(iter(self._penalties))]  # whose last failure is the oldest
 
     def _forget_stranger(self, origin: str, stream: socket.socket) -> None:
         with self._lock, suppress(ValueError):

@@ -116,8 +116,8 @@ def call_until_there(
             if now - told > _NEWS_SECONDS:
                 told = now
                 _log.warning("no worker of the run can be reached yet: %s", advice)
-            # Whoever closes the line may be training, and answers each call beside that.
-            is_busy = place.worker > 0 and isinstance(error, ConnectionResetError)
+            # Whoever closes the line, or has another key, may be training, and answers each call beside that.
+            is_busy = place.worker > 0 and isinstance(error, ConnectionResetError | ssl.SSLError)
             time.sleep(_BUSY_SECONDS if is_busy else _RETRY_SECONDS)
             continue
         if refusal := answer.get("refusal"):

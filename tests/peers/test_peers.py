@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import redirect_stderr
+from contextlib import redirect_stderr, suppress
 from functools import partial
 
 import pytest
@@ -27,6 +27,7 @@ from lightning_decgan.peers.backend import make_default_group
 from lightning_decgan.peers.connection import Frame, Kind, ProtocolError, read_frame, write_frame
 from lightning_decgan.peers.greeting import Reception, call
 from lightning_decgan.peers.members import SILENT, Card
+from lightning_decgan.peers.security import tls_contexts
 from lightning_decgan.topology import Ring
 from tests.peers.crew import KEY, die, freeze, run
 
@@ -540,6 +541,33 @@ def test_strangers_neither_join_nor_disturb():
     for worker in (0, 2):  # the strangers are in worker 1's process
         assert attacked[worker][1]["files"] < quiet[worker][1]["files"] + 50
         assert attacked[worker][1]["kilobytes"] < 50_000
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+def test_a_flood_gets_few_handshakes_and_keeps_no_other_address_out():
+    def answer(line, hello):
+        write_frame(line.outgoing, Frame(Kind.WELCOME))
+        return False
+
+    listener, (listening, calling) = socket.create_server(("127.0.0.1", 0)), tls_contexts(KEY)
+    reception, address = Reception([listener], listening, answer), listener.getsockname()
+    recording = record_a_greeting(address, KEY)
+
+    def gets_a_handshake():
+        with socket.create_connection(address, 20.0, ("127.0.0.2", 0)) as stranger, suppress(ConnectionError):
+            stranger.sendall(recording)
+            return bool(stranger.recv(1))
+        return False
+
+    began, handshakes = time.monotonic(), 0
+    for number in range(1000):
+        handshakes += gets_a_handshake()
+        if number % 5 == 0:  # more often than strangers may fail
+            call(Card(address=address[0], port=address[1]), "", calling, {}, 20.0)[0].close()
+    assert handshakes <= 100 + 32 + 10 * (time.monotonic() - began)
+    time.sleep(4.0)
+    assert gets_a_handshake()
+    reception.close()
 
 
 def test_as_many_workers_as_a_run_has_may_call_at_once():
