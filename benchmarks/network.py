@@ -14,6 +14,7 @@ the cores with the exchange and the emulated network.
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import statistics
 import sys
@@ -127,22 +128,28 @@ def typical_ms(results: Sequence[Result], name: str) -> float:
     return statistics.mean(steps) if "every" in name else statistics.median(steps)
 
 
+def ratio(results: Sequence[Result], name: str) -> float:
+    """To no communication, turn by turn: the speed of a shared machine changes within minutes."""
+    turns = [turn for turn in group(results, "turn").values() if {name, NOTHING} <= {each["form"] for each in turn}]
+    return statistics.median([typical_ms(turn, name) / typical_ms(turn, NOTHING) for turn in turns] or [math.nan])
+
+
 def table(results: Sequence[Result]) -> str:
     """A table for each network, number of workers and load."""
     tables = []
     for run, mine in group(results, "network", "workers", "load").items():
-        base, rows = typical_ms(mine, NOTHING), []
+        rows = []
         for name, turns in group(mine, "form").items():
             steps = [ms for turn in turns for ms in turn["steps_ms"]]
             low, median, high = quartiles(steps)
             sent = statistics.mean(turn["sent_bytes"] for turn in turns) / 1e6
             rows.append(
                 [name, str(len(steps)), f"{median:.1f}", f"{low:.1f} - {high:.1f}", f"{statistics.mean(steps):.1f}",
-                 f"{typical_ms(mine, name) / base:.2f}", f"{sent:.3f}" if sent else ""]
+                 f"{ratio(mine, name):.2f}", f"{sent:.3f}" if sent else ""]
             )  # fmt: skip
         heading = ["form", "steps", "median ms", "quartiles", "mean ms", "to no communication", "sent a step, MB"]
         tables.append(f"### {run[0]}, {run[1]} workers, {run[2]} load\n\n{markdown_table(heading, rows)}")
-    note = "To no communication: of medians, but of means for forms that do not communicate at every step."
+    note = "To no communication: the median turn's ratio of medians, or of means if not every step communicates."
     return "\n\n".join([*tables, note])
 
 
@@ -161,15 +168,15 @@ def draw(results: Sequence[Result], path: Path) -> None:
         draw_bars(path, title, unit, panels)
 
 
-def main(name: str, text: str, networks: Sequence[str], names: Sequence[str]) -> None:
+def main(name: str, text: str, networks: list[str], names: list[str], turns: int = 2, seconds: int = 10) -> None:
     """Measure what was asked for."""
     parser = make_parser(text, name)
     parser.add_argument("--networks", nargs="+", default=networks, choices=NETWORKS)
     parser.add_argument("--forms", nargs="+", type=form, default=names, help="parts as in forms.py")
     parser.add_argument("--workers", nargs="+", type=int, default=[4])
     parser.add_argument("--loads", nargs="+", default=LOADS, choices=LOADS)
-    parser.add_argument("--turns", type=int, default=2, help="that every form takes")
-    parser.add_argument("--seconds", type=float, default=10, help="of a turn; it has at least eight steps")
+    parser.add_argument("--turns", type=int, default=turns, help="that every form takes")
+    parser.add_argument("--seconds", type=float, default=seconds, help="of a turn; it has at least eight steps")
     parser.add_argument("--batch", type=int, default=8, help="images a worker and step")
     parser.add_argument("--width", type=int, default=42, help="of the networks; 42 makes 11 MB of parameters")
     parser.add_argument("--slowly", type=float, default=1, help="slow all but the processor down by this factor")
