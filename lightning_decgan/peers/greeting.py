@@ -115,7 +115,8 @@ def connect(card: Card, tls: ssl.SSLContext, seconds: float, ring_seconds: float
         return tls.wrap_socket(stream)
     except OSError as error:
         stream.close()
-        if isinstance(error, ssl.SSLEOFError):  # it ends, or has too many callers; that says nothing of its key
+        # It ends, or has too many callers; that says nothing of its key. Pythons differ in what they raise.
+        if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
             raise ConnectionResetError("it closed the connection") from error
         raise
 
@@ -177,7 +178,7 @@ class Reception:
                 continue
             with self._lock:
                 if len(self._strangers) >= self._most_strangers:
-                    # The oldest, and if one address has many, the oldest of these: no flood keeps anybody else out.
+                    # The oldest, and if one address has many, the oldest of these: a flood keeps no other one out.
                     (most, count), *_ = collections.Counter(origin for origin, _ in self._strangers).most_common(1)
                     oldest = next(entry for entry in self._strangers if entry[0] == most or count <= _FEW_STRANGERS)
                     self._strangers.remove(oldest)
@@ -200,10 +201,10 @@ class Reception:
                 stream.do_handshake()
             else:
                 machine.check_user(stream)
-            frame, payload = read_frame(stream, _ANSWER_BYTES)  # it knows the key
+            is_stranger = False  # it knows the key, even if it only looks whether somebody is here
+            frame, payload = read_frame(stream, _ANSWER_BYTES)
             if frame.kind is not Kind.HELLO:
                 raise ProtocolError("it did not greet")
-            is_stranger = False
             self._forget_stranger(origin, stream)
             hello = json.loads(payload.numpy().tobytes())
             line = self._complete(stream, hello)

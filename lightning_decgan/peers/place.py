@@ -20,6 +20,7 @@ from lightning_decgan.peers.security import tls_contexts
 _log = logging.getLogger("lightning_decgan")
 
 _RETRY_SECONDS, _BUSY_SECONDS = 0.05, 0.5  # between two calls, and if a worker that trains has refused the last one
+_OTHER_KEY_SECONDS = 2.0  # or the workers of a machine would be taken for a flood, and no longer hear what is wrong
 _NEWS_SECONDS = 10.0  # between two messages about a run that does not answer
 
 
@@ -116,9 +117,10 @@ def call_until_there(
             if now - told > _NEWS_SECONDS:
                 told = now
                 _log.warning("no worker of the run can be reached yet: %s", advice)
-            # Whoever closes the line, or has another key, may be training, and answers each call beside that.
-            is_busy = place.worker > 0 and isinstance(error, ConnectionResetError | ssl.SSLError)
-            time.sleep(_BUSY_SECONDS if is_busy else _RETRY_SECONDS)
+            # Whoever closes the line may be training, and answers each call beside that.
+            is_busy = place.worker > 0 and isinstance(error, ConnectionResetError)
+            pause = _BUSY_SECONDS if is_busy else _RETRY_SECONDS
+            time.sleep(_OTHER_KEY_SECONDS if isinstance(error, ssl.SSLError) else pause)
             continue
         if refusal := answer.get("refusal"):
             line.close()

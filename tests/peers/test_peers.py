@@ -25,7 +25,7 @@ from lightning_decgan.gossip import Neighborhood
 from lightning_decgan.peers import GivenUp, PeerError, Place, WorkerLost, machine, meet, memory
 from lightning_decgan.peers.backend import make_default_group
 from lightning_decgan.peers.connection import Frame, Kind, ProtocolError, read_frame, write_frame
-from lightning_decgan.peers.greeting import Reception, call
+from lightning_decgan.peers.greeting import Reception, call, connect
 from lightning_decgan.peers.members import SILENT, Card
 from lightning_decgan.peers.security import tls_contexts
 from lightning_decgan.topology import Ring
@@ -551,7 +551,7 @@ def test_a_flood_gets_few_handshakes_and_keeps_no_other_address_out():
 
     listener, (listening, calling) = socket.create_server(("127.0.0.1", 0)), tls_contexts(KEY)
     reception, address = Reception([listener], listening, answer), listener.getsockname()
-    recording = record_a_greeting(address, KEY)
+    recording, card = record_a_greeting(address, KEY), Card(address=address[0], port=address[1])
 
     def gets_a_handshake():
         with socket.create_connection(address, 20.0, ("127.0.0.2", 0)) as stranger, suppress(ConnectionError):
@@ -563,7 +563,8 @@ def test_a_flood_gets_few_handshakes_and_keeps_no_other_address_out():
     for number in range(1000):
         handshakes += gets_a_handshake()
         if number % 5 == 0:  # more often than strangers may fail
-            call(Card(address=address[0], port=address[1]), "", calling, {}, 20.0)[0].close()
+            connect(card, calling, 20.0, 20.0).close()  # as those do who look whether a run is there
+            call(card, "", calling, {}, 20.0)[0].close()
     assert handshakes <= 100 + 32 + 10 * (time.monotonic() - began)
     time.sleep(4.0)
     assert gets_a_handshake()
