@@ -10,6 +10,7 @@ import hashlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import torch
 from torch import Tensor
@@ -19,7 +20,7 @@ from lightning_decgan.peers.collectives import squared_norm
 
 _ALIGNMENT_BYTES = 64
 # Elements worked on at a time, so that several operations in a row find them in the core's cache.
-_PIECE_ELEMENTS = 131_072
+_PIECE_ELEMENTS = 262_144
 _LOOK_SECONDS = 0.0005  # between two looks whether a GPU has finished a copy
 
 
@@ -43,12 +44,21 @@ class FlatBuffer:
     Attributes:
         bytes: all of it as `uint8`: what is sent without compression.
         sections: one flat tensor per dtype, for arithmetic.
-        views: one tensor per gossiped tensor, in its shape.
+        shapes: dtype and shape of each gossiped tensor.
     """
 
     bytes: Tensor
     sections: tuple[Tensor, ...]
-    views: tuple[Tensor, ...]
+    shapes: tuple[tuple[torch.dtype, torch.Size], ...]
+
+    @cached_property
+    def views(self) -> tuple[Tensor, ...]:
+        """One tensor per gossiped tensor, in its shape. Made when asked for: a neighbour's message needs none."""
+        pieces = {}
+        for section in self.sections:
+            counts = [shape.numel() for dtype, shape in self.shapes if dtype == section.dtype]
+            pieces[section.dtype] = iter(section.split(counts))
+        return tuple(next(pieces[dtype]).view(shape) for dtype, shape in self.shapes)
 
     def copy_(self, other: FlatBuffer) -> FlatBuffer:
         """`self = other`."""
@@ -131,6 +141,7 @@ class FlatVector:
         self.layout = tuple(describe_tensors(named, "tensor"))
         self.device = self.tensors[0].device if self.tensors else torch.device("cpu")
         self._anchor_offset = anchor_offset
+        self._shapes = tuple((tensor.dtype, tensor.shape) for tensor in self.tensors)
         self._sections, self.size_bytes = _plan(self.tensors)
         self._device_copies = None if self.device.type == "cpu" else _DeviceCopies(self)
 
@@ -159,16 +170,15 @@ class FlatVector:
 
         From a GPU the copy goes on in the background; `wait_until_written` returns when it is done.
         """
-        target = buffer if self._device_copies is None else self._device_copies.outgoing()
-        if self.tensors:
-            torch._foreach_copy_(target.views, self.tensors)
-        if self._anchor_offset is not None:
-            offsets = [(view, self._anchor_offset(t)) for view, t in zip(target.views, self.tensors, strict=True)]
-            moved = [(view, update) for view, update in offsets if update is not None]
-            if moved:
-                torch._foreach_add_([view for view, _ in moved], [update for _, update in moved])
+        offsets = [self._anchor_offset and self._anchor_offset(tensor) for tensor in self.tensors]
         if self._device_copies is not None:
-            self._device_copies.send(buffer)
+            self._device_copies.send(self.tensors, offsets, buffer)
+            return buffer
+        for view, tensor, offset in zip(buffer.views, self.tensors, offsets, strict=True):
+            if offset is None:
+                view.copy_(tensor)
+            else:
+                torch.add(tensor, offset, out=view)  # one pass over memory
         return buffer
 
     def wait_until_written(self) -> None:
@@ -206,12 +216,8 @@ class FlatVector:
 
     def over(self, memory: Tensor) -> FlatBuffer:
         """A buffer over `size_bytes` bytes of memory that exists: a neighbour's message."""
-        sections, pieces = [], {}
-        for dtype, start, counts in self._sections:
-            sections.append(memory[start : start + sum(counts) * dtype.itemsize].view(dtype))
-            pieces[dtype] = iter(sections[-1].split(counts))
-        views = tuple(next(pieces[tensor.dtype]).view(tensor.shape) for tensor in self.tensors)
-        return FlatBuffer(memory, tuple(sections), views)
+        sections = tuple(memory[start:end].view(dtype) for dtype, start, end in self._sections)
+        return FlatBuffer(memory, sections, self._shapes)
 
 
 class _DeviceCopies:
@@ -237,12 +243,13 @@ class _DeviceCopies:
     def is_computing(self) -> bool:
         return not self._batch.query()
 
-    def outgoing(self) -> FlatBuffer:
-        """Where to gather the tensors, once the last snapshot has left."""
+    def send(self, tensors: Sequence[Tensor], offsets: Sequence[Tensor | None], buffer: FlatBuffer) -> None:
+        """Gather the tensors in a few kernels, once the last snapshot has left, and copy them to the host."""
         torch.accelerator.current_stream(self._device).wait_event(self._sent)
-        return self._outgoing
-
-    def send(self, buffer: FlatBuffer) -> None:
+        views = self._outgoing.views
+        torch._foreach_copy_(views, tuple(tensors))
+        if moved := [(view, offset) for view, offset in zip(views, offsets, strict=True) if offset is not None]:
+            torch._foreach_add_([view for view, _ in moved], [offset for _, offset in moved])
         self._stream.wait_stream(torch.accelerator.current_stream(self._device))
         with self._stream:
             buffer.bytes.copy_(self._outgoing.bytes, non_blocking=True)
@@ -278,12 +285,11 @@ def _pieces(*buffers: FlatBuffer) -> Iterator[tuple[Tensor, ...]]:
         yield from zip(*(section.split(_PIECE_ELEMENTS) for section in sections), strict=True)
 
 
-def _plan(tensors: Sequence[Tensor]) -> tuple[list[tuple[torch.dtype, int, list[int]]], int]:
-    """Per section (dtype, first byte, elements of each tensor); the size in bytes."""
+def _plan(tensors: Sequence[Tensor]) -> tuple[list[tuple[torch.dtype, int, int]], int]:
+    """Per section its dtype, and at which bytes it begins and ends; the size in bytes."""
     sections, end = [], 0
     for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
-        counts = [tensor.numel() for tensor in tensors if tensor.dtype == dtype]
         start = -(-end // _ALIGNMENT_BYTES) * _ALIGNMENT_BYTES
-        sections.append((dtype, start, counts))
-        end = start + sum(counts) * dtype.itemsize
+        end = start + sum(tensor.nbytes for tensor in tensors if tensor.dtype == dtype)
+        sections.append((dtype, start, end))
     return sections, end
