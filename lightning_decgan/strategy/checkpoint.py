@@ -30,7 +30,7 @@ from lightning_decgan.lightning_api import TorchCheckpointIO
 
 MANIFEST_KEY = "decentralized_gossip"
 _FORMAT = 4
-_WRITE_BYTES = 1 << 16  # at a time: in a virtual machine, writing 11 MB at once took up to eight times as long
+_WRITE_BYTES = 1 << 19  # at a time: in a virtual machine, writing 11 MB at once took up to eight times as long
 
 
 class WholeFiles(TorchCheckpointIO):

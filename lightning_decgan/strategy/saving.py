@@ -72,7 +72,8 @@ class Checkpoints:
         self._saved_as: dict[str, str] = {}  # by the path that this worker's callbacks know
         self._removed: set[str] = set()  # those whose shards other machines have yet to remove
         self._has_warned = False  # of objects that torch does not load by default
-        self._tasks: list[Future[None]] = []  # each in a thread, which ends with it
+        self._tasks: list[Future[None]] = []
+        self._thread: ThreadPoolExecutor | None = None  # does them in their order, and ends with `finish`
 
     def offer(self, path: str | Path) -> Writer:
         """How this worker would write the checkpoint that callbacks name so."""
@@ -239,6 +240,9 @@ class Checkpoints:
     def finish(self) -> None:
         """Wait until what was saved is on disk, and what was removed is gone."""
         tasks, self._tasks = self._tasks, []
+        if self._thread is not None:
+            self._thread.shutdown()
+            self._thread = None
         for task in tasks:
             task.result()
 
@@ -254,9 +258,8 @@ class Checkpoints:
                 earlier.result()
             task()
 
-        thread = ThreadPoolExecutor(1, "checkpoints")
-        self._tasks.append(thread.submit(run))
-        thread.shutdown(wait=False)
+        self._thread = self._thread or ThreadPoolExecutor(1, "checkpoints")
+        self._tasks.append(self._thread.submit(run))
 
     def place(self, path: str | Path) -> str:
         """Where this worker saves what callbacks name so; if the network has split the run, the name tells the side."""
