@@ -48,7 +48,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.invitation import JOINS_AGAIN, Invitation
-from lightning_decgan.strategy.open_run import OpenRun
+from lightning_decgan.strategy.joining.open_run import OpenRun
 
 CALM_STEPS, QUIET_STEPS = 200, 150  # after the last event; then nothing is learned any more
 BETWEEN_SECONDS = 5.0

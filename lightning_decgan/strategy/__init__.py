@@ -3,8 +3,8 @@
 Read `gossip_strategy.py` first: the phases of a run. `consensus_strategy.py` evaluates and saves the average, and
 `peer_strategy.py` takes the place of DDP's process groups. `launcher.py` and `start.py` start the workers, `layout.py`
 says which tensors are exchanged, `evaluation.py` puts the average into the model, `saving.py`, `checkpoint.py` and
-`resume.py` save and go on, `open_run.py` and `handover.py` let others join, `epochs.py` plans their epochs, and
-`reunion.py` ends a split. `compat.py`, `loaders.py` and `logs.py` have what is changed in Lightning.
+`resume.py` save and go on. `compat.py`, `loaders.py` and `logs.py` have what is changed in Lightning. `joining/` adds
+runs that others can join.
 
 The names are resolved on first use, because `autoload` lives here and is imported at every `import torch`.
 """

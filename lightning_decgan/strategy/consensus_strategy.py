@@ -21,13 +21,13 @@ from lightning_decgan.peers import WorkerLost
 from lightning_decgan.strategy import resume, start
 from lightning_decgan.strategy.checkpoint import with_plain_settings
 from lightning_decgan.strategy.evaluation import Consensus
-from lightning_decgan.strategy.peer_strategy import PeerStrategy
+from lightning_decgan.strategy.joining.open_strategy import OpenStrategy
 from lightning_decgan.strategy.saving import Checkpoints, Writer
 
 _OF_THE_MACHINE = ("foreach", "fused", "capturable")  # settings of an optimizer: by which kernels it computes
 
 
-class ConsensusStrategy(PeerStrategy):
+class ConsensusStrategy(OpenStrategy):
     """A strategy whose workers train a model each, and evaluate and save the average.
 
     See `DecentralizedGossipStrategy` for the arguments.

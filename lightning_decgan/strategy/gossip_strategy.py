@@ -53,8 +53,8 @@ from lightning_decgan.strategy import compat, loaders, logs, resume, start
 from lightning_decgan.strategy.checkpoint import WholeFiles
 from lightning_decgan.strategy.consensus_strategy import ConsensusStrategy
 from lightning_decgan.strategy.evaluation import Consensus
+from lightning_decgan.strategy.joining.open_run import OpenRun
 from lightning_decgan.strategy.layout import Layout, gossiped_tensors, warn_of_frozen_parameters
-from lightning_decgan.strategy.open_run import OpenRun
 from lightning_decgan.topology import PowerTopology, Topology, build_topology, merges_well, rebuild
 
 if TYPE_CHECKING:

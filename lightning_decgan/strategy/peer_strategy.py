@@ -1,20 +1,17 @@
-"""`PeerStrategy`: the workers of a run, what they do together, and how others join them.
+"""`PeerStrategy`: the workers of a run, and what they do together.
 
 It takes the place of DDP's process groups: Lightning's `broadcast`, `barrier` and `reduce` over connections that
 outlive the loss of a worker. Workers keep their numbers; the ranks of those behind a lost one move up. Gossip is in
-`gossip_strategy.py`.
+`gossip_strategy.py`; how others join, in `joining/`.
 """
 
 from __future__ import annotations
 
-import logging
 import math
-import os
 import pickle
 import sys
 import time
 import traceback
-from collections import Counter
 from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any, Literal, TypeVar
@@ -28,10 +25,8 @@ from typing_extensions import override
 from lightning_decgan.checks import check_choice, check_integer
 from lightning_decgan.lightning_api import (
     PACKAGE,
-    ClusterEnvironment,
     DDPStrategy,
     LightningModule,
-    SIGTERMException,
     SLURMEnvironment,
     TrainerFn,
     reset_seed,
@@ -39,14 +34,10 @@ from lightning_decgan.lightning_api import (
 from lightning_decgan.peers import Collectives, PeerError, Peers, alone, meet
 from lightning_decgan.peers.backend import make_default_group, reduction
 from lightning_decgan.peers.members import LEFT, SILENT, Members, WorkerLost
-from lightning_decgan.strategy import compat, handover, loaders, logs, start
-from lightning_decgan.strategy.epochs import Epochs
+from lightning_decgan.strategy import compat, loaders, logs, start
 from lightning_decgan.strategy.launcher import ScriptLauncher, SpawnLauncher
-from lightning_decgan.strategy.open_run import OpenRun
 
-_log = logging.getLogger("lightning_decgan")
 _T = TypeVar("_T")
-_LOOK_SECONDS = 0.5
 _SPLIT_TIMEOUTS = 3  # within so many, those who fall silent may be on the other side of a split
 
 
@@ -72,7 +63,6 @@ class PeerStrategy(DDPStrategy):
             start.check_duration("timeout", timeout)
         start.check_duration("world_timeout", world_timeout)
         check_choice("start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
-        self._open_run = OpenRun.of_this_process()
         super().__init__(start_method=start_method, **arguments)
         self._timeout, self.world_timeout = timeout, world_timeout
         self.launches = 0  # by this script so far
@@ -83,12 +73,10 @@ class PeerStrategy(DDPStrategy):
         self._suffix_apart = ""  # of a split that is over: later ones write over its files
         self.own_suffix = ""  # where this machine has files of another run under the same names
         self._fell_silent: dict[int, float] = {}  # when workers were lost to the network, as it may seem
-        self.epochs: Epochs | None = None  # where others can join
         self.lost_workers: tuple[int, ...] = ()  # while training
         self._gone_since: dict[int, float] = {}  # by worker: clocks of machines differ, and events are forgotten
         self._is_over = False
         self._stage_has_begun = False  # what trains before it is a search, such as that for a learning rate
-        self.is_joining = False
         self.is_without_collectives = False  # `barrier`, `broadcast` and `reduce` do not wait for the others
         self.all_save = False  # the checkpoint that this worker saves
         self.next_look = 0  # the batch after which all workers compare their clocks, if a callback has one
@@ -133,7 +121,7 @@ class PeerStrategy(DDPStrategy):
     @property
     def is_open(self) -> bool:
         """Whether others can join this run, as `decgan run` has started it."""
-        return self._open_run is not None
+        return False
 
     @property
     def is_outside(self) -> bool:
@@ -160,15 +148,6 @@ class PeerStrategy(DDPStrategy):
     # ---- when a Trainer is made ----
 
     @property
-    def cluster_environment(self) -> ClusterEnvironment | None:
-        """Who has started this worker; `decgan run` counts more than what the Trainer was given."""
-        return self._cluster_environment
-
-    @cluster_environment.setter
-    def cluster_environment(self, environment: ClusterEnvironment | None) -> None:
-        self._cluster_environment = environment and (self._open_run or environment)
-
-    @property
     @override
     def parallel_devices(self) -> list[torch.device] | None:
         """The device of each worker of this machine."""
@@ -186,12 +165,6 @@ class PeerStrategy(DDPStrategy):
         # Of a CPU there may be one for several workers that Ray Train has started.
         return self.parallel_devices[self.local_rank % len(self.parallel_devices)]
 
-    @property
-    @override
-    def num_processes(self) -> int:
-        """The workers that this machine begins with; `decgan run` starts each with a Trainer of its own."""
-        return super().num_processes if self._open_run is None else 1
-
     @override
     def _setup_model(self, model: Module) -> Module:  # type: ignore[override]
         if not hasattr(model, "no_sync"):  # code that accumulates gradients by hand asks DDP's wrapper for it
@@ -206,6 +179,16 @@ class PeerStrategy(DDPStrategy):
                 "sync_batchnorm must be False with decentralized gossip, whose workers do not move in step;"
                 " DecentralizedGossipStrategy(buffers='average') averages the running statistics"
             )
+        self._know_workers(self._count_workers())
+        if hasattr(sys, "ps1") or sys.flags.interactive:
+            self._start_method = "fork"  # in a notebook there is no script that could be run again or imported
+        if self._start_method == "popen":
+            self._launcher = ScriptLauncher(self)
+        else:
+            self._launcher = SpawnLauncher(self, self._start_method)
+
+    def _count_workers(self) -> int:
+        """How many will begin."""
         assert self.cluster_environment is not None
         # Ray Train knows of workers that the Trainer does not; other environments learn their number later.
         there = self.cluster_environment.world_size()
@@ -216,61 +199,44 @@ class PeerStrategy(DDPStrategy):
                 f" `srun --ntasks-per-node {self.num_processes}` or, to start them from here, as in a notebook, say"
                 " Trainer(plugins=[LightningEnvironment()])"
             )
-        if self._open_run is not None:
-            workers, self._start_method = 1, "popen"  # others will come
-        elif self.min_workers > workers:
+        if self.min_workers > workers:
             raise ValueError(f"min_workers must be at most {workers}, as many as there are, found {self.min_workers}")
-        self._know_workers(workers)
-        if hasattr(sys, "ps1") or sys.flags.interactive:
-            self._start_method = "fork"  # in a notebook there is no script that could be run again or imported
-        if self._start_method == "popen":
-            self._launcher = ScriptLauncher(self)
-        else:
-            self._launcher = SpawnLauncher(self, self._start_method)
+        return workers
 
     # ---- start and end ----
 
     @override
     def setup_distributed(self) -> None:
-        assert self.cluster_environment is not None
-        assert isinstance(self._launcher, ScriptLauncher | SpawnLauncher)
         self._is_over = self.is_without_collectives = False
         reset_seed()
         self.set_world_ranks()
-        if (run := self._open_run) is not None:
-            if self.is_fitting and (run.ended or not self.is_outside):  # those who have taken part begin another fit
-                run.note_end(False)
-            if self.is_outside:
-                self._ranks = ()  # of workers that it has left
-            self._peers = run.begin(self.silence_timeout, self.world_timeout)
-            self._peers.collectives.outlive_losses = True
-            self.epochs = Epochs(self._module.trainer, self._peers)
-        else:
-            environment, check_workers = self.cluster_environment, self._launcher.check_workers
-            if isinstance(self._launcher, ScriptLauncher):
-                start.check_number(environment.world_size())
-            waits = self.silence_timeout.total_seconds(), self.world_timeout.total_seconds()
-
-            def connect() -> Peers:
-                return meet(start.find_place(environment, self.num_nodes, self.run_name), *waits, check_workers)
-
-            self._peers = alone() if environment.world_size() == 1 else start.stay_connected(connect)
-            self._peers.mesh.timeout, self._peers.mesh.patience = waits  # not those of an earlier Trainer
-            if isinstance(self._launcher, SpawnLauncher):
-                self._launcher.all_have_met()
+        self._connect()
         compat.load_what_others_load(self._module.trainer)
         loaders.make_loaders_locally(self._module.trainer)
         self._follow_members()
         make_default_group(self.collectives)  # the user's code may have destroyed it, or another Trainer replaced it
 
-    def _may_leave(self) -> bool:
-        """Whether this worker does nothing but wait for others, who can go on without it."""
-        return self.is_open and self._peers is not None and (self.is_joining or bool(self.collectives.missing))
+    def _connect(self) -> None:
+        """Meet the other workers, unless this process is connected with them already."""
+        environment, launcher = self.cluster_environment, self._launcher
+        assert environment is not None
+        assert isinstance(launcher, ScriptLauncher | SpawnLauncher)
+        if isinstance(launcher, ScriptLauncher):
+            start.check_number(environment.world_size())
+        waits = self.silence_timeout.total_seconds(), self.world_timeout.total_seconds()
+
+        def connect() -> Peers:
+            return meet(start.find_place(environment, self.num_nodes, self.run_name), *waits, launcher.check_workers)
+
+        self._peers = alone() if environment.world_size() == 1 else start.stay_connected(connect)
+        self._peers.mesh.timeout, self._peers.mesh.patience = waits  # not those of an earlier Trainer
+        if isinstance(launcher, SpawnLauncher):
+            launcher.all_have_met()
 
     def fail(self, error: BaseException) -> None:
         """End the others too for an error in this worker's code, not for a signal or theirs; an open run goes on."""
         is_own = isinstance(error, Exception) and not isinstance(error, PeerError)
-        if is_own and self._open_run is not None:  # the script may catch it, and the others would wait
+        if is_own and self.is_open:  # the script may catch it, and the others would wait
             self.is_without_collectives = True
             start.disconnect()
         elif is_own and self._peers is not None and self.world_size > 1:  # whoever is alone may still save
@@ -280,16 +246,12 @@ class PeerStrategy(DDPStrategy):
 
     @override
     def teardown(self) -> None:
-        if self.epochs is not None:
-            self.epochs.close()
         if self._peers is not None:
-            self.collectives.outlive_losses = self._open_run is not None
+            self.collectives.outlive_losses = self.is_open
             self.collectives.forget_gossip()
             if self._is_over:  # else others go on, and let in whoever is about to enter
                 self._peers.entrance.close()
                 self._peers.mesh.about = dict  # there is nothing to join any more
-                if self._open_run is not None:
-                    self._open_run.note_end(True)
         super().teardown()
 
     # ---- what all workers do together, also after a loss ----
@@ -354,10 +316,7 @@ class PeerStrategy(DDPStrategy):
     @property
     @override
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        if not self.is_outside:
-            return {"num_replicas": self.world_size, "rank": self.global_rank}
-        # Before it enters, a worker has all data to itself, and trains on it in an order of its own.
-        return {"num_replicas": 1, "rank": 0} | ({"seed": os.getpid()} if self._module.trainer.training else {})
+        return {"num_replicas": self.world_size, "rank": self.global_rank}
 
     def _follow_members(self) -> None:
         """Go by the newest list of members: who is lost, and which rank this worker has now."""
@@ -375,13 +334,11 @@ class PeerStrategy(DDPStrategy):
         # If this worker was cut off and has joined the others again, they are no longer lost.
         self.lost_workers = tuple(worker for worker in self.lost_workers if worker not in workers)
         self.set_world_ranks()  # Lightning's rank-zero decorators go by it
-        if self._open_run is not None and not self.is_outside:
-            self._open_run.follow(mesh)
         make_default_group(collectives)
         old = self.file_suffix
         if before:
             self._note_changes(members, before)
-        if self._open_run is None and len(workers) < self.min_workers:
+        if not self.is_open and len(workers) < self.min_workers:
             raise WorkerLost(f"{len(workers)} workers are left, fewer than min_workers={self.min_workers}")
         if not before:
             return
@@ -418,84 +375,3 @@ class PeerStrategy(DDPStrategy):
         elif self.file_suffix and are_back:
             self._suffix_apart, self.file_suffix = self.file_suffix, ""
             self._note("whole", self.worker, "checkpoints have their usual names again")
-
-    # ---- a run that others can join ----
-
-    def _join_or_let_in(self, run: OpenRun) -> None:
-        """Join the run if this worker is not in it, and let others in; waits while there are too few, however long."""
-        trainer, has_told = self._module.trainer, False
-        while True:
-            if run.move:
-                start.disconnect()
-            if self.is_outside:
-                self._join_and_continue(run)
-            assert self._peers is not None
-            assert self.epochs is not None
-            self.epochs.start()  # also during a pause: the others' threads wait for it
-            mesh = self._peers.mesh
-            self._peers.entrance.let_in(lambda: handover.copy_training(trainer), self._describe_progress)
-            # Those who wait in an evaluation let nobody in: it comes first.
-            here = len(mesh.members.workers)
-            if (here >= self.min_workers and run.is_complete(here)) or self.collectives.keeps_others_waiting:
-                self.epochs.end_step()
-                return
-            mesh.check()
-            if trainer.received_sigterm:
-                raise SIGTERMException
-            if here < self.min_workers and not has_told:
-                has_told = True
-                _log.warning("training pauses until there are %d workers; so far: %d", self.min_workers, here)
-            self._peers.swaps.pause(_LOOK_SECONDS)
-
-    def _join_and_continue(self, run: OpenRun) -> None:
-        """Go on as one of the workers of a run, from where they are."""
-        trainer, began, old_run = self._module.trainer, time.monotonic(), self.collectives.mesh.members.run
-        # Where this process has begun the run anew, it goes on in its own folders.
-        mine = handover.folder_numbers(trainer) if old_run and not self.own_suffix else []  # else another run's
-        progress = self._join(run)
-        handover.restore_progress(trainer, progress)
-        if (run_name := self.collectives.mesh.members.run) != old_run:  # else the files that are here are this run's
-            has_others = handover.has_files_of_another_run(trainer, progress, mine)
-            self.own_suffix = f"-{run_name[:4]}" if has_others else ""
-        self._follow_members()
-        if self.global_rank == 0:  # nobody else is left
-            suffix = self.file_suffix + self.own_suffix
-            logs.continue_logs(trainer, suffix, suffix)
-        self.training_data_is_outdated = self.validation_data_is_outdated = True
-        start.draw_own_random_numbers(self.worker)
-        others = f"{self.world_size - 1} other{'s' * (self.world_size > 2)}"
-        self._note("joined", self.worker, f"{others}, in {time.monotonic() - began:.1f} s")
-
-    def _join(self, run: OpenRun) -> dict[str, Any]:
-        """Become a worker of the run, on its list of members; returns how far the others are."""
-        trainer = self._module.trainer
-        assert self.epochs is not None
-        self.epochs.close()
-        own = handover.describe_progress(trainer, self._progress())
-        self.is_joining = True
-        try:
-            if trainer.received_sigterm:
-                raise SIGTERMException
-            self._peers, progress = run.join(trainer, self.silence_timeout, self.world_timeout, own)
-        finally:
-            self.is_joining = False
-        self.collectives.mesh.session, self.collectives.counts = progress["session"], Counter(progress["collectives"])
-        self.epochs, self._ranks = Epochs(trainer, self._peers), ()
-        self.epochs.load_state_dict(progress["epochs"])
-        self._suffix_apart = self._suffix_apart or self.file_suffix
-        self.file_suffix, self.next_look = progress["file_suffix"], progress["next_look"]
-        return progress
-
-    def _describe_progress(self) -> bytes:
-        self._follow_members()  # with whoever enters now, a split may be over
-        return handover.describe_progress(self._module.trainer, self._progress())
-
-    def _progress(self) -> dict[str, Any]:
-        """What is the same in all workers, beside what their Trainers know."""
-        return {
-            "session": self.collectives.mesh.session,
-            "collectives": dict(self.collectives.counts),
-            "epochs": self.epochs and self.epochs.state_dict(),
-            "file_suffix": self.file_suffix,
-            "next_look": self.next_look,
-        }

@@ -47,9 +47,10 @@ from lightning_decgan.peers.connection import Frame, Kind
 from lightning_decgan.peers.greeting import call
 from lightning_decgan.peers.members import Card
 from lightning_decgan.peers.security import tls_contexts
-from lightning_decgan.strategy import handover, start
-from lightning_decgan.strategy.open_run import OpenRun
-from lightning_decgan.strategy.reunion import Lookout, Move, Side
+from lightning_decgan.strategy import start
+from lightning_decgan.strategy.joining import handover
+from lightning_decgan.strategy.joining.open_run import OpenRun
+from lightning_decgan.strategy.joining.reunion import Lookout, Move, Side
 from lightning_decgan.topology import Ring, rebuild
 from tests.distributed.workers import free_port
 
@@ -200,7 +201,7 @@ def test_a_newcomer_waits_for_no_machine_that_is_gone(tmp_path: Path, monkeypatc
             given_up.append(place)
         return place.port != gone.port
 
-    monkeypatch.setattr("lightning_decgan.strategy.reunion.answers", answers_unless_gone)
+    monkeypatch.setattr("lightning_decgan.strategy.joining.reunion.answers", answers_unless_gone)
     with _a_run("gone") as (host, invitation):
         try:
             OpenRun([gone, invitation], 5.0, False, tmp_path / "invitations").join(MagicMock(), *WAITS)
@@ -387,7 +388,7 @@ def test_who_comes_while_others_wait_for_each_other_does_not_wait_for_their_swap
 def test_a_worker_that_finds_nobody_any_more_goes_on_alone_and_can_be_joined(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lightning_decgan.strategy.open_run._ALONE_SECONDS", 0.5)
+    monkeypatch.setattr("lightning_decgan.strategy.joining.open_run._ALONE_SECONDS", 0.5)
     with _a_run("lonely") as (host, invitation):
         run = OpenRun([invitation], 5.0, False, tmp_path / "invitations")
         before, _ = run.join(MagicMock(), *WAITS)
@@ -410,7 +411,7 @@ def test_a_worker_that_finds_nobody_any_more_goes_on_alone_and_can_be_joined(
 def test_who_comes_from_the_other_side_of_a_split_keeps_its_weights_unless_it_is_far_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int, copied: list[int]
 ) -> None:
-    monkeypatch.setattr("lightning_decgan.strategy.open_run._LOOK_SECONDS", 0.0)
+    monkeypatch.setattr("lightning_decgan.strategy.joining.open_run._LOOK_SECONDS", 0.0)
     copies: list[dict] = []
     monkeypatch.setattr(handover, "take_over", lambda _, copy: copies.append(copy))
     with _a_run("far-behind") as (host, invitation):
@@ -544,8 +545,8 @@ ENDS_DURING_A_LOOK = """
 import atexit, pathlib, sys, threading, time
 from lightning_decgan.invitation import Invitation
 from lightning_decgan.peers import Place, meet
-from lightning_decgan.strategy.open_run import OpenRun
-from lightning_decgan.strategy.reunion import Lookout
+from lightning_decgan.strategy.joining.open_run import OpenRun
+from lightning_decgan.strategy.joining.reunion import Lookout
 
 looks, ends, look_around = threading.Event(), threading.Event(), Lookout.look_around
 

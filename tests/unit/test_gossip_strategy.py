@@ -28,8 +28,9 @@ from torchmetrics import MeanMetric
 
 from lightning_decgan import OuterNesterov
 from lightning_decgan.peers.members import SILENT, Card, Members
-from lightning_decgan.strategy import DecentralizedGossipStrategy, open_run
+from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.checkpoint import CheckpointError
+from lightning_decgan.strategy.joining import open_run
 from lightning_decgan.topology import Complete, Ring, rebuild
 
 

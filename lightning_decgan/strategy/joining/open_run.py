@@ -41,9 +41,10 @@ from lightning_decgan.peers import (
     meet,
 )
 from lightning_decgan.peers.members import LEFT, Card
-from lightning_decgan.strategy import handover, start
+from lightning_decgan.strategy import start
+from lightning_decgan.strategy.joining import handover
+from lightning_decgan.strategy.joining.reunion import Lookout, Move, answering, distinct, invitation_to
 from lightning_decgan.strategy.launcher import end_after
-from lightning_decgan.strategy.reunion import Lookout, Move, answering, distinct, invitation_to
 
 if TYPE_CHECKING:
     from lightning_decgan.lightning_api import Trainer
