@@ -177,8 +177,8 @@ class FlatVector:
         for view, tensor, offset in zip(buffer.views, self.tensors, offsets, strict=True):
             if offset is None:
                 view.copy_(tensor)
-            else:
-                torch.add(tensor, offset, out=view)  # one pass over memory
+            else:  # in one pass. If a tensor has grown, `expand_as` raises: `out` would grow over the next view
+                torch.add(tensor.expand_as(view), offset, out=view)
         return buffer
 
     def wait_until_written(self) -> None:

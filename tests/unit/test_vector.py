@@ -63,3 +63,11 @@ def test_only_vectors_of_the_same_layout_share_a_tag() -> None:
     ]  # fmt: skip
     assert len({FlatVector(layout).tag for layout in layouts}) == len(layouts)
     assert FlatVector([("a", a + 1), ("b", b + 1)]).tag == FlatVector(layouts[0]).tag
+
+
+def test_a_tensor_that_has_grown_is_not_written_over_the_next() -> None:
+    weight = torch.ones(2)
+    vector = FlatVector([("weight", weight), ("bias", torch.ones(3))], anchor_offset=torch.ones_like)
+    weight.data = torch.ones(4)
+    with pytest.raises(RuntimeError, match="must match the existing size"):
+        vector.write(vector.new_buffer())

@@ -181,6 +181,8 @@ class OpenStrategy(PeerStrategy):
     def teardown(self) -> None:
         if self.epochs is not None:
             self.epochs.close()
-        if self._open_run is not None and self._is_over:
-            self._open_run.note_end(True)
-        super().teardown()
+        try:
+            if self._open_run is not None and self._is_over:
+                self._open_run.note_end(True)
+        finally:  # the disk may be full, and guests must hear that it is over
+            super().teardown()
