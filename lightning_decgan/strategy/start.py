@@ -230,7 +230,6 @@ def draw_own_random_numbers(worker: int, steps: int = 0) -> None:
     """Seed every worker differently, and anew if it goes on after some steps: else noise would be the same again."""
     if worker or steps:
         seed = int(np.random.SeedSequence((torch.initial_seed() % 2**64, worker, steps)).generate_state(1)[0])
-        # For each kind of device that is not there, `torch.manual_seed` notes the whole call stack, in a millisecond.
-        (torch if torch.accelerator.is_available() else torch.default_generator).manual_seed(seed)
+        torch.manual_seed(seed)
         np.random.seed(seed)
         random.seed(seed)
