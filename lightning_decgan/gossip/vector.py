@@ -177,7 +177,8 @@ class FlatVector:
         for view, tensor, offset in zip(buffer.views, self.tensors, offsets, strict=True):
             if offset is None:
                 view.copy_(tensor)
-            else:  # in one pass. If a tensor has grown, `expand_as` raises: `out` would grow over the next view
+            else:
+                # One pass over memory. `expand_as` refuses a tensor that has grown: it would overwrite the next one.
                 torch.add(tensor.expand_as(view), offset, out=view)
         return buffer
 

@@ -28,8 +28,8 @@ class OpenStrategy(PeerStrategy):
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
-        self._open_run = OpenRun.of_this_process()  # only after the arguments are checked: it may look for long
-        self.cluster_environment = self._cluster_environment
+        self._open_run = OpenRun.of_this_process()  # after the arguments are checked: finding a run takes time
+        self.cluster_environment = self._cluster_environment  # again, now that the setter knows the run
         self.epochs: Epochs | None = None
         self.is_joining = False
 
