@@ -28,7 +28,7 @@ class Neighborhood:
 
     def update(self) -> bool:
         """Fetch the current workers and rebuild the topology for them; returns whether they have changed."""
-        workers = self._newest()
+        workers = self._newest() or (self.worker,)  # all others may have gone while this worker joins again
         if tuple(workers) == tuple(self.workers):
             return False
         self.workers, self.topology = workers, rebuild(self._rule, workers)
