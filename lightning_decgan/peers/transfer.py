@@ -114,7 +114,7 @@ def fetch_copy(mesh: Mesh, source: int, known: Mapping[str, Tensor], about: Any 
         RunEnded: the training is over.
     """
     # A source that has not yet heard of this worker's return from an eviction would drop the request.
-    if not mesh.ask(source, "ping", None, mesh.members.timeout):
+    if not any(mesh.ask(source, "ping", None, part * mesh.members.timeout) for part in (0.1, 0.2, 1.0)):
         raise WorkerLost(f"worker {source} does not answer")
     request = {"known": {name: digest(weight) for name, weight in known.items()}, "about": about}
     with suppress(_ChainBroken):
