@@ -45,6 +45,7 @@ from lightning_decgan.gossip.model.optimizers import Optimizers
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.run import entry, plain_loop
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock, Position
+from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
@@ -59,7 +60,7 @@ from lightning_decgan.topology import PowerTopology, merges_well
 
 _log = logging.getLogger("lightning_decgan")
 
-_FRESH_STEPS = 10  # a joining worker must catch up if the run advances by more steps while the state is being sent
+_FRESH_STEPS = 4  # a copy is stale if the run has advanced by more steps before the joining worker's first batch
 _LONG_AVERAGE_SECONDS = 5.0  # an average that would take longer is sent in bfloat16, to halve its bytes
 _LOCKSTEP_BATCHES = 2  # after this many consecutive batches with a collective, workers count as running in lockstep
 _PAUSE_POLL_SECONDS = 0.25  # how often a paused worker checks whether it can continue
@@ -135,6 +136,8 @@ class Node:
         self.sites = Sites(peers, settings)
         self.drift = Drift(self.events)
         self.roster = Roster(mesh, self.events, self.sites.among)
+        self.freshness = Freshness()
+        self._freshness_watch = FreshnessWatch(self.freshness, mesh, self.roster, self.events, settings.gossip_every)
         self.clock = Clock(mesh, is_shared=False)
         self.consensus = Consensus(training.modules)
         self.pacing = Pacing(peers, self.clock, self.roster)
@@ -200,7 +203,9 @@ class Node:
         if settings.mode.has_rounds:
             return Exchange(vector, everybody, *options)
         fast_workers = Neighborhood(worker, topology, roster.fast)
-        return OwnPaceExchange(lambda: roster.weighting, fast_workers, vector, everybody, *options)
+        return OwnPaceExchange(
+            lambda: roster.weighting, fast_workers, vector, everybody, *options, freshness=self.freshness
+        )
 
     # ---- for a hand-written loop ----
 
@@ -282,6 +287,7 @@ class Node:
         if error is None:
             self.close()
         else:
+            self.peers.mesh.error_name = type(error).__name__ if isinstance(error, Exception) else ""
             self.release()
 
     # ---- for front ends ----
@@ -383,7 +389,9 @@ class Node:
         if not self.steps:
             start_together(self._layout.codebooks.values(), self.peers.collectives)
         self._switch_to_auto_if_needed()
+        self.freshness.count_step(self.optimizers.pace_factor)
         self.gossiper.step()
+        self._freshness_watch.follow(self.steps)
         self._isolation.see_batch(self.steps, self.gossiper.totals.swaps)
         # A failure of any worker must stop all, and a wait checks only the workers that it waits for.
         self.peers.mesh.check()
@@ -418,15 +426,13 @@ class Node:
             self.clock.publish(record or self._training.batch_record(), is_urgent)
 
     def between_batches(self) -> None:
-        """Send the state to joining workers, rejoin after an eviction, and catch up if this worker is far behind.
+        """Send the state to joining workers, and rejoin after an eviction.
 
         Call this between two batches if the run is asynchronous (`pace="own"`, `data="own"` or `decgan run`).
         """
         self._serve_and_pause()
         if self.peers.mesh.members.own.state is State.JOINING:
             self._join(is_new=False)
-        elif self._is_far_behind():
-            self._exchange.catch_up()
         self.pacing.note_progress(self.steps)
 
     def wait(self, ready: Callable[[], object], missing: Callable[[], Iterable[int]], purpose: str) -> None:
@@ -468,6 +474,10 @@ class Node:
         mass = self.roster.weight.mass if self._has_weights else 1.0
         has_skipped = self.pacing.has_skipped
         self.pacing.has_skipped = False
+        if not has_rounds:
+            self._freshness_watch.compare(self.steps)
+            if not self._freshness_watch.counts_in_mean():
+                mass, has_skipped = mass * STALE_MASS, True
         self.consensus.gossiped = {*map(id, self._layout.tensors().values())}
         self.consensus.take(self.peers.collectives, mass, has_skipped, self._origin_for_average())
         correct_means(self._layout.codebooks.values(), self.consensus.means, self.peers.collectives)
@@ -515,11 +525,6 @@ class Node:
         self.peers.collectives.forget_gossip()
 
     # ---- internals ----
-
-    @property
-    def _exchange(self) -> OwnPaceExchange:
-        assert isinstance(self.gossiper.exchange, OwnPaceExchange)
-        return self.gossiper.exchange
 
     @property
     def _has_weights(self) -> bool:
@@ -596,7 +601,8 @@ class Node:
         while True:
             if mesh.members.own.state is State.ACTIVE:
                 with self.peers.world.among(Participants.SOLO):  # hooks that save a checkpoint may have collectives
-                    self._copy_server.serve(partial(entry.make_copy, self._training, self._origin, self.steps))
+                    age = entry.Age(self.steps, self.freshness.amount, self.freshness.is_stale)
+                    self._copy_server.serve(partial(entry.make_copy, self._training, self._origin, age))
             has_enough_workers = len({*mesh.view.workers, mesh.worker}) >= self.settings.min_workers
             if has_enough_workers or not self.settings.mode.is_open:
                 break
@@ -618,12 +624,13 @@ class Node:
         if is_paused:
             self.peers.swaps.open(has_rounds=False)
 
-    def _is_far_behind(self) -> bool:
-        """Whether the run is ahead of this worker by more than half the timeout plus three of this worker's steps."""
-        behind_seconds = (self.clock.furthest.steps - self.steps) * self.roster.step_seconds
-        work = self.roster.works.get(self.peers.mesh.worker)
-        own_step_seconds = work.seconds if work else 0.0
-        return behind_seconds > self.peers.mesh.members.timeout / 2 + 3 * own_step_seconds
+    def _needs_copy(self, steps_apart: int) -> bool:
+        """Whether this joining worker has been away for more than half the timeout plus three of its steps."""
+        mesh = self.peers.mesh
+        own_step_seconds = self.roster.stopwatch.work.seconds
+        missed_seconds = abs(self.clock.furthest.steps - self.steps) * self.roster.step_seconds
+        away_seconds = max(missed_seconds, steps_apart * own_step_seconds)
+        return not mesh.members.own.run or away_seconds > mesh.members.timeout / 2 + 3 * own_step_seconds
 
     def _join(self, is_new: bool) -> None:
         """Join a run in progress, for the first time if `is_new`, or else after an eviction; see `entry.py`."""
@@ -642,22 +649,33 @@ class Node:
             self.pacing.let_others_go_ahead()
             self._publish_status()
             self.gossiper.forget()
-            is_other_run = not mesh.members.own.run
-            copied_step = None
-            if is_other_run or self._is_far_behind():
-                copied_step = entry.take_copy(mesh, self._training, self._origin, is_new)
+            steps_apart = 0 if is_new else self.freshness.steps - mesh.members.shared_steps
+            step_before = self.steps
+            age = None
+            if self._needs_copy(steps_apart):
+                age = entry.take_copy(mesh, self._training, self._origin, is_new)
+            if age is not None:
+                self.freshness.amount = age.amount
+            self.freshness.is_stale = True
+            self._freshness_watch.publish()
             self.peers.world.refresh()  # this worker may have another number
             self.gossiper.exchange = self._make_exchange(self.gossiper.vector)
             self._publish_status()
-            if copied_step is not None and self.clock.furthest.steps > copied_step + _FRESH_STEPS:
-                self._exchange.catch_up()
             self.announce_first_batch()
+            self.freshness.is_stale = age is None or age.is_stale or self.clock.furthest.steps > age.step + _FRESH_STEPS
+            self._freshness_watch.compare(self.steps)
         except RunEnded:
             assert self._open_run is not None
             self._open_run.note_end(True)  # no worker should be restarted for a run that has ended
             raise
         self.peers.swaps.open(has_rounds=False)
         self.roster.note_changes(self.steps)
+        if steps_apart > 0 and (age is not None or self.freshness.is_stale):
+            detail = (
+                f"the steps that this worker has trained apart from the others are dropped ({steps_apart}), as the"
+                f" others have trained as much or more. It goes on with their weights, at step {self.clock.furthest.steps}"
+            )
+            self.events.add("dropped", step_before, None, detail)
         self.roster.is_new = True
         self._publish_status()
         others = len(mesh.view.workers) - 1

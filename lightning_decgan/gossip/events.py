@@ -18,7 +18,8 @@ class GossipEvent:
     Attributes:
         kind: the type of the event.
             Workers: `"worker_lost"`, `"worker_left"`, `"worker_joined"`, `"joined"`, `"split"`, `"whole"`,
-            `"took_over"`.
+            `"took_over"`, `"dropped"` (what this worker trained apart from the others is given up), `"set_back"` (the
+            worker with the best weights is gone).
             Gossip: `"payload_rejected"`, `"not_published"`, `"apart"` (the workers' models do not converge to each
             other), `"no_swaps"` (this one has not gossiped for long), `"network"` (what `compression="auto"` has
             chosen).

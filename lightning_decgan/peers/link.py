@@ -59,7 +59,7 @@ class _Transit:
     sent: threading.Event | None = None
     passed_on_bytes: int = 0  # the memory that the message takes, if it is relayed for another worker
     done_bytes: int = 0
-    began: float = field(default_factory=time.perf_counter)
+    began: float = field(default_factory=lambda: time.perf_counter())
 
 
 class Link:

@@ -7,7 +7,7 @@ are lost or return, and the end of a network partition:
                  the worker has received the run's state
       JOINING  ------------------------->  ACTIVE  ------>  LEFT
                <-------------------------
-                 a larger partition has evicted the worker
+                 a partition that has trained more has evicted the worker
 
 If workers are behind routers, random recipients alone would leave some workers without updates. So a worker that
 lacks a link to some member also sends its table to the neighbours that relay for it, and its neighbours reply with
@@ -15,8 +15,9 @@ their own tables.
 
 A worker whose heartbeat does not advance for `timeout` seconds is evicted; the log says "given up". Each worker decides
 that for itself, and lists its `evictions` in its own row. A worker that finds its own name there increments its
-`incarnation` number, which cancels the eviction. If the evicted worker is in the smaller partition, it joins the run
-again; in a run with a fixed number of workers it leaves instead. Otherwise the worker that has evicted it does so.
+`incarnation` number, which cancels the eviction. Of the two partitions, the one whose weights hold more training goes on.
+If they hold about the same, it is the larger one, and then the one with the oldest worker. The workers of the other
+partition join the run again; in a run with a fixed number of workers they leave instead.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ TICK_SECONDS = 0.5
 
 # The reasons why a worker can be gone.
 FINISHED = "it has ended its run"
+FAILED = "its script has failed"
 ENDED = "its process has ended"
 CLOSED = "its connection was closed, by its machine or by a tunnel on the way"
 SILENT = "it has not answered"
@@ -65,6 +67,21 @@ class Endpoint(NamedTuple):
     pid: int = 0
 
 
+class Trained(NamedTuple):
+    """How much training a worker's weights hold in a `session`. `gossip/run/freshness.py` describes the fields."""
+
+    session: int = 0
+    amount: float = 0.0
+    tolerance: float = 0.0
+    steps: int = 0
+    is_stale: bool = False
+
+    def exceeds(self, other: Trained) -> bool:
+        """Whether these weights hold clearly more training than the `other` ones."""
+        margin = min(self.tolerance, other.tolerance) / 2
+        return (self.session, self.amount) > (other.session, other.amount + margin)
+
+
 @dataclass(frozen=True)
 class Row:
     """One worker's entry in the membership table. Only that worker changes it.
@@ -82,9 +99,10 @@ class Row:
         endpoint: the worker's address and port, and the machine and process that it runs in.
         apart: the names of the workers that this worker has failed to connect to.
         lacks_links: whether the worker has no direct link to some members, and hears of them only through others.
-        evictions: the name, the `incarnation` and the reason for each worker that this worker has evicted recently.
+        evictions: the name, the `incarnation` and the reason for each worker that this worker has evicted.
         side: the size of the worker's partition: itself and the active workers that it has heard from recently.
         step: the training step that the worker has reached.
+        trained: how much training its weights hold.
         reason: why the worker has left, or has to join again.
         status: what the higher layers publish to the other workers.
     """
@@ -104,6 +122,7 @@ class Row:
     evictions: tuple[tuple[int, int, str], ...] = ()
     side: int = 1
     step: int = 0
+    trained: Trained = field(default_factory=Trained)
     reason: str = ""
     status: Status = field(default_factory=Status)
 
@@ -113,11 +132,16 @@ class Row:
         converted = {
             "state": State(fields["state"]),
             "endpoint": Endpoint(*fields["endpoint"]),
+            "trained": Trained(*fields["trained"]),
             "since": tuple(fields["since"]),
             "apart": tuple(fields["apart"]),
             "evictions": tuple(map(tuple, fields["evictions"])),
         }
         return cls(**{**fields, **converted})
+
+    def has_evicted(self, other: Row) -> bool:
+        """Whether this worker has evicted any incarnation of the `other` one."""
+        return any(name == other.name for name, _, _ in self.evictions)
 
     @property
     def standing(self) -> tuple[Any, ...]:
@@ -179,6 +203,11 @@ class Members:
         timeout: seconds of silence after which a worker is evicted.
         is_open: whether workers may join and come back.
 
+    Attributes:
+        trained: how much training this worker's weights hold. Its row follows this with each tick, but stands still
+            while two partitions meet, so that both compare the same two numbers.
+        shared_steps: how many steps this worker had trained when it parted from those to which it last gave way.
+
     Example:
         >>> first = Members(Row(name=7, number=0, state=State.ACTIVE, run="a"), timeout=2.0)
         >>> second = Members(Row(name=5, number=1, state=State.ACTIVE, run="a"), timeout=2.0)
@@ -193,10 +222,12 @@ class Members:
 
     def __init__(self, own: Row, timeout: float = 30.0, is_open: bool = False) -> None:
         self.own, self.timeout, self.is_open = own, timeout, is_open
+        self.trained, self.shared_steps = own.trained, 0
         self.rows: dict[int, Row] = {}  # the rows of all other workers, by name
         self.lost: dict[int, Loss] = {}  # by name, with the most recent loss last
         self._heard: dict[int, float] = {}  # the `_time` at which each worker was last heard from
         self._sources: dict[int, int] = {}  # the worker that sent the latest version of each row
+        self._shared_steps: dict[int, int] = {}  # `trained.steps` when this worker last trained with each other one
         self._linked: list[int] = []  # the workers that had a link to this worker at the last tick
         self._last_sent_tick: dict[int, int] = {}  # the tick at which each worker was last sent a table
         self._suspects: dict[int, tuple[float, str]] = {}  # when to evict each suspect if it stays silent, and why
@@ -270,6 +301,8 @@ class Members:
     def update(self, **fields: Any) -> Messages:
         """Change this worker's row, and return the messages that send it to all other workers."""
         before = self.own
+        if "state" in fields:
+            fields["trained"] = self.trained
         self.own = replace(before, heartbeat=before.heartbeat + 1, **fields)
         if before.standing != self.own.standing:
             self._view = None
@@ -294,7 +327,9 @@ class Members:
         routes = find_routes(neighbors, {row.name: row.apart for row in self.living}) if lacks_links else {}
         evicted = self._evict_silent(routes)
         self._forget_old_losses()
-        self._renew(lacks_links=lacks_links)
+        heard = (row for row in self.rows.values() if self.silence(row.name) < self.timeout / 2)
+        has_rival = any(row.state is State.ACTIVE and self._has_parted(row) for row in heard)
+        self._renew(lacks_links=lacks_links, trained=self.own.trained if has_rival else self.trained)
         self._linked = [name for name in neighbors if name not in self.lost]
         relays = sorted({route.first_hop for route in routes.values() if route.hops > 1})
         recipients = dict.fromkeys([*self._pick_some(self._linked), *relays])
@@ -388,6 +423,7 @@ class Members:
             if min(self._time - self.lost[name].time, self.silence(name)) > 3 * self.timeout:
                 del self.lost[name], self.rows[name], self._heard[name], self._sources[name]
                 self._last_sent_tick.pop(name, None)
+                self._shared_steps.pop(name, None)
 
     def _merge(self, row: Row, known: Row | None, age: float) -> None:
         """Store a newer version of the `known` row, and record whether its worker is lost or has come back."""
@@ -409,12 +445,25 @@ class Members:
         elif known is None and age >= self.timeout:
             self._record_loss(replace(row, state=State.JOINING), SILENT)
         elif loss is not None and row.incarnation > loss.incarnation:
-            if not self.is_open:  # the evicted worker could only come back because its partition is the larger one
+            if not self.is_open:  # the evicted worker could only come back because its partition goes on
                 self._give_way(f"it could not hear worker {row.number}")
             elif known is not None and self._have_trained_apart(row, known, loss):
                 self._decide_who_joins(row, loss)
             else:
                 del self.lost[row.name]
+        if not self._has_parted(row):
+            self._shared_steps[row.name] = self.trained.steps
+
+    def _has_parted(self, row: Row) -> bool:
+        """Whether this worker has evicted another one, or was evicted by it."""
+        return row.name in self.lost or row.has_evicted(self.own)
+
+    def _goes_on_against(self, rival: Row, wins_tie: bool) -> bool:
+        """Whether this worker's partition goes on, and that of `rival` gives way."""
+        own = self.own
+        if rival.run != own.run:  # one of the two has started a new run, which counts its training from 0
+            return (own.step, own.run) > (rival.step, rival.run)
+        return own.trained.exceeds(rival.trained) or (wins_tie and not rival.trained.exceeds(own.trained))
 
     def _have_trained_apart(self, row: Row, known: Row, loss: Loss) -> bool:
         """Whether an evicted worker has come back, and neither it nor this worker has joined the run again since."""
@@ -422,23 +471,24 @@ class Members:
         return has_gone_on and self.own.state is State.ACTIVE and self.own.since == loss.own_since
 
     def _decide_who_joins(self, row: Row, loss: Loss) -> None:
-        """Evict a returning worker again, or give way to it if its partition is the larger one.
+        """Evict a returning worker again, or give way to it if its partition is the one that goes on.
 
         Two workers that have trained apart may be in epochs of different lengths, so they cannot both go on. That the
         other worker has cancelled its eviction decides nothing: it may have overruled a third, smaller partition.
         """
-        is_mutual = any(name == self.own.name for name, _, _ in row.evictions)
+        is_mutual = row.has_evicted(self.own)
         own_side = self._partition_size()
         # Unless it has evicted this worker too, its count includes this worker's partition.
         its_side = row.side - (0 if is_mutual else own_side)
-        if its_side > own_side or (its_side == own_side and is_mutual and row.number < self._oldest()):
-            del self.lost[row.name]
+        loses_tie = its_side > own_side or (its_side == own_side and is_mutual and row.number < self._oldest(row))
+        if not self._goes_on_against(row, wins_tie=not loses_tie):
             self._give_way(f"it could not hear worker {row.number}")
+            self.lost.pop(row.name, None)
         else:
             self._record_loss(row, loss.reason, loss)
 
     def _answer_eviction(self, evictor: Row) -> None:
-        """React if `evictor` has evicted this worker: the smaller of the two workers' partitions gives way."""
+        """React if `evictor` has evicted this worker: one of the two workers' partitions gives way."""
         own = self.own
         reasons = (
             reason
@@ -446,16 +496,18 @@ class Members:
             if name == own.name and incarnation == own.incarnation
         )
         reason = next(reasons, None)
-        if reason is None or own.state is State.LEFT:
+        if reason is None or own.state is State.LEFT or self.silence(evictor.name) >= self.timeout:
             return
         is_mutual = evictor.name in self.lost
         # Unless this worker has evicted the evictor too, its own count includes the evictor's partition.
         side = self._partition_size() - (0 if is_mutual else evictor.side)
-        if evictor.run != own.run:  # one of the two workers has started a new run
-            wins = (own.step, own.run) > (evictor.step, evictor.run)
-        else:
-            wins = side > evictor.side or (side == evictor.side and is_mutual and self._oldest() < evictor.number)
-        prevails = wins or evictor.state is not State.ACTIVE
+        if evictor.state is State.ACTIVE:
+            is_older = is_mutual and self._oldest(evictor) < evictor.number
+            wins_tie = side > evictor.side or (side == evictor.side and is_older)
+            prevails = self._goes_on_against(evictor, wins_tie)
+        else:  # the evictor does not train now, but it may have finished the training without this worker
+            has_finished = evictor.status.get("over") == own.trained.session
+            prevails = not has_finished or self._goes_on_against(evictor, wins_tie=True)
         # A joining worker has no training to lose, so in an open run it simply goes on joining.
         overrules = self.is_open if own.state is State.JOINING else prevails
         if overrules:
@@ -468,6 +520,8 @@ class Members:
         if not self.is_open:
             self.update(state=State.LEFT, reason=reason)
             return
+        parted = [(self.silence(name), name) for name in self._shared_steps if self._has_parted(self.rows[name])]
+        self.shared_steps = self._shared_steps[min(parted)[1]] if parted and not is_other_run else 0
         self.update(state=State.JOINING, incarnation=self.own.incarnation + 1, reason=reason)
         if is_other_run:
             self.update(run="")
@@ -489,7 +543,6 @@ class Members:
             (name, loss.incarnation, loss.reason)
             for name, loss in self.lost.items()
             if self.rows[name].state is not State.LEFT
-            and min(self._time - loss.time, self.silence(name)) < self.timeout
         )
         given = max(row.given for row in (self.own, *self.rows.values()))
         fields |= {"evictions": evictions, "side": self._partition_size(), "given": given}
@@ -499,8 +552,10 @@ class Members:
         """Return the size of this worker's partition: itself and the active workers that it has heard from recently."""
         return 1 + sum(row.state is State.ACTIVE and self.silence(row.name) < self.timeout / 2 for row in self.living)
 
-    def _oldest(self) -> int:
-        return min(self.view.workers, default=self.own.number)
+    def _oldest(self, rival: Row) -> int:
+        """Return the lowest number in this worker's partition. A worker that hears both sides belongs to neither."""
+        allies = (row.number for row in self.living if row.state is State.ACTIVE and row.has_evicted(rival))
+        return min([self.own.number, *allies])
 
     def _may_live(self, name: int) -> bool:
         """Whether a lost worker may still be running, and so is worth contacting."""

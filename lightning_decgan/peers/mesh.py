@@ -13,6 +13,7 @@ import math
 import os
 import secrets
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -26,7 +27,7 @@ from typing_extensions import override
 from lightning_decgan.peers.dispatcher import Dispatcher, Message
 from lightning_decgan.peers.errors import GivenUp, PeerError, WorkerFailed
 from lightning_decgan.peers.link import NOTHING, Lane, Link
-from lightning_decgan.peers.members import FINISHED, TICK_SECONDS, Endpoint, Members, Row, State
+from lightning_decgan.peers.members import FAILED, FINISHED, TICK_SECONDS, Endpoint, Members, Row, State
 from lightning_decgan.peers.place import Place, machine_name
 from lightning_decgan.peers.speed import Speed
 from lightning_decgan.peers.switchboard import Switchboard
@@ -72,13 +73,14 @@ class Mesh(Dispatcher):
         worker: this worker's number as the training program sees it. The table may assign another number at any time,
             which takes effect at the next `World.refresh`.
         session: the number of the current `fit`, `test` or similar call. All workers count these calls alike.
+        error_name: the type of the error that has ended this session, if any. The others learn it when this one leaves.
     """
 
     def __init__(
         self, place: Place | None = None, timeout: float = 30.0, patience: float = 1800.0, name: int = 0
     ) -> None:
         self.place = place or Place()
-        self.patience, self.session = patience, 0
+        self.patience, self.session, self.error_name = patience, 0, ""
         listener = place and place.listen()
         port = listener.getsockname()[1] if listener else 0
         endpoint = Endpoint(self.place.address, port, machine_name(), socket.gethostname(), os.getpid())
@@ -116,6 +118,7 @@ class Mesh(Dispatcher):
 
     def join_again(self, reason: str) -> None:
         """Make this worker join its open run again, as if the others had evicted it."""
+        self.members.shared_steps = self.members.trained.steps
         self.update(state=State.JOINING, incarnation=self.members.own.incarnation + 1, reason=reason)
 
     # ---- requests, and the connection to a worker ----
@@ -260,6 +263,7 @@ class Mesh(Dispatcher):
     def begin_session(self) -> None:
         """Start the next session, and clear this worker's failure: the user's code may have caught that error."""
         self.session, self._has_failed = self.session + 1, False
+        self.error_name = ""
 
     def fail(self, traceback: str) -> None:
         """Tell all workers that this worker's code has failed, so that they stop waiting for it and it for them."""
@@ -290,9 +294,16 @@ class Mesh(Dispatcher):
                 if self.members.view.apart:
                     self.tell(is_closing=True)
                     self.changed.wait_for(lambda: not self._is_needed_as_relay(), until - time.perf_counter())
-                self.update(state=State.LEFT, reason=FINISHED)
+                self.update(state=State.LEFT, reason=self._why_leaving())
         self._soon(self._is_closed.set)
         self._thread.join(self.members.timeout)
+
+    def _why_leaving(self) -> str:
+        """Return the reason for the others' log. It leaves out the text of an error, which may quote a site's data."""
+        uncaught = getattr(sys, "last_value", None)
+        error_name = self.error_name or (type(uncaught).__name__ if isinstance(uncaught, Exception) else "")
+        # With a fixed number of workers, `fail` has told the others already.
+        return f"{FAILED} with {error_name}" if error_name and self.members.is_open else FINISHED
 
     def _is_heard(self, name: int) -> bool:
         """Whether a worker has been heard from recently. Heartbeats that others relay may take longer."""

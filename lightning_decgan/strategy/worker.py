@@ -257,6 +257,7 @@ class WorkerStrategy(DDPStrategy):
         self._peers.swaps.close()  # this process may wait for the others to exit while they wait for its next message
         if is_own_error and self.is_open:  # the script may catch the error, and the others would keep waiting
             self._peers.world.participants = Participants.ECHO
+            self._peers.mesh.error_name = type(error).__name__
             meeting.disconnect()
         elif is_own_error and self.world_size > 1:  # a single worker may still save a checkpoint
             self._peers.mesh.fail("".join(traceback.format_exception(error)))

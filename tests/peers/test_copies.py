@@ -10,7 +10,7 @@ import torch
 
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock
-from lightning_decgan.gossip.run.entry import _sources, make_copy, take_copy
+from lightning_decgan.gossip.run.entry import Age, _sources, make_copy, take_copy
 from lightning_decgan.peers.averages import average_of_changes, copy_from_first, digest
 from lightning_decgan.peers.link import NOTHING
 from lightning_decgan.peers.members import Endpoint, Row, State
@@ -41,7 +41,7 @@ def front_after_a_copy(peers):
         mesh.send = send_with_news_behind
         mesh.wait(lambda: mesh.inbox["copy"], lambda: [1], "to ask for a copy")
         training = SimpleNamespace(modules=lambda: [torch.nn.Identity()], copy=lambda: {"state_dict": {}})
-        CopyServer(mesh).serve(partial(make_copy, training, Origin(), 0))
+        CopyServer(mesh).serve(partial(make_copy, training, Origin(), Age()))
     else:
         training = SimpleNamespace(modules=lambda: [torch.nn.Identity()], take_over=lambda copy, is_new: None)
         take_copy(mesh, training, Origin(), is_new=True)

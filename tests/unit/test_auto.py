@@ -339,7 +339,7 @@ def test_a_worker_may_find_itself_behind_between_a_snapshot_and_its_message() ->
     exchange._link(1).auto._first += 7  # as after some swaps
     exchange.plan(is_due=True)
     exchange.prepare(0)
-    exchange.catch_up()
+    exchange._freshness.is_stale = True
     exchange.run(0, 0)
     assert exchange.has_open_swaps
 

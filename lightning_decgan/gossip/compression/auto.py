@@ -114,7 +114,7 @@ class AutoCodec(Codec):
         allowed_delay: the number of steps by which an exchange may be late.
         origin: the weights at which the public point starts; with None it starts at zero.
         may_keep_point: whether this end has the memory for a public point.
-        bits_carried: the bits per model parameter that this link has carried so far.
+        passes: how often this link has carried the whole model. A pass in fewer than 8 bits counts in proportion.
     """
 
     def __init__(self, vector: FlatVector, edge: tuple[int, int], most_bytes_a_second: float = math.inf) -> None:
@@ -133,7 +133,7 @@ class AutoCodec(Codec):
         self._public: Tensor | None = None
         self._first = self._start  # the first block of the next message
         self._last_span = Span(0, 0)
-        self.bits_carried = 0.0
+        self.passes = 0.0
         self._agree(self._first_request, self._first_request)
 
     def _agree(self, *requests: SizeRequest) -> None:
@@ -242,7 +242,7 @@ class AutoCodec(Codec):
             norm = subtract(sent[_HEADER.size :], received[_HEADER.size :], weight, values)
             self._first = (span.first + span.blocks) % self.blocks.count
             self._last_span = span
-            self.bits_carried += self.size.bits * span.blocks / self.blocks.count
+            self.passes += min(self.size.bits / 8, 1.0) * span.blocks / self.blocks.count
             self._agree(mine.request, theirs.request)
         if isinstance(difference, FlatBuffer):
             difference.bytes.zero_()

@@ -32,12 +32,16 @@ class Head(NamedTuple):
             workers, divided among its simultaneous swaps; both ends compute their mixing weights from the two stakes
             (`own_pace.py`).
         swaps: how many swaps the sender has counted on this link. If the two ends differ, both reset the link.
+        amount, tolerance, is_stale: how much training the snapshot holds, in an asynchronous run (`run/freshness.py`).
     """
 
     version: int
     norm: float
     stake: float
     swaps: int = 0
+    amount: float = 0.0
+    tolerance: float = 0.0
+    is_stale: bool = False
 
 
 class Link:
@@ -47,12 +51,13 @@ class Link:
         sent: the header of the last message.
         is_sent: an event that is set when the last message has been sent.
         last: the round of the last swap.
+        gap: by how much the training in the two snapshots of that swap differed.
         auto: the link's codec with `compression="auto"`; otherwise None.
     """
 
     def __init__(self, neighbor: int, vector: FlatVector, make_codec: Callable[[], Codec | None], round: int) -> None:
         self.neighbor, self._vector, self._make_codec = neighbor, vector, make_codec
-        self.last = round
+        self.last, self.gap = round, 0.0
         self.sent = Head(version=0, norm=0.0, stake=0.0)
         self._message = _NOTHING
         self.is_sent = Event()
@@ -69,6 +74,11 @@ class Link:
     def message_bytes(self) -> int:
         """The size of the next message."""
         return self._vector.size_bytes if self._codec is None else self._codec.message_bytes
+
+    @property
+    def passes(self) -> float:
+        """How often the link has carried as much as it takes to replace all parameters."""
+        return self.auto.passes if self.auto else self.swaps * self.message_bytes / max(self._vector.size_bytes, 1)
 
     def message(self, number: int, point: Buffer, head: Head) -> Tensor:
         """Return the message for a snapshot; `number` identifies the swap, and is the same at both ends."""

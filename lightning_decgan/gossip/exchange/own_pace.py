@@ -12,11 +12,16 @@ on. Worker i then moves by
     c / m_i  (x_j - x_i),      c = s_i s_j / (s_i + s_j)
 
 so the mean weighted by masses does not change, and two workers with a single swap meet at that mean.
+
+A worker whose weights are stale (`run/freshness.py`) has almost no mass. Its swaps replace its parameters, fragment by
+fragment, and leave those of its neighbours as they are.
 """
 
 from __future__ import annotations
 
+import math
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from concurrent.futures import wait
 from typing import Any
@@ -27,12 +32,14 @@ from lightning_decgan.gossip.compression import Exact
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
+from lightning_decgan.gossip.exchange.outliers import OutlierFilter
 from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport, Tamper, _Tally
+from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness
 from lightning_decgan.gossip.run.pace import Weight, Weighting
+from lightning_decgan.peers.swaps import Arrived
 
 _SLOWER = 2 / 3  # a worker lets a neighbour begin their swaps if that neighbour has at most this fraction of its pace
-_NEWCOMER = 1e-3  # scales the mass of a worker that is far behind, so that it adopts its neighbour's weights
-_CAUGHT_UP_BITS = 8  # a worker has caught up when one link has carried this many bits per parameter
+_UNTIMED_MASS = 1e-3  # scales the mass of a worker until its pace is known
 _LOOK_AHEAD = 8  # a worker looks for a free neighbour in this many rounds of the topology
 _HURRY = 0.05  # the fraction of a step for which a worker waits for the arithmetic of a hurried exchange,
 _HURRY_EXTRA_SECONDS = 0.001  # plus this time
@@ -47,9 +54,12 @@ class OwnPaceExchange(Exchange):
         weighting: returns the current weights of all workers.
         fast: the neighbourhood of the workers that are not slow.
         *settings: the arguments of `Exchange`.
+        freshness: how much training this worker's weights hold. Swaps average it, and may find that it is too little.
     """
 
-    def __init__(self, weighting: Callable[[], Weighting], fast: Neighborhood, *settings: Any) -> None:
+    def __init__(
+        self, weighting: Callable[[], Weighting], fast: Neighborhood, *settings: Any, freshness: Freshness | None = None
+    ) -> None:
         super().__init__(*settings)
         self._weighting, self._fast = weighting, fast
         # Even exact messages need a codec here: it copies the snapshot, so that a swap can stay open.
@@ -61,8 +71,12 @@ class OwnPaceExchange(Exchange):
         self._is_hurried = False
         self._round = 0  # the last round of the topology in which this worker has looked for a neighbour
         self._plans = 0  # the calls of `plan` so far; they count as the rounds of the links
-        self._is_behind = False  # this worker's weights are stale, until it has caught up
-        self._has_fallen_behind = False  # `catch_up` was called, and `plan` has not reset the links yet
+        self._freshness = freshness or Freshness()
+        self._head = Head(self._version, 0.0, 0.0)  # what the headers of the planned swaps have in common
+        # What the exchange in flight has found out for `freshness`:
+        self._amount_increment = 0.0
+        self._least_fresh_amount = -math.inf
+        self._replaced = defaultdict[int, float](float)  # the `Link.passes` since the weights are stale, by neighbour
 
     @property
     def has_open_swaps(self) -> bool:
@@ -79,15 +93,18 @@ class OwnPaceExchange(Exchange):
         super().begin_anew()
         self._open = {}
 
-    def catch_up(self) -> None:
-        """Mark this worker's weights as stale, so that the next swaps replace them and barely move the neighbour."""
-        self._is_behind = self._has_fallen_behind = True  # `plan` resets the links, as an exchange may be using them
+    @override
+    def add_increments(self) -> None:
+        super().add_increments()
+        own = self._freshness
+        own.amount += self._amount_increment
+        has_caught_up = any(passes >= 1 for passes in self._replaced.values())
+        own.is_stale = (own.is_stale and not has_caught_up) or own.amount < self._least_fresh_amount
+        if has_caught_up or not own.is_stale:
+            self._replaced.clear()
 
     def plan(self, is_due: bool, is_hurried: bool = False) -> bool:
         """Choose the next swaps while no exchange is in flight; returns whether any need a snapshot."""
-        if self._has_fallen_behind:
-            self._links = {neighbor: link for neighbor, link in self._links.items() if neighbor in self._open}
-            self._is_behind, self._has_fallen_behind = True, False
         self._plans += 1
         self._follow_members(self._plans)
         self._fast.update()
@@ -106,9 +123,12 @@ class OwnPaceExchange(Exchange):
         else:
             partners += self._next_neighbors(weighting, partners)
         self._mass = weighting.weights.get(worker, Weight()).mass
-        if self._is_behind or weighting.is_untimed:
-            self._mass *= _NEWCOMER
-            # Only one swap may be open, as each moves this worker all the way to a neighbour.
+        own = self._freshness
+        self._head = self._head._replace(amount=own.amount, tolerance=own.tolerance, is_stale=own.is_stale)
+        if own.is_stale or weighting.is_untimed:
+            self._mass *= STALE_MASS if own.is_stale else _UNTIMED_MASS
+            # Only one swap may be open, as each moves this worker all the way to a neighbour. They take turns.
+            partners.sort(key=lambda other: self._links[other].last if other in self._links else -1)
             partners = [] if self._open else partners[:1]
         # A slow neighbour hardly moves a fast one, so its swap does not reduce the stakes of fast swaps.
         for partner in partners:
@@ -184,11 +204,14 @@ class OwnPaceExchange(Exchange):
 
     @override
     def _swap(self, number: int, tally: _Tally, tamper: Tamper | None) -> GossipReport:
+        self._amount_increment, self._least_fresh_amount = 0.0, -math.inf
         norm = self._check(self.snapshot, tally.step, tamper) if self._planned else 0.0
         for neighbor, stake in self._planned.items():
             link = self._link(neighbor, self._plans)
             self._open[neighbor] = self._mass
-            self._post(link, link.swaps, self.snapshot, norm, stake)
+            # On a thin line one snapshot may always be much older than the other, so only a sudden gap counts.
+            head = self._head._replace(norm=norm, stake=stake, tolerance=self._head.tolerance + 2 * link.gap)
+            self._post(link, link.swaps, self.snapshot, head)
         self._free_snapshot()
         while self._open:
             began = time.perf_counter()
@@ -199,15 +222,33 @@ class OwnPaceExchange(Exchange):
                 mass = self._open.pop(neighbor)
                 arrived = self._messenger.take(neighbor)
                 link.last = self._plans
-                if arrived is None:  # the neighbour has refused, or is gone
-                    continue
-                own_stake, their_stake = link.sent.stake, Head(*arrived.head).stake
-                weight = 1 / (1 / own_stake + 1 / their_stake) / mass  # c / m_i in the module's docstring
-                if self._add(link, arrived, self.snapshot, weight, tally):
-                    self._is_behind &= link.auto is not None and link.auto.bits_carried < _CAUGHT_UP_BITS
+                if arrived is not None:  # otherwise the neighbour has refused, or is gone
+                    self._complete(link, arrived, mass, tally)
             if not answered:
                 break
         return self._finish(tally, has_snapshot=bool(self._planned))
+
+    def _complete(self, link: Link, arrived: Arrived, mass: float, tally: _Tally) -> None:
+        """Add a swap to the increments, unless it would set one end back. Both ends reach the same decision."""
+        own, theirs = link.sent, Head(*arrived.head)
+        older, newer = sorted((own, theirs), key=lambda head: head.amount)
+        usual_gap = max(own.tolerance, theirs.tolerance)
+        link.gap = 0.0 if older.is_stale else newer.amount - older.amount
+        if link.gap > usual_gap:
+            self._least_fresh_amount = max(self._least_fresh_amount, theirs.amount - usual_gap)
+            return
+        if own.is_stale and theirs.is_stale:
+            return
+        if own.is_stale or theirs.is_stale:  # the two are expected to be far apart
+            link.outliers = OutlierFilter()
+        weight = 1 / (1 / own.stake + 1 / theirs.stake) / mass  # c / m_i in the module's docstring
+        passes_before = link.passes
+        if not self._add(link, arrived, self.snapshot, weight, tally):
+            return
+        if own.is_stale:
+            self._replaced[link.neighbor] += link.passes - passes_before
+        if not own.is_stale or self._replaced[link.neighbor] >= 1:
+            self._amount_increment += weight * (theirs.amount - own.amount)
 
 
 class OwnPaceGossiper(Gossiper):

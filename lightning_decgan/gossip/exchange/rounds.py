@@ -81,8 +81,8 @@ class _Tally:
     """The counters of the exchange that is in progress; `core_started` is the thread's CPU time at its start."""
 
     step: int
-    started: float = field(default_factory=time.perf_counter)
-    core_started: float = field(default_factory=time.thread_time)
+    started: float = field(default_factory=lambda: time.perf_counter())
+    core_started: float = field(default_factory=lambda: time.thread_time())
     waited_seconds: float = 0.0
     swaps: int = 0
     bytes_sent: int = 0
@@ -233,7 +233,7 @@ class Exchange:
             links = [self._link(neighbor, round) for neighbor in self._messenger.begin(round, weights)]
             norm = self._check(point, tally.step, tamper) if links else 0.0
             for link in links:
-                self._post(link, round, point, norm, weights[link.neighbor])
+                self._post(link, round, point, Head(self._version, norm, weights[link.neighbor]))
             self._free_snapshot()
             began = time.perf_counter()
             answers = [self._messenger.take(link.neighbor) for link in links]
@@ -276,14 +276,14 @@ class Exchange:
             tamper(point)
         return norm
 
-    def _post(self, link: Link, number: int, point: Buffer, norm: float, stake: float) -> None:
+    def _post(self, link: Link, number: int, point: Buffer, head: Head) -> None:
         """Encode this worker's message for a swap, and start sending it."""
         self.budget.count_post(link.auto)
         if link.auto is not None and not link.auto.has_point:
             kept_points = sum(other.auto.has_point for other in self._links.values() if other.auto)
             link.auto.may_keep_point = kept_points < most_points(self._vector.size_bytes)
             link.auto.origin = self._origin
-        payload = link.message(number, point, Head(self._version, norm, stake))
+        payload = link.message(number, point, head)
         link.is_sent = self._messenger.post(link.neighbor, link.sent, payload)
 
     def _free_snapshot(self) -> None:

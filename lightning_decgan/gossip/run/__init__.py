@@ -5,5 +5,6 @@ connection.py           connects a worker to the others, for all front ends; pla
 roster.py, pace.py      the workers, their speeds and their weights; sites.py groups them by their data
 clock.py                the progress of the run, as a record of each completed batch
 pacing.py, slack.py     which worker skips steps, and which waits
+freshness.py            how much training a worker's weights hold, and whether they count
 entry.py                how a worker joins a run that has begun
 """

@@ -11,7 +11,7 @@ import itertools
 import logging
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 from torch.nn import Module
@@ -54,7 +54,15 @@ class Training(Protocol):
         """Return the state for a joining worker, as plain values and live tensors; the model is in `"state_dict"`."""
 
     def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
-        """Load the result of `copy`; its counters and schedulers are loaded only if this worker `is_new`."""
+        """Load the result of `copy`; `is_new` is false if this worker has trained in the run before."""
+
+
+class Age(NamedTuple):
+    """The step at which a copy was made, and the fields of the same names in its worker's `Freshness`."""
+
+    step: int = 0
+    amount: float = 0.0
+    is_stale: bool = False
 
 
 def check_sameness(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
@@ -86,22 +94,22 @@ def wait_for_own_side(mesh: Mesh) -> None:
         mesh.changed.wait_for(lambda: not mesh.members.is_disputed, mesh.members.timeout)
 
 
-def make_copy(training: Training, origin: Origin, steps: int, their_digest: str) -> dict[str, Any]:
+def make_copy(training: Training, origin: Origin, age: Age, their_digest: str) -> dict[str, Any]:
     """Return the training state for a joining worker, whose initial weights have the digest `their_digest`.
 
     The run's initial weights are included only if that worker has other ones and the run has taken a step. Before the
     first step they equal the current weights.
     """
     own_digest = origin.digest()
-    origin_entry = {"origin": origin.tensors} if steps and their_digest != own_digest else {}
+    origin_entry = {"origin": origin.tensors} if age.step and their_digest != own_digest else {}
     copy = training.copy()
     if any(needs_training_thread(parameter.device) for parameter in training.modules()[0].parameters()):
         copy = tree_map_only(Tensor, Tensor.cpu, copy)  # another thread sends the copy, and must not use this device
-    return copy | {"gossip_steps": steps, "origin_digest": own_digest} | origin_entry
+    return copy | {"age": [*age], "origin_digest": own_digest} | origin_entry
 
 
-def take_copy(mesh: Mesh, training: Training, origin: Origin, is_new: bool) -> int | None:
-    """Load a fast worker's training state; returns its step count, or None if there is no such worker.
+def take_copy(mesh: Mesh, training: Training, origin: Origin, is_new: bool) -> Age | None:
+    """Load a fast worker's training state; returns its age, or None if there is no such worker.
 
     Weights that both workers already have are not sent: frozen ones, or all if the run has yet to begin.
     """
@@ -127,12 +135,12 @@ def take_copy(mesh: Mesh, training: Training, origin: Origin, is_new: bool) -> i
         # On a slow link newer batch records queue behind the copy. Once a ping is answered, they have arrived.
         mesh.ask(source, "ping", None, mesh.members.timeout)
         copy["state_dict"].update({name: own_weights[name] for name in copy.pop("left_out")})
-        steps = int(copy.pop("gossip_steps"))
+        age = Age(*copy.pop("age"))
         if copy.pop("origin_digest") != origin.digest():
             origin.tensors = copy.pop("origin", {})  # missing tensors are filled in from the current weights
         training.take_over(copy, is_new)
         mesh.update(run=run)
-        return steps
+        return age
 
 
 def announce_first_batch(peers: Peers, clock: Clock, step_seconds: float, check: Callable[[], None]) -> None:
@@ -181,13 +189,14 @@ def _no_workers() -> tuple[int, ...]:
 
 
 def _sources(mesh: Mesh) -> list[int]:
-    """Return the other active workers, with the best one to copy from first: responsive, fast and nearby.
+    """Return the other active workers, with the best one to copy from first: responsive, fresh, fast and nearby.
 
     Ties are broken by this worker's number, so that joining workers spread over equally good sources.
     """
     with mesh.changed:
         view, own_row = mesh.view, mesh.members.own
         statuses = mesh.statuses(worker for worker in view.workers if worker != own_row.number)
+        trained = {worker: mesh.members.rows[view.rows[worker].name].trained for worker in statuses}
     tie_breaks = {worker: (index - own_row.number) % len(statuses) for index, worker in enumerate(statuses)}
 
     def order(worker: int) -> tuple[int, ...]:
@@ -197,6 +206,8 @@ def _sources(mesh: Mesh) -> list[int]:
         # A worker that waits for its first batch sends no copies, and the run may pause until this one has joined.
         is_waiting = bool(statuses[worker].get("is_waiting"))
         is_slow = bool(statuses[worker].get("slow"))
-        return is_waiting, is_silent, is_slow, not is_local, not is_direct, tie_breaks[worker]
+        own = trained[worker]
+        is_stale = own.is_stale or any(other.amount > own.amount + own.tolerance for other in trained.values())
+        return is_waiting, is_silent, is_stale, is_slow, not is_local, not is_direct, tie_breaks[worker]
 
     return sorted(statuses, key=order)

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from lightning_decgan.gossip.model.optimizer_state import load_state
 from lightning_decgan.gossip.run import connection
-from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules, set_rates
+from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.place import Place
@@ -74,14 +74,9 @@ class PlainLoop:
 
     def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
         """Load what `copy` has returned."""
-        rates = self.batch_record().rates
         self._module.load_state_dict(copy["state_dict"])
         for optimizer, state in zip(self._optimizers, copy["optimizers"], strict=True):
             load_state(optimizer, state)
-        if not is_new:
-            # The rates must match this worker's schedulers, which are advanced separately.
-            set_rates(self._optimizers, rates)
-            return
         self.steps = copy["steps"]
         for scheduler, state in zip(self.schedulers, copy["schedulers"], strict=True):
             scheduler.load_state_dict(state)

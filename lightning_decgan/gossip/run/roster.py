@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -21,9 +22,11 @@ from lightning_decgan.gossip.run.pace import (
     weigh_sites,
 )
 from lightning_decgan.gossip.run.sites import Site
-from lightning_decgan.peers.members import FINISHED, View, seating
+from lightning_decgan.peers.members import FAILED, FINISHED, View, seating
 from lightning_decgan.peers.mesh import Mesh
 from lightning_decgan.peers.status import Status
+
+_log = logging.getLogger("lightning_decgan")
 
 _REPORT_SECONDS = 0.25  # the time between two reports of this worker's speed
 _NEARLY_ALL = 0.99  # the highest pace that `pace_of` returns for a worker that skips steps
@@ -155,7 +158,21 @@ class Roster:
                 self._events.add("worker_lost", step, worker, reason)
                 lost.add(worker)
         self.lost = tuple(sorted(lost - {*view.workers}))
+        self._warn_if_cut_off(before, view)
         return True
+
+    def _warn_if_cut_off(self, before: View, view: View) -> None:
+        """Warn if all other machines have vanished. This one cannot tell whether they or it has been away."""
+        here = self._mesh.members.own.endpoint.machine
+        reasons = {worker: view.gone[worker] for worker in before.workers if worker in view.gone}
+        vanished = [before.rows[worker] for worker, why in reasons.items() if not why.startswith((FINISHED, FAILED))]
+        is_only_machine = all(view.rows[worker].endpoint.machine == here for worker in view.workers)
+        has_lost_rest = any(row.endpoint.machine != here or len(view.workers) == 1 for row in vanished)
+        if is_only_machine and has_lost_rest and view.workers[:1] == (self._mesh.worker,):
+            _log.warning(
+                "this machine has lost all others. If it was asleep or offline, they may have finished the training"
+                " without it: then take the model from one of them"
+            )
 
     def report(self, step: int) -> None:
         """Publish this worker's speed, and recompute the averaging weights of all workers."""

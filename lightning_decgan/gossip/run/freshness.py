@@ -1,0 +1,123 @@
+"""Counts how much training a worker's weights hold, so that old weights never set newer ones back.
+
+The step counter cannot tell that, because a worker that has slept skips to the run's step with its old weights. So each
+worker keeps one more number, which behaves like a parameter: every step that the worker trains adds to it, and every
+swap averages it. A step adds the square root of the samples that the workers train on in that step, since N workers get
+about √N times as far as one (`model/lr_scale.py`).
+
+Weights that hold clearly less than the others' are *stale*. They count neither in swaps nor in a mean, until gossip has
+replaced them (`exchange/own_pace.py`). The same number decides which of two parts of a run goes on when they meet again
+(`peers/members.py`).
+"""
+
+from __future__ import annotations
+
+import math
+import time
+
+from lightning_decgan.gossip.events import EventLog
+from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.peers.members import TICK_SECONDS, Row, State, Trained
+from lightning_decgan.peers.mesh import Mesh
+
+STALE_MASS = 1e-7
+"""Scales the mass of a stale worker. It is not 0, because all workers of a mean may be stale."""
+
+_USUAL_LAG_SECONDS, _USUAL_LAG_STEPS = 2.0, 3  # weights may lag by this time plus this many of the worker's own steps
+
+
+class Freshness:
+    """The training that this worker's weights hold. Only the training thread changes it.
+
+    Attributes:
+        amount: the number that the module's docstring describes.
+        per_step: what a step of the run adds to it at present.
+        tolerance: by how much it may differ from that of another worker, if both train and gossip as usual.
+        steps: the steps that this worker has trained itself.
+        is_stale: whether gossip has yet to replace this worker's weights.
+    """
+
+    def __init__(self) -> None:
+        self.amount, self.per_step, self.tolerance = 0.0, 1.0, math.inf
+        self.steps, self.is_stale = 0, False
+
+    def count_step(self, factor: float) -> None:
+        """Count a step that this worker has trained, with this factor on its learning rates for its pace."""
+        self.amount += factor * self.per_step
+        self.steps += 1
+
+
+class FreshnessWatch:
+    """Publishes this worker's `Freshness`, and compares it with what the other workers have published.
+
+    Args:
+        own: this worker's freshness.
+        mesh: the connections to the other workers.
+        roster: their speeds.
+        events: the log for training that is lost.
+        every: the number of batches from one exchange to the next.
+    """
+
+    def __init__(self, own: Freshness, mesh: Mesh, roster: Roster, events: EventLog, every: int) -> None:
+        self._own, self._mesh, self._roster, self._events, self._every = own, mesh, roster, events, every
+        self._last_time = -math.inf
+        self._known_losses: set[int] = set()
+
+    def follow(self, step: int) -> None:
+        """Publish this worker's training, and now and then compare it with the others'. Call this after each batch."""
+        if time.perf_counter() - self._last_time > TICK_SECONDS / 2:
+            self.compare(step)
+        self.publish()
+
+    def publish(self) -> None:
+        """Let the next heartbeat tell the others how much training this worker's weights hold."""
+        own = self._own
+        self._mesh.members.trained = Trained(self._mesh.session, own.amount, own.tolerance, own.steps, own.is_stale)
+
+    def compare(self, step: int) -> None:
+        """Let stale weights count again if they are the best that are left, and log what has gone with a worker."""
+        self._last_time = time.perf_counter()
+        own = self._own
+        with self._mesh.changed:
+            self._measure()
+            others = [row.trained for row in self._others()]
+            lost = {name: self._mesh.members.rows[name] for name in self._mesh.members.lost}
+        if all(own.amount >= other.amount + (0.0 if other.is_stale else own.tolerance) for other in others):
+            own.is_stale = False
+        newly_lost = [row for name, row in lost.items() if name not in self._known_losses and self._is_comparable(row)]
+        self._known_losses = set(lost)
+        if best := max(newly_lost, key=lambda row: row.trained.amount, default=None):
+            missing = best.trained.amount - max([own.amount, *(other.amount for other in others)])
+            if missing > max(own.tolerance, best.trained.tolerance):
+                detail = (
+                    f"worker {best.number} on {best.endpoint.host} is gone, and its weights held about"
+                    f" {missing / own.per_step:.0f} steps of training more than those with which the run goes on"
+                )
+                self._events.add("set_back", step, best.number, detail)
+
+    def counts_in_mean(self) -> bool:
+        """Whether this worker's weights hold about as much training as the best ones."""
+        own = self._own
+        with self._mesh.changed:
+            others = [row.trained for row in self._others()]
+        lags = (other.amount - own.amount > max(own.tolerance, other.tolerance) for other in others)
+        return not own.is_stale and not any(lags)
+
+    def _others(self) -> list[Row]:
+        return [row for row in self._mesh.members.living if row.state is State.ACTIVE and self._is_comparable(row)]
+
+    def _is_comparable(self, row: Row) -> bool:
+        return (row.run, row.trained.session) == (self._mesh.members.own.run, self._mesh.session)
+
+    def _measure(self) -> None:
+        """Update `per_step` and `tolerance` from the speeds of the workers that this one hears."""
+        mesh, roster = self._mesh, self._roster
+        own_work = roster.stopwatch.work
+        heard = {mesh.worker, *(each for each in mesh.view.workers if mesh.silence(each) < mesh.members.timeout / 2)}
+        samples = sum(roster.pace_of(worker) * roster.works.get(worker, own_work).samples for worker in heard)
+        self._own.per_step = math.sqrt(samples or len(heard))
+        lag_steps = _USUAL_LAG_STEPS + 2.0 * (self._every - 1)
+        if step_seconds := roster.step_seconds or own_work.seconds:
+            slower_by_seconds = max(own_work.seconds - step_seconds, 0.0)
+            lag_steps += (_USUAL_LAG_SECONDS + _USUAL_LAG_STEPS * slower_by_seconds) / step_seconds
+        self._own.tolerance = lag_steps * self._own.per_step
