@@ -18,10 +18,10 @@ from typing import Any
 
 import torch
 
-_CONTEXT = multiprocessing.get_context("forkserver")
+CONTEXT = multiprocessing.get_context("forkserver")
 # Imported once in the fork server, so that a worker starts in milliseconds and not in the seconds that torch takes.
 PRELOADED = ["lightning.pytorch", "lightning_decgan.strategy.gossip_strategy", "lightning_decgan.gan"]
-_CONTEXT.set_forkserver_preload(PRELOADED)
+CONTEXT.set_forkserver_preload(PRELOADED)
 _held_ports: collections.deque[socket.socket] = collections.deque()
 
 
@@ -48,12 +48,10 @@ def free_port() -> int:
 
 def start_workers(workers: int, function: Callable[..., Any], *args: Any) -> tuple[list, Any]:
     """Start `function(*args)` in N processes that see the environment torchrun would give them."""
-    results = _CONTEXT.Queue()
+    results = CONTEXT.Queue()
     port = free_port()
     processes = [
-        _CONTEXT.Process(
-            target=_main, args=(results, rank, workers, port, list(sys.path), function, args), daemon=False
-        )
+        CONTEXT.Process(target=_main, args=(results, rank, workers, port, list(sys.path), function, args), daemon=False)
         for rank in range(workers)
     ]
     for process in processes:
@@ -90,13 +88,13 @@ class Outcomes:
 
 def run_cases(workers: int, cases: Mapping[str, tuple], timeout: float = 840.0) -> Outcomes:
     """Let one set of workers go through many cases `(function, *args)`; `pytest -rP` shows how long each took."""
-    found = run_workers(workers, _go_through, dict(cases), timeout=timeout)
+    found = run_workers(workers, go_through, dict(cases), timeout=timeout)
     for name in cases:
         print(f"{found[0][name]['seconds']:6.2f} s  {name}")
     return Outcomes(found)
 
 
-def _go_through(cases: dict[str, tuple]) -> dict[str, Any]:
+def go_through(cases: dict[str, tuple]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for name, (function, *args) in cases.items():
         started = time.perf_counter()

@@ -1,0 +1,302 @@
+"""Puts the package on the virtual clock and network, and starts its workers there.
+
+A `Lab` changes its process for good. So `simulate` gives each one a process of its own.
+"""
+
+import asyncio
+import functools
+import gc
+import inspect
+import logging
+import os
+import pickle
+import random
+import secrets
+import socket
+import sys
+import tempfile
+import threading
+import time
+import traceback
+import warnings
+from collections import OrderedDict
+from concurrent import futures
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import torch
+import torch._dynamo  # every optimizer imports this, so let it happen before the processes are forked
+from lightning.pytorch.trainer import call
+from lightning.pytorch.utilities import rank_zero_only
+from torch.distributed import distributed_c10d as c10d
+
+from lightning_decgan import invitation
+from lightning_decgan.gossip.run import clock
+from lightning_decgan.peers import backend, dial, meeting, mesh, open_run, place, security
+from lightning_decgan.strategy import gossip_strategy, launcher  # noqa: F401  # its modules must be there to be changed
+from tests.distributed import workers as real
+from tests.simulation import kernel
+from tests.simulation.network import Network
+
+PORT = 7117
+
+
+class Worker(kernel.Process):
+    """A process on a machine.
+
+    Attributes:
+        result, error: what its program has returned or raised.
+        log: the lines on its terminal.
+    """
+
+    def __init__(self, lab, machine):
+        super().__init__(lab.kernel, [make() for make in lab.initial_values])
+        self._lab, self.machine, self.name = lab, machine, f"process {len(lab.workers)}"
+        self.result, self.error, self.log, self.at_exit = None, None, [], []
+        self.has_succeeded = False
+
+    def main(self, program, environment):
+        os.environ.update(environment)
+        try:
+            self.result, self.has_succeeded = program(), True
+        except (Exception, SystemExit) as error:
+            self.error = error
+            self._lab.note(f"{self.name}: {traceback.format_exc()}")
+        for function in self.at_exit:
+            function()
+        self.kill()
+
+    def kill(self):
+        self.is_alive = False
+        self._lab.network.close_all(self)
+
+    def said(self, words):
+        return [line for line in self.log if words in line]
+
+
+class Lab:
+    """Machines and their workers.
+
+    Attributes:
+        story: all terminals and all faults, with their times.
+    """
+
+    def __init__(self, seed, folder):
+        self.kernel = kernel.Kernel(seed)
+        self.network, self.random, self.folder = Network(self.kernel), random.Random(f"faults {seed}"), Path(folder)
+        self.workers, self.story, self.initial_values = [], [], []
+        torch.manual_seed(seed)
+        self._replace_system()
+        self._separate_processes()
+        warnings.showwarning = lambda warning, *_: self.note(f"{self.kernel.process.name}: {warning}")
+        logging.getLogger("lightning.pytorch").setLevel(logging.WARNING)
+        terminal = logging.Handler()
+        terminal.emit = self._show
+        logging.getLogger("lightning_decgan").addHandler(terminal)
+
+    # ---- for tests ----
+
+    def run(self, program, machine=None, join=None):
+        """Start a worker as `decgan run` does, by default on a new machine. It begins a run, or joins that at `join`."""
+        machine = machine or self.network.add()
+        file = self.folder / str(len(self.workers)) / "invitations"
+        file.parent.mkdir()
+        file.write_text(str(invitation.Invitation((join or machine).address, PORT, "the-key-of-this-test")))
+        settings = {"INVITATIONS": str(file), "WAIT": "120", "ADDRESS": machine.address, "MAY_BEGIN": "1"}
+        environment = {f"DECGAN_{name}": value for name, value in settings.items()}
+        return self._start(program, machine, environment | {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"})
+
+    def torchrun(self, program, machines):
+        """Start a worker for each entry of `machines`, as torchrun does."""
+        for rank, machine in enumerate(machines):
+            environment = {
+                "RANK": rank, "WORLD_SIZE": len(machines), "GROUP_RANK": [*dict.fromkeys(machines)].index(machine),
+                "LOCAL_RANK": machines[:rank].count(machine), "LOCAL_WORLD_SIZE": machines.count(machine),
+                "MASTER_ADDR": machines[0].address, "MASTER_PORT": PORT, "TORCHELASTIC_RUN_ID": self.folder,
+                "DECGAN_KEY": "the-key-of-this-test",
+            }  # fmt: skip
+            self._start(program, machine, {name: str(value) for name, value in environment.items()})
+        return self.workers[-len(machines) :]
+
+    def suspend(self, machine, seconds, network_seconds=0.0, stops_clock=True):
+        """Close a laptop. When it has woken, its network takes another `network_seconds` to come back."""
+        self.network.cut([machine], seconds + network_seconds)
+        for worker in self.workers:
+            if worker.machine is machine:
+                worker.freeze(seconds, stops_clock)
+
+    def wait(self, seconds):
+        self.kernel.run(seconds)
+
+    def until(self, condition, seconds=600.0):
+        """Let time pass until a condition holds. If it does not, say where the workers are waiting."""
+        if not self.kernel.run(seconds, condition):
+            waiting = (thread for thread in self.kernel.threads if thread.name == "main" and thread.process.is_alive)
+            for thread in waiting:
+                self.note(f"{thread.process.name} is at\n" + "".join(traceback.format_stack(thread.gr_frame, 10)))
+            raise AssertionError(f"still waiting after {seconds} s")
+
+    def finish(self, seconds=600.0):
+        """Wait until all workers have ended."""
+        self.until(lambda: not any(worker.is_alive for worker in self.workers), seconds)
+
+    def note(self, text):
+        self.story.append(f"{self.kernel.now:8.3f}  {text}".replace(str(self.folder), ""))
+
+    # ---- the system ----
+
+    def _start(self, program, machine, environment):
+        self.workers.append(worker := Worker(self, machine))
+        kernel.Thread(worker.main, (program, environment), "main", process=worker).start()
+        return worker
+
+    def _show(self, record):
+        worker = self.kernel.process
+        worker.log.append(record.getMessage())
+        self.note(f"{worker.name}: {record.getMessage()}")
+
+    def _replace_system(self):
+        system, network = self.kernel, self.network
+
+        def address():
+            return system.process.machine.address
+
+        async def prove(reader, writer, kind, key):
+            writer.write(bytes([kind]))
+            await reader.readexactly(1)
+
+        async def check(reader, writer, keys, may_try):
+            writer.write(kind := await reader.readexactly(1))
+            return security.Key(*kind)
+
+        time.perf_counter = time.monotonic = system.clock
+        time.sleep, time.thread_time = kernel.sleep, float
+        os.getpid = partial(int, 1 << 30)  # it is sent, and the length of a message decides when the message arrives
+        os.chdir(self.folder)
+        secrets.randbits, secrets.token_bytes = system.random.getrandbits, system.random.randbytes
+        clock.random = SimpleNamespace(Random=lambda: system.random)
+        asyncio.SelectorEventLoop = kernel.EventLoop
+        asyncio.open_connection, asyncio.start_server = network.open_connection, network.start_server
+        socket.create_server, socket.gethostname = lambda where, **_: network.listen(where[1]), address
+        security.prove, security.check, dial._configure_socket = prove, check, lambda writer: None
+        meeting.Finalize = lambda _, function, **__: system.process.at_exit.append(function)
+        find_run = open_run.OpenRun.of_this_process.__wrapped__
+        run_of = functools.cache(lambda process: find_run(open_run.OpenRun))
+        open_run.OpenRun.of_this_process = lambda: run_of(system.process)
+        threads = SimpleNamespace(**vars(threading) | {"Thread": kernel.Thread, "Condition": kernel.Condition})
+        imported = {
+            id(threading): threads,
+            id(futures.ThreadPoolExecutor): kernel.Executor,
+            id(futures.wait): kernel.wait,
+            id(place.machine_name): address,
+            id(invitation.is_here): lambda host: host in ("127.0.0.1", address()),
+            id(open_run.end_after): lambda *_: None,
+            id(mesh._read_cpu_seconds): lambda row: 0.0,
+        }
+        for module in [module for name, module in sys.modules.items() if name.startswith("lightning_decgan.")]:
+            vars(module).update({name: imported[id(it)] for name, it in vars(module).items() if id(it) in imported})
+
+    def _separate_processes(self):
+        """List the globals that the package, torch and Lightning change, so that each process gets its own."""
+
+        def separate(owner, names, make=None):
+            for name in names.split():
+                self.kernel.variables.append((partial(getattr, owner, name), partial(setattr, owner, name)))
+                self.initial_values.append(make or (lambda value=getattr(owner, name): value))
+
+        for name in ("RANK", "GROUP_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID"):
+            os.environ.pop(name, None)
+        separate(os.environ, "_data", os.environ._data.copy)
+        separate(meeting, "_of_this_process")
+        separate(backend, "_store")
+        separate(launcher, "_launches")
+        separate(rank_zero_only, "rank")
+        separate(call, "_call_lightning_module_hook")
+        separate(torch.distributed, "is_initialized")
+        separate(c10d, "_pickler _unpickler _group_count")
+        separate(c10d, "_world", c10d._World)
+        separate(c10d, "_pg_map _pg_names _pg_group_ranks _pg_backend_config _tags_to_pg _pg_to_tag", dict)
+        c10d._register_process_group = lambda name, group: None
+        hooks = "_global_optimizer_pre_hooks _global_optimizer_post_hooks"
+        separate(sys.modules["torch.optim.optimizer"], hooks, OrderedDict)
+        generator = torch.default_generator
+        self.kernel.variables.append((generator.get_state, generator.set_state))
+        self.initial_values.append(lambda: torch.Generator().manual_seed(self.random.getrandbits(32)).get_state())
+
+
+def play(scenario, *arguments, seed=0):
+    """Run `scenario(lab, *arguments)` in a fork of this process; return its result, its error as text, and its story."""
+    gc.freeze()  # or the child's collector would touch, and so copy, every page
+    with tempfile.TemporaryDirectory() as folder:
+        outcome = Path(folder, "outcome")
+        if (child := os.fork()) == 0:
+            try:
+                lab, result, error = Lab(seed, folder), None, ""
+                try:
+                    result = scenario(lab, *arguments)
+                except BaseException:
+                    error = traceback.format_exc()
+                outcome.write_bytes(pickle.dumps((result, error, "\n".join(lab.story))))
+            except BaseException:
+                traceback.print_exc()
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+        return pickle.loads(outcome.read_bytes())
+
+
+@functools.cache
+def _parent():
+    """Return a process from which to fork. pytest's own will not do, as it has threads and the state of other tests."""
+    return real.CONTEXT.Pool(1, torch.set_num_threads, (1,))
+
+
+def _play_pickled(*arguments, seed):
+    return pickle.dumps(play(*arguments, seed=seed))  # a pool would send tensors through shared memory
+
+
+def simulate(scenario, *arguments, seed=0):
+    """Return what `scenario(lab, *arguments)` returns. If it raises an error, fail with the story of the run."""
+    result, error, story = pickle.loads(_parent().apply(_play_pickled, (scenario, *arguments), {"seed": seed}))
+    assert not error, f"{story}\n\n{error}"
+    return result
+
+
+def _on_one_machine(lab, count, function, arguments):
+    workers = lab.torchrun(partial(function, *arguments), [lab.network.add()] * count)
+    lab.finish(3600.0)
+    assert not any(worker.error for worker in workers)
+    return [worker.result for worker in workers]
+
+
+def run_workers(count, function, *arguments):
+    """Do what `tests.distributed.workers.run_workers` does, in virtual time."""
+    return simulate(_on_one_machine, count, function, arguments)
+
+
+def run_cases(count, cases):
+    """Do what `tests.distributed.workers.run_cases` does, in virtual time."""
+    return real.Outcomes(run_workers(count, real.go_through, dict(cases)))
+
+
+def freeze(seconds):
+    """Stop the calling worker for a time, as SIGSTOP does."""
+    kernel.getcurrent().process.freeze(seconds)
+    kernel.sleep(0.0)
+
+
+def simulated(test):
+    """Run a test in a `Lab`, which it gets as its first argument. Its other arguments come from pytest."""
+
+    @functools.wraps(test)
+    def in_a_lab(**arguments):
+        simulate(_run_test, in_a_lab, arguments)
+
+    _, *parameters = inspect.signature(test).parameters.values()
+    in_a_lab.__signature__ = inspect.Signature(parameters)
+    return in_a_lab
+
+
+def _run_test(lab, test, arguments):
+    test.__wrapped__(lab, **arguments)

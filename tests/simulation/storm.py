@@ -1,0 +1,193 @@
+"""Runs of `decgan run` with faults that a seed draws, and what must hold in spite of them.
+
+    python -m tests.simulation.storm 0 1000    # prints the seeds from 0 to 999 that fail
+    python -m tests.simulation.storm 17        # prints the faults and all terminals of one seed
+
+Two to four machines of different speeds train with a plain loop, or for every fourth seed with a Trainer. Meanwhile
+machines sleep, freeze, join, fail, die, leave, stop the run and change their speed, and the network splits. Then:
+
+1. Nobody hangs, and no worker ends with an error that it was not given.
+2. Both ends of a swap apply it with opposite amounts, or neither does, unless their connection has broken.
+3. No worker's weights are set back in silence, and a part that has trained more never gives way.
+4. The final weights hold as much training as the best ones before the last mean, and as the run has steps, or a
+   terminal has said why not.
+5. Workers that end together have the same weights and steps, and those that could find each other again have done so.
+"""
+
+import argparse
+import itertools
+import math
+import sys
+from collections import defaultdict
+from datetime import timedelta
+
+import torch
+
+from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
+from lightning_decgan.peers import RunEnded
+from tests.simulation.climbers import Climber
+from tests.simulation.lab import play
+
+STEPS, STEP_SECONDS = 64, 0.5  # of the fastest kind of machine
+SLOWER = (1, 1, 1, 1.5, 2, 4)
+STORMY_SECONDS, LONGEST_SECONDS, HEALING_SECONDS = 12.0, 16.0, 12.0
+TIMEOUT = timedelta(seconds=4)  # shorter than the default, so that a run can be short too
+FAULTS = ("sleep", "sleep", "freeze", "split", "split", "dead path", "reset", "join", "join", "speed", "end")
+ENDS = ("kill", "power off", "fail", "leave", "stop")
+LAG_STEPS = 6  # by how many steps two workers' weights may differ without a fault
+
+
+class Storm:
+    def __init__(self, lab, has_trainer):
+        self.lab, self.draw = lab, lab.random
+        is_large = self.draw.random() < 0.15  # messages then carry rounded numbers, and a copy takes seconds
+        self._program = {"size": 16_384 if is_large else 8, "epoch_samples": has_trainer * self.draw.choice([30, 1000])}
+        self._mbit = 0.5 if is_large else 20.0
+        self.climbers, self.calm_from = [], 0.0
+        self._halves = defaultdict(list)
+        self._watch_swaps()
+
+    def run(self):
+        for _ in range(self.draw.choice([2, 2, 2, 3, 3, 4])):
+            self._join()
+        self.lab.until(lambda: all(climber.batches for climber in self.climbers))
+        for _ in range(self.draw.randint(1, 4)):
+            self.lab.kernel.later(self.draw.uniform(0, STORMY_SECONDS), self._fault)
+        self.lab.finish(180.0)
+
+    # ---- faults ----
+
+    def _join(self):
+        first = self.climbers[0] if self.climbers else None
+        climber = Climber(self.lab, STEPS, STEP_SECONDS * self.draw.choice(SLOWER), **self._program)
+        climber.settings = {"timeout": TIMEOUT}
+        is_behind_router = first is not None and self.draw.random() < 0.3
+        climber.start(first, mbit=self._mbit, is_behind_router=is_behind_router)
+        self.climbers.append(climber)
+        self.lab.note(f"** {climber.worker.name} starts: steps of {climber.seconds} s, {climber.machine}")
+
+    def _fault(self):
+        lab, draw = self.lab, self.draw
+        living = [climber for climber in self.climbers if climber.worker.is_alive]
+        if len(living) < 2:
+            return
+        what, seconds = draw.choice(FAULTS), draw.uniform(1, LONGEST_SECONDS)
+        what = draw.choice(ENDS) if what == "end" else what
+        side = draw.sample(living, {"split": draw.randrange(1, len(living)), "dead path": 2}.get(what, 1))
+        climber, machines = side[0], [each.machine for each in side]
+        lab.note(f"** {what}: {[each.worker.name for each in side]}, {seconds:.1f} s")
+        self.calm_from = max(self.calm_from, lab.kernel.now + seconds)
+        match what:
+            case "sleep":
+                asleep = seconds * draw.uniform(0.5, 1.0)
+                lab.suspend(climber.machine, asleep, seconds - asleep, stops_clock=draw.random() < 0.5)
+            case "freeze":
+                climber.worker.freeze(seconds)
+            case "split":
+                lab.network.cut(machines, seconds)
+            case "dead path":
+                lab.network.cut(machines[:1], seconds, machines[1:])
+            case "reset":
+                lab.network.reset(climber.machine)
+            case "join":
+                self._join()
+            case "speed":
+                climber.seconds = STEP_SECONDS * draw.choice(SLOWER)
+            case "kill" | "power off":
+                lab.network.cut(machines, math.inf if what == "power off" else 0.0)
+                climber.worker.kill()
+            case "fail" | "leave":
+                climber.error = MemoryError() if what == "fail" else SystemExit()
+            case "stop":
+                climber.wants_to_stop = True
+
+    # ---- what must hold ----
+
+    def _watch_swaps(self):
+        complete, halves = OwnPaceExchange._complete, self._halves
+
+        def total(exchange, tally):
+            return 0.0 if tally.is_empty else sum(float(values.sum()) for _, values in exchange.increments.parts)
+
+        def complete_and_note(exchange, link, arrived, mass, tally):
+            before = total(exchange, tally)
+            complete(exchange, link, arrived, mass, tally)
+            ends = (exchange.neighborhood.worker, *link.sent), (link.neighbor, *arrived.head)
+            halves[frozenset(ends)].append(mass * (total(exchange, tally) - before))
+
+        OwnPaceExchange._complete = complete_and_note
+
+    def check(self):
+        for climber in self.climbers:
+            error = climber.worker.error
+            could_not_join = not climber.batches and isinstance(error, SystemExit | TimeoutError)
+            assert error in (None, climber.error) or isinstance(error, RunEnded) or could_not_join, repr(error)
+            self._check_progress(climber)
+        self._check_swaps()
+        self._check_end([climber for climber in self.climbers if climber.worker.has_succeeded])
+
+    def _check_swaps(self):
+        for halves in self._halves.values():
+            assert len(halves) == 1 or abs(sum(halves)) < 1e-6, f"a swap has moved the mean: {halves}"
+        unpaired = sum(len(halves) == 1 for halves in self._halves.values())
+        partings = sum(len(worker.said("worker_l") + worker.said("given up")) for worker in self.lab.workers)
+        breaks = sum(socket.has_failed for socket in self.lab.network.sockets)
+        assert unpaired <= partings + breaks, f"{unpaired} swaps were applied at one end only"
+
+    def _check_progress(self, climber):
+        name = climber.worker.name
+        for before, after in itertools.pairwise(climber.batches):
+            if after.height < before.height - LAG_STEPS:
+                fall = f"{name} fell from {before.height:.0f} to {after.height:.0f} at {after.time:.1f} s"
+                assert climber.worker.said("are dropped"), f"{fall} in silence"
+                # Several slower workers may have trained more than a faster one, though in fewer steps.
+                assert max(batch.workers for batch in climber.batches) > 2, f"{fall}, for one that had trained less"
+
+    def _check_end(self, finished):
+        for climber in finished:
+            name, last = climber.worker.name, climber.batches[-1:]
+            is_told = any(climber.worker.said(words) for words in ("set_back", "lost all others", "are dropped"))
+            assert not last or climber.height > last[0].height - LAG_STEPS, f"the last mean has set {name} back"
+            # While a worker is silent and not yet evicted, the others' steps are scaled as if it still took part.
+            is_whole = not last or climber.height > 0.85 * climber.node.steps - LAG_STEPS
+            assert is_whole or is_told, f"{name} ends with {climber.height:.0f} steps of training"
+        for one, other in itertools.combinations([climber for climber in finished if climber.batches], 2):
+            names = f"{one.worker.name} and {other.worker.name}"
+            had_time = min(one.batches[-1].time, other.batches[-1].time) > self.calm_from + HEALING_SECONDS
+            could_meet = had_time and self.climbers[0] in finished
+            is_told = one.worker.said("worker_lost") + other.worker.said("worker_lost")
+            if could_meet or not is_told:
+                assert torch.equal(one.module.weight, other.module.weight), f"{names} end with different weights"
+                assert one.node.steps == other.node.steps, f"{names} end at different steps"
+
+
+def storm(lab, seed):
+    """Run and check one storm, and return all that the workers have recorded."""
+    run = Storm(lab, has_trainer=seed % 4 == 3)
+    run.run()
+    run.check()
+    return lab.story, [climber.batches for climber in run.climbers]
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("first", type=int, help="the first seed")
+    parser.add_argument("end", type=int, nargs="?", help="the seed after the last")
+    first, end = vars(parser.parse_args()).values()
+    torch.set_num_threads(1)
+    seeds, failures = range(first, end or first + 1), 0
+    for seed in seeds:
+        _, error, story = play(storm, seed, seed=seed)
+        failures += bool(error)
+        if end is None:
+            print(story, error, sep="\n")
+        elif error:
+            print(f"seed {seed}: {error.splitlines()[-1]}", flush=True)
+        elif seed % 100 == 99:
+            print(f"at seed {seed}", flush=True)
+    print(f"{len(seeds) - failures} passed, {failures} failed")
+    return int(bool(failures))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,101 @@
+"""No sleep, split or newcomer sets a run back in silence."""
+
+import re
+
+import pytest
+
+from lightning_decgan.peers import RunEnded
+from tests.simulation.climbers import Climber, together
+from tests.simulation.lab import simulated
+
+WITH_A_TRAINER = pytest.param(50, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize("epoch_samples", [0, WITH_A_TRAINER])
+@pytest.mark.parametrize(("asleep_seconds", "offline_seconds"), [(25, 0), (25, 12), (7, 1)])
+@simulated
+def test_a_friends_training_outlives_the_sleep_of_the_first_machine(
+    lab, asleep_seconds, offline_seconds, epoch_samples
+):
+    first, friend = together(lab, 0.5, 0.5, steps=100, epoch_samples=epoch_samples)
+    lab.suspend(first.machine, asleep_seconds, offline_seconds)
+    lab.finish()
+    assert first.height == friend.height > 96
+    assert not friend.worker.said("dropped")
+
+
+@pytest.mark.parametrize(
+    ("seconds", "winners"),
+    [((2.0, 0.5), [1]), ((2.0, 2.0, 0.5), [2]), ((0.5, 0.5, 0.5), [1, 2])],
+    ids=["a faster one", "a faster one against two", "two against an equal one"],
+)
+@simulated
+def test_the_part_that_has_trained_more_goes_on_and_the_other_says_what_it_drops(lab, seconds, winners):
+    climbers = together(lab, *seconds, steps=110)
+    began = lab.kernel.now
+    lab.network.cut([climbers[number].machine for number in winners], 30)
+    lab.finish()
+    for number, climber in enumerate(climbers):
+        dropped = [int(re.search(r"dropped \((\d+)", line)[1]) for line in climber.worker.said("dropped")]
+        apart = sum(began < batch.time < began + 31 for batch in climber.batches)
+        assert dropped == ([] if number in winners else [pytest.approx(apart, abs=4)])
+        assert climber.height == climbers[0].height > 100
+
+
+@simulated
+def test_two_sleepers_do_not_outvote_one_worker_that_has_trained(lab):
+    *sleepers, awake = together(lab, 0.5, 0.5, 0.5, steps=80)
+    for sleeper in sleepers:
+        sleeper.worker.freeze(25)
+    lab.finish()
+    assert sleepers[0].height == sleepers[1].height == awake.height > 76
+
+
+@pytest.mark.parametrize("line", ["thin", "widens", "the run ends"])
+@simulated
+def test_a_newcomers_old_copy_counts_neither_in_gossip_nor_in_the_last_mean(lab, line):
+    first = Climber(lab, 100, 0.5, size=50_000).start(mbit=0.4)
+    lab.wait(3)
+    friend = Climber(lab, 100, 0.5, size=50_000).start(first, mbit=0.4)
+    lab.until(lambda: friend.batches)
+    assert friend.batches[0].step - friend.batches[0].height > 15
+    if line == "the run ends":
+        first.steps = friend.steps = first.node.steps + 2
+    if line == "widens":
+        first.machine.mbit = friend.machine.mbit = 1000
+    lab.finish()
+    assert first.height == friend.height == pytest.approx(first.steps, abs=1.5)
+    assert friend.batches[-1].is_stale == (line == "the run ends")
+
+
+@simulated
+def test_a_newcomer_that_is_left_alone_with_its_old_copy_says_what_is_missing(lab):
+    first = Climber(lab, 60, 0.5, size=50_000).start(mbit=0.4)
+    lab.wait(3)
+    friend = Climber(lab, 60, 0.5, size=50_000).start(first, mbit=0.4)
+    lab.until(lambda: friend.batches)
+    first.worker.kill()
+    lab.finish()
+    (line,) = friend.worker.said("set_back")
+    assert int(re.search(r"about (\d+) steps", line)[1]) == pytest.approx(60 - friend.height, abs=4)
+
+
+@pytest.mark.parametrize("who", [0, 1])
+@pytest.mark.parametrize("is_offline", [True, False])
+@simulated
+def test_a_worker_that_wakes_after_the_end_is_told(lab, who, is_offline):
+    sleeper = together(lab, 0.5, 0.5, steps=45)[who]
+    lab.network.cut([sleeper.machine], 60 * is_offline)
+    sleeper.worker.freeze(60)
+    lab.finish()
+    assert isinstance(sleeper.worker.error, RunEnded) or sleeper.worker.said("may have finished the training")
+
+
+@pytest.mark.parametrize("epoch_samples", [0, 50])
+@simulated
+def test_an_error_is_not_reported_as_a_good_end(lab, epoch_samples):
+    first, friend = together(lab, 0.5, 0.5, steps=20, epoch_samples=epoch_samples)
+    friend.error = MemoryError("while reading a private file")
+    lab.finish()
+    assert first.worker.said("worker_lost: its script has failed with MemoryError")
+    assert not first.worker.said("has ended its run") + first.worker.said("private")

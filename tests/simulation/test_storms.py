@@ -1,0 +1,34 @@
+"""Seeded runs with faults. `python -m tests.simulation.storm SEED` shows what happened with a seed that fails."""
+
+import pytest
+
+from lightning_decgan.peers.members import Trained
+from tests.simulation.lab import simulate
+from tests.simulation.storm import storm
+
+HAVE_FOUND_FAULTS = (7, 11)
+
+
+@pytest.mark.parametrize("seed", range(7))
+def test_a_run_outlives_a_storm(seed):
+    simulate(storm, seed, seed=seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", HAVE_FOUND_FAULTS)
+def test_a_run_outlives_a_hard_storm(seed):
+    simulate(storm, seed, seed=seed)
+
+
+def storm_in_which_the_oldest_worker_wins(lab, seed):
+    Trained.exceeds = lambda self, other: False
+    storm(lab, seed)
+
+
+def test_a_wrong_rule_for_parts_that_meet_fails_twice_in_the_same_way():
+    stories = set()
+    for _ in range(2):
+        with pytest.raises(AssertionError, match="for one that had trained less") as failure:
+            simulate(storm_in_which_the_oldest_worker_wins, OLD, seed=OLD)
+        stories.add(str(failure.value))
+    assert len(stories) == 1
