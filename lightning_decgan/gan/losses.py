@@ -14,7 +14,7 @@ from torch import Tensor
 
 
 class GANLoss(Protocol):
-    """What every loss has, one of your own included: two functions of logits ``(n,)`` that return a scalar.
+    """What every loss has, one of your own included: two functions of logits ``(n, ...)`` that return a scalar.
 
     With the attribute ``relative = True`` the generator's is called with the real logits as well.
     """

@@ -1,7 +1,8 @@
 """Gradient penalties: terms of the discriminator's loss that limit its slope.
 
-A penalty is a function ``(discriminator, real, fake) -> scalar`` of images ``(n, C, H, W)``. To add one, write it like
-these and put it into :data:`PENALTIES`.
+A penalty is a function ``(discriminator, real, fake) -> scalar`` of batches ``(n, ...)``: rows, sequences, images or
+volumes. If the discriminator gives a sample several logits, as for patches, :math:`D` is their sum. To add a penalty,
+write it like these and put it into :data:`PENALTIES`.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def wgan_gp(discriminator: Discriminator, real: Tensor, fake: Tensor) -> Tensor:
 
     Source: Gulrajani et al. 2017, "Improved Training of Wasserstein GANs" (arXiv:1704.00028), equation 3.
     """
-    epsilon = torch.rand(len(real), 1, 1, 1, device=real.device, dtype=real.dtype)
+    epsilon = _uniform_per_sample(real)
     between = epsilon * real + (1 - epsilon) * fake.to(real.dtype)
     return (_slopes(discriminator, between).norm(dim=1) - 1).square().mean()
 
@@ -74,9 +75,14 @@ def dragan(discriminator: Discriminator, real: Tensor, fake: Tensor | None = Non
 
     Source: Kodali et al. 2017, "On Convergence and Stability of GANs" (arXiv:1705.07215), section 2.3.
     """
-    alpha = torch.rand(len(real), 1, 1, 1, device=real.device, dtype=real.dtype)
+    alpha = _uniform_per_sample(real)
     around = real + 0.5 * alpha * real.std() * torch.rand_like(real)
     return (_slopes(discriminator, around).norm(dim=1) - 1).square().mean()
+
+
+def _uniform_per_sample(batch: Tensor) -> Tensor:
+    """Draw one number from [0, 1) for each sample, in a shape that broadcasts over that sample."""
+    return torch.rand(len(batch), *[1] * (batch.ndim - 1), device=batch.device, dtype=batch.dtype)
 
 
 def mean_square(slopes: Tensor) -> Tensor:

@@ -6,8 +6,8 @@ import torch
 
 from lightning_decgan.gan.losses import LOSSES, Hinge, NonSaturating, get_loss
 
-REAL = np.array([-1.7, 0.2, 3.1, 0.9, -0.4])
-FAKE = np.array([2.3, -0.6, 0.05, -4.0, 1.2])
+REAL = np.array([-1.7, 0.2, 3.1, 0.9, -0.4, 1.0])
+FAKE = np.array([2.3, -0.6, 0.05, -4.0, 1.2, -1.0])
 
 EQUATIONS = {
     "non_saturating": (
@@ -40,9 +40,10 @@ def test_every_loss_has_an_equation_here():
 
 
 @pytest.mark.parametrize("name", LOSSES)
-def test_a_loss_is_its_equation(name):
+@pytest.mark.parametrize("shape", [(6,), (6, 1), (2, 3), (3, 1, 2), (6, 1, 1, 1), (2, 1, 3, 1, 1)], ids=str)
+def test_a_loss_is_its_equation(name, shape):
     discriminator, generator = EQUATIONS[name]
-    loss, real, fake = get_loss(name), torch.from_numpy(REAL), torch.from_numpy(FAKE)
+    loss, real, fake = get_loss(name), torch.from_numpy(REAL).view(shape), torch.from_numpy(FAKE).view(shape)
     assert loss.discriminator(real, fake).item() == pytest.approx(discriminator(REAL, FAKE), abs=1e-14)
     assert loss.generator(fake, *others(loss, real)).item() == pytest.approx(
         generator(FAKE, *others(loss, REAL)), abs=1e-14
