@@ -306,6 +306,8 @@ def test_a_worker_that_does_not_exist_is_an_error_before_training() -> None:
 def test_those_who_are_left_may_train_again_with_the_faults_of_the_last_worker() -> None:
     trainer: Any = SimpleNamespace(world_size=3, num_nodes=1, num_devices=4)
     FaultInjector(Kill(3, 1)).on_fit_start(trainer, Line())
+    with pytest.raises(ValueError, match=r"worker must be in 0\.\.3 for this Trainer, found Kill\(worker=4"):
+        FaultInjector(Kill(4, 1)).on_fit_start(trainer, Line())
 
 
 def test_a_bad_payload_needs_a_strategy_that_sends_one() -> None:

@@ -246,12 +246,14 @@ def test_an_optimizer_computes_as_it_suits_this_machine_whoever_has_saved_its_st
 def test_a_metric_that_a_validation_has_reset_goes_on_in_fit() -> None:
     model: Any = BoringModel()
     model.mean = MeanMetric()
-    model.validation_step = lambda *_: model.mean.update(1.0)
-    model.on_validation_epoch_end = model.mean.reset
+    model.validation_step = lambda *_: model.mean.update(1.0 + model.global_step)
+    means = []
+    model.on_validation_epoch_end = lambda: (means.append(model.mean.compute().item()), model.mean.reset())
     trainer = make_trainer("decentralized_gossip", 1, max_epochs=1, limit_train_batches=1, limit_val_batches=1)
     trainer.validate(model, verbose=False)
     trainer.fit(model)
     dist.destroy_process_group()
+    assert (means[0], means[-1]) == (1.0, 2.0)
 
 
 def save_within_fit(model: Any, path: Path | str, **arguments: Any) -> None:
