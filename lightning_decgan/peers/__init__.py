@@ -5,6 +5,7 @@ status.py, tables.py           define what a worker publishes about itself, and 
 link.py, dial.py, security.py  carry one connection, open it, and authenticate it
 switchboard.py, mesh.py        keep connections to all workers, send messages and wait for them
 dispatcher.py, speed.py        hand arriving messages to their handlers, and measure bandwidth and latency
+limits.py                      decides how large a message may be
 router.py, tunnel.py           relay messages between workers that have no link; routes.py finds the route
 place.py, meeting.py           let workers find each other; open_run.py does so for `decgan run`
 entrance.py, refusals.py       log where others can join, and who was refused

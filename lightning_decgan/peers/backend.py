@@ -386,14 +386,14 @@ class _Group(ProcessGroup):
         worker = self._workers[rank]
         for tensor in tensors:
             body = tensor.detach().reshape(-1).to("cpu", copy=True).view(torch.uint8).numpy()
-            sent = self._mesh.send(worker, f"message {tag} of {self._mesh.worker}", None, body, Lane.BULK)
+            sent = self._mesh.send(worker, f"message: {tag} of {self._mesh.worker}", None, body, Lane.BULK)
             self._mesh.wait(sent.is_set, lambda: [worker], "to take a message")
         return _Done(list(tensors))
 
     def recv(self, tensors: Sequence[Tensor], rank: int, tag: int = 0) -> Work:
         earlier = self._awaited.get((rank, tag))
         worker = self._workers[rank]
-        messages = self._mesh.inbox[f"message {tag} of {worker}"]
+        messages = self._mesh.inbox[f"message: {tag} of {worker}"]
 
         def has_arrived() -> bool:
             if not messages and worker not in self._mesh.view.workers:

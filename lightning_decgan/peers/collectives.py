@@ -103,6 +103,7 @@ class Collectives:
         self.last: tuple[str, tuple[int, ...]] = "", ()
         self.seconds = 0.0
         self.is_between_sites: Callable[[], bool] = lambda: False
+        mesh.limits.is_between_sites = lambda: self.is_between_sites()  # the attribute is replaced later
         self._calls = defaultdict[Key, _Call](_Call)
         self._counts = Counter[str]()  # calls begun plus calls ended, by series, so it is odd during a call
         self._finished: dict[str, _Finished] = {}  # the last call of each series

@@ -24,7 +24,7 @@ from lightning_decgan.peers.security import Key
 
 _log = logging.getLogger("lightning_decgan")
 
-VERSION = 13
+VERSION = 14
 """The version of the protocol."""
 
 CALL_SECONDS = 4.0
@@ -107,7 +107,11 @@ class Door:
                 if origin in self._guesses_expire:
                     self._guesses_expire[origin] -= 1.0  # a correct key does not count as a guess
                 link = Link(reader, writer, is_caller=False)
-                greeting, _ = await link.receive()
+                try:
+                    greeting, _ = await link.receive()
+                except ValueError as error:
+                    self.refusals.note(_describe_caller(writer), str(error))
+                    raise
             if greeting.get("version") != VERSION:
                 versions = f"version {greeting.get('version')} of the protocol, the others version {VERSION}"
                 reason = f"it speaks {versions}: install the same lightning_decgan everywhere"

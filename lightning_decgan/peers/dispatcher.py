@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import threading
 from abc import ABC, abstractmethod
@@ -13,13 +14,17 @@ from typing import Any, NamedTuple, Unpack
 
 import numpy as np
 
+from lightning_decgan.peers.limits import Limits, TooLarge, has_body
 from lightning_decgan.peers.link import NOTHING, Head, Lane, Link
 from lightning_decgan.peers.members import Members, Messages, Row, Table, View
 from lightning_decgan.peers.router import Router
 from lightning_decgan.peers.status import Status
 from lightning_decgan.peers.tables import decode, encode
+from lightning_decgan.peers.tunnel import PIECE_BYTES
 
-_KEPT_MESSAGES = 4096  # per topic in the inbox; older messages are dropped
+_log = logging.getLogger("lightning_decgan")
+
+_KEPT_MESSAGES = 4096  # in the inbox, per topic without a body; older messages are dropped
 _MOST_BACKLOG = 64  # a link with this many queued control messages, plus one per member, gets no more tables
 
 
@@ -44,6 +49,8 @@ class Dispatcher(ABC):
         router: finds the link that leads to a worker, also through other workers.
         is_trusted: whether every member has proved that it knows a secret key. Once false it stays false, because a
             member without the key could forge the other workers' rows.
+        limits: the sizes of the messages that this worker expects.
+        on_refusal: by topic, what to do about a message that is too large. It gets the message without its body.
         inbox: the messages of topics that have no handler.
         watchers: callbacks that run, with the lock held, whenever a membership table arrives.
     """
@@ -52,8 +59,11 @@ class Dispatcher(ABC):
         self.members, self.is_trusted = members, True
         self.changed = threading.Condition(threading.RLock())
         self.links: dict[int, Link] = {}
-        self.router = Router(members, self.links)
-        self.inbox = defaultdict[str, deque[Message]](lambda: deque(maxlen=_KEPT_MESSAGES))
+        self.router = Router(members, self.links, self.admit)
+        self.limits = Limits(members)
+        self.on_refusal: dict[str, Callable[[Message], None]] = {"ping": lambda message: None}
+        self._refusals = 0
+        self.inbox = defaultdict[str, deque[Message]](deque)
         self.watchers: list[Callable[[], None]] = []
         self._handlers: dict[str, Callable[[Message], Any]] = {
             "break": lambda message: self._breaks.update([message.envelope["from"]])
@@ -196,6 +206,35 @@ class Dispatcher(ABC):
             while self.inbox[topic]:
                 self._handle(self.inbox[topic].popleft())
 
+    def admit(self, envelope: Head, size_bytes: int) -> np.ndarray | None:
+        """Return the memory for the body of an arriving message, or None if the message is larger than expected."""
+        if not size_bytes and ("topic" not in envelope or envelope["topic"] in self._handlers):
+            return NOTHING
+        with self.changed:
+            try:
+                if "topic" in envelope and envelope.get("to") == self.members.own.name:
+                    return self.limits.take(envelope, size_bytes)
+                self.limits.check(envelope, "a relayed piece", size_bytes, PIECE_BYTES)
+                return np.empty(size_bytes, np.uint8)
+            except TooLarge as error:
+                self._refuse(envelope, error)
+                return None
+
+    def _refuse(self, envelope: Head, error: TooLarge) -> None:
+        """Log a refusal. If the program would wait for the message in vain, make its waits raise the error."""
+        self._refusals += 1
+        if self._refusals.bit_count() == 1:  # a flood must not fill the log
+            _log.warning("a message was refused (%d so far): %s", self._refusals, error)
+        topic = envelope.get("topic", "")
+        if envelope.get("to") != self.members.own.name or envelope.get("from") in self.members.lost:
+            return
+        with self.reporting_errors():
+            if topic in self.on_refusal:
+                self.on_refusal[topic](Message(envelope["worker"], envelope["head"], NOTHING, envelope))
+                self.changed.notify_all()
+            elif has_body(topic):
+                raise error
+
     def receive(self, link: Link, envelope: Head, body: np.ndarray) -> None:
         """Handle a message that has arrived over a link, or relay it if it is for another worker."""
         with self.changed, self.reporting_errors():
@@ -213,9 +252,12 @@ class Dispatcher(ABC):
             self.changed.notify_all()
 
     def _handle(self, message: Message) -> None:
-        handler = self._handlers.get(message.envelope["topic"])
+        topic = message.envelope["topic"]
+        handler = self._handlers.get(topic)
         if handler is None:
-            self.inbox[message.envelope["topic"]].append(message)
+            self.inbox[topic].append(message)
+            if len(self.inbox[topic]) > _KEPT_MESSAGES and not has_body(topic):
+                self.inbox[topic].popleft()
         elif (answer := handler(message)) is not None and "question" in message.envelope:
             self.send(message, "answer", [message.envelope["question"], answer])
 

@@ -17,7 +17,7 @@ import time
 import zlib
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -29,17 +29,22 @@ Head = dict[str, Any]
 NOTHING = np.empty(0, np.uint8)
 """The body of a message that has only a head."""
 
-MOST_BODY_BYTES = 1 << 40
-"""The size limit of a message's body. A larger body is an error."""
+Admit = Callable[[Head, int], np.ndarray | None]
+"""Gets a message's head and the size of its body, and returns the memory for the body, or None to skip the message."""
+
+MOST_HEAD_BYTES = 1 << 26
+"""The size limit of a head. `limits.py` has those of bodies."""
+
+TRANSIT_BYTES = 512
+"""Python's approximate overhead for a queued message, beyond its head and body."""
 
 PASSED_ON_BYTES = 1 << 22
 """How many bytes of relayed messages may be queued in one lane of a link."""
 
 _FRAME = struct.Struct("!BIIQ")  # the lane, and the sizes of the head, this piece of the body, and the whole body
 _PIECE_BYTES, _LOCAL_PIECE_BYTES = 1 << 16, 1 << 20  # a remote piece takes 50 ms at 10 Mbit/s
-_MOST_HEAD_BYTES = 1 << 26  # the size limit of a head
+_MOST_GREETING_BYTES = 1 << 24  # a greeting holds the whole membership table
 _WINDOW_BITS = 14  # the compressor remembers 16 kB of earlier heads
-_TRANSIT_BYTES = 512  # Python's approximate overhead for a queued message, beyond its head and body
 
 
 class Lane(enum.IntEnum):
@@ -52,14 +57,32 @@ class Lane(enum.IntEnum):
 
 @dataclass
 class _Transit:
-    """A message that is partly sent or received."""
+    """A message that is queued or partly sent."""
 
     head: bytes
     body: np.ndarray
     sent: threading.Event | None = None
     passed_on_bytes: int = 0  # the memory that the message takes, if it is relayed for another worker
     done_bytes: int = 0
-    began: float = field(default_factory=time.perf_counter)
+
+
+@dataclass
+class Arriving:
+    """A message that is partly received. If it was refused, it has no `body`, and its bytes are only counted."""
+
+    head: Head
+    size_bytes: int
+    body: np.ndarray | None
+    done_bytes: int = 0
+    began: float = 0.0
+
+    def add(self, piece: bytes | memoryview) -> None:
+        """Append the next bytes of the body."""
+        start, self.done_bytes = self.done_bytes, self.done_bytes + len(piece)
+        if self.done_bytes > self.size_bytes:
+            raise ValueError(f"a message has {self.done_bytes:,} bytes or more, and has announced {self.size_bytes:,}")
+        if self.body is not None and piece:
+            self.body.data[start : self.done_bytes] = piece
 
 
 class Link:
@@ -84,7 +107,7 @@ class Link:
         self._deflater = zlib.compressobj(level=1, wbits=-_WINDOW_BITS)
         self._inflater = zlib.decompressobj(-_WINDOW_BITS)
         self._outgoing = [deque[_Transit]() for _ in Lane]
-        self._incoming: dict[int, _Transit] = {}  # the partly received message of each lane
+        self._incoming: dict[int, Arriving] = {}  # the partly received message of each lane
         self._has_work, self._is_closing = asyncio.Event(), False
         self.on_sent: Callable[[], None] = lambda: None
         self._sender = asyncio.create_task(self._send())
@@ -110,7 +133,7 @@ class Link:
         """Relay another worker's message, or drop it if too many relayed bytes are queued. Its sender will retry."""
         if self._passed_on_bytes[lane] < PASSED_ON_BYTES:
             text = json.dumps(head).encode()
-            self._enqueue(_Transit(text, body, passed_on_bytes=len(text) + len(body) + _TRANSIT_BYTES), lane)
+            self._enqueue(_Transit(text, body, passed_on_bytes=len(text) + len(body) + TRANSIT_BYTES), lane)
 
     def _enqueue(self, message: _Transit, lane: Lane) -> None:
         self._outgoing[lane].append(message)
@@ -119,40 +142,50 @@ class Link:
         if self._is_closing:  # a closing link sends only control messages, and none once its task has ended
             self._drop(Lane.CONTROL if self._sender.done() else Lane.SWAPS)
 
-    async def receive(self) -> tuple[Head, np.ndarray]:
-        """Return the next complete message. Raises an OSError, EOFError or ValueError when the link ends."""
+    async def receive(self, admit: Admit | None = None) -> tuple[Head, np.ndarray]:
+        """Return the next complete message that `admit` accepts. Without `admit` it is a greeting, which has no body.
+
+        Raises an OSError, EOFError or ValueError when the link ends.
+        """
+        most_head_bytes = MOST_HEAD_BYTES if admit else _MOST_GREETING_BYTES
         while True:
             lane, head_bytes, piece_bytes, body_bytes = _FRAME.unpack(await self._reader.readexactly(_FRAME.size))
-            if lane not in tuple(Lane) or head_bytes > _MOST_HEAD_BYTES or body_bytes > MOST_BODY_BYTES:
-                raise ValueError(f"a frame announces lane {lane}, and {head_bytes} + {body_bytes} bytes")
+            if lane not in tuple(Lane) or head_bytes > most_head_bytes or (body_bytes and not admit):
+                raise ValueError(
+                    f"a frame announces lane {lane}, and {head_bytes} + {body_bytes} bytes; expected was a head of at"
+                    f" most {most_head_bytes} bytes{'' if admit else ' and no body'}"
+                )
             if lane not in self._incoming:
-                head = self._inflate(await self._reader.readexactly(head_bytes))
-                self._incoming[lane] = _Transit(head, np.empty(body_bytes, "u1"))
+                head = self._read_head(await self._reader.readexactly(head_bytes), most_head_bytes)
+                # `admit` may wait for a lock while the body arrives, so the clock starts first.
+                self._incoming[lane] = Arriving(head, body_bytes, NOTHING, began=time.perf_counter())
+                if admit:
+                    self._incoming[lane].body = admit(head, body_bytes)
             message = self._incoming[lane]
             end = message.done_bytes + piece_bytes
             while message.done_bytes < end:
                 piece = await self._reader.read(end - message.done_bytes)
                 if not piece:
                     raise EOFError
-                message.body.data[message.done_bytes : message.done_bytes + len(piece)] = piece
-                message.done_bytes += len(piece)
+                message.add(piece)
                 self.heard = time.perf_counter()
             self.heard = time.perf_counter()
-            if message.done_bytes == len(message.body):
+            if message.done_bytes == message.size_bytes:
                 if lane == Lane.SWAPS:
                     self.speedometer.count(message.done_bytes, self.heard - message.began)
-                fields = json.loads(self._incoming.pop(lane).head)
-                if not isinstance(fields, dict):
-                    raise ValueError("a head is no JSON object")
-                return fields, message.body
+                del self._incoming[lane]
+                if message.body is not None:
+                    return message.head, message.body
 
-    def _inflate(self, deflated: bytes) -> bytes:
+    def _read_head(self, deflated: bytes, most_bytes: int) -> Head:
         try:
-            head = self._inflater.decompress(deflated, _MOST_HEAD_BYTES + 1)
+            text = self._inflater.decompress(deflated, most_bytes + 1)
         except zlib.error as error:
             raise ValueError(f"a head is damaged: {error}") from error
-        if len(head) > _MOST_HEAD_BYTES:
-            raise ValueError(f"a head has more than {_MOST_HEAD_BYTES} bytes")
+        if len(text) > most_bytes:
+            raise ValueError(f"a head has more than {most_bytes} bytes")
+        if not isinstance(head := json.loads(text), dict):
+            raise ValueError("a head is no JSON object")
         return head
 
     def close(self, seconds: float = 0.0) -> None:

@@ -12,7 +12,7 @@ from functools import partial
 
 import numpy as np
 
-from lightning_decgan.peers.link import Head, Lane, Link
+from lightning_decgan.peers.link import Admit, Head, Lane, Link
 from lightning_decgan.peers.members import Members, View
 from lightning_decgan.peers.routes import Route, find_routes
 from lightning_decgan.peers.speed import Speedometer
@@ -27,10 +27,11 @@ class Router:
     Args:
         members: the membership table, which also says which workers cannot connect to each other.
         links: the direct links, by the name of the worker at the other end. The switchboard keeps them up to date.
+        admit: returns the memory for a message that arrives through a tunnel, or None to skip that message.
     """
 
-    def __init__(self, members: Members, links: Mapping[int, Link]) -> None:
-        self._members, self._links = members, links
+    def __init__(self, members: Members, links: Mapping[int, Link], admit: Admit) -> None:
+        self._members, self._links, self._admit = members, links, admit
         self._tunnels: dict[int, Tunnel] = {}
         self._routes: dict[int, Route] = {}
         # The membership and the links for which `_routes` was computed.
@@ -108,7 +109,7 @@ class Router:
                 if link := self.first_hop(name):
                     link.post(self.address(name, {"piece": piece}, lane), body, lane)
 
-            self._tunnels[name] = Tunnel(send, partial(self._has_room, name))
+            self._tunnels[name] = Tunnel(send, partial(self._has_room, name), self._admit)
         return self._tunnels[name]
 
     def _has_room(self, name: int, lane: Lane) -> bool:

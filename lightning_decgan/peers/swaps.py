@@ -65,6 +65,7 @@ class Swaps:
         self._partners = set[int]()  # the neighbours of this round to which this worker has not posted yet
         self._accepts_swaps, self._has_rounds = True, True
         self._mesh.on("swap", self._hear)
+        self._mesh.on_refusal["swap"] = self._hear_too_large
         collectives.on_wait = self._refuse_unwanted
 
     def open(self, has_rounds: bool = True) -> None:
@@ -116,6 +117,8 @@ class Swaps:
                 already_set.set()
                 return already_set
             box.open, box.next = number, number + 1
+            limits = self._mesh.limits
+            limits.sent_swap_bytes = max(limits.sent_swap_bytes, payload.nbytes)
             fields = [number, head, self._collectives.count]
             return self._mesh.send(neighbor, "swap", fields, payload.numpy(), Lane.SWAPS)
 
@@ -200,6 +203,16 @@ class Swaps:
             self._refuse_unwanted()
         elif box.open is None:  # the neighbour is behind, and may have missed this end's last message
             self._refuse(message.worker, box, box.next - 1)
+
+    def _hear_too_large(self, message: Message) -> None:
+        """Refuse a swap that does not fit this worker's model. The neighbour's model may have grown a step earlier.
+
+        If this end has posted to that swap already, the neighbour discards it as well, because the models differ.
+        """
+        number, _, _ = message.head
+        box = self._mailbox(message.worker)
+        box.heard = max(box.heard, number)
+        self._refuse(message.worker, box, number)
 
 
 def _session_of(swap_number: int) -> int:

@@ -332,10 +332,12 @@ class Switchboard:
         """Hand a link's messages to the mesh until the link ends, and then try to reconnect."""
         address = dial.address_of_caller(link.writer)
         try:
-            while (message := await link.receive()) and self.links.get(link.name, link) is link:
+            while (message := await link.receive(self._mesh.admit)) and self.links.get(link.name, link) is link:
                 self._mesh.receive(link, *message)
             return  # another link has taken its place
         except dial.FAILURES as error:
+            if isinstance(error, ValueError):
+                _log.warning("the link to the worker at %s was closed for what it has sent: %s", address, error)
             is_closed = isinstance(error, EOFError | ConnectionError)
             reason = self._why_closed(link.is_local) if is_closed else f"{SILENT}: {error!r}"
         finally:

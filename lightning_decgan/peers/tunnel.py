@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from lightning_decgan.peers.link import MOST_BODY_BYTES, NOTHING, Head, Lane
+from lightning_decgan.peers.link import NOTHING, Admit, Arriving, Head, Lane
 from lightning_decgan.peers.speed import Speedometer
 
 PIECE_BYTES = 1 << 16
@@ -24,7 +24,7 @@ PIECE_BYTES = 1 << 16
 
 @dataclass
 class _Message:
-    """A message that is being cut into pieces, or put together from them."""
+    """A message that is being cut into pieces."""
 
     head: Head
     body: np.ndarray
@@ -50,7 +50,7 @@ class _Stream:
     first: int = 0  # the number of the first piece in flight
     attempt: int = 0  # how often this end has resent the pieces in flight
     expected: int = 0  # the number of the next piece from the other end
-    arriving: _Message | None = None
+    arriving: Arriving | None = None
 
 
 class Tunnel:
@@ -59,10 +59,13 @@ class Tunnel:
     Args:
         send: sends a head and a body towards the other end, in the given lane. Delivery is not guaranteed.
         has_room: returns whether a lane may have more pieces in flight. One piece is always allowed.
+        admit: returns the memory for an arriving message, or None to skip that message.
     """
 
-    def __init__(self, send: Callable[[Head, np.ndarray, Lane], None], has_room: Callable[[Lane], bool]) -> None:
-        self._send, self._has_room = send, has_room
+    def __init__(
+        self, send: Callable[[Head, np.ndarray, Lane], None], has_room: Callable[[Lane], bool], admit: Admit
+    ) -> None:
+        self._send, self._has_room, self._admit = send, has_room, admit
         self._streams = [_Stream() for _ in Lane]
         self.speedometer = Speedometer()
 
@@ -97,7 +100,7 @@ class Tunnel:
         # Control messages are many and small, so `tick` requests one acknowledgement for all.
         if not is_next or lane != Lane.CONTROL:
             self._send({"lane": lane, "expected": stream.expected, "missed": missed}, NOTHING, Lane.CONTROL)
-        return _put_together(stream, fields, body) if is_next else None
+        return _put_together(stream, fields, body, self._admit) if is_next else None
 
     def tick(self) -> None:
         """Request an acknowledgement, queued behind the pieces in flight. Call this about twice a second."""
@@ -160,17 +163,14 @@ class Tunnel:
             self._send_more(lane)
 
 
-def _put_together(stream: _Stream, fields: Head, piece: np.ndarray) -> tuple[Head, np.ndarray] | None:
+def _put_together(stream: _Stream, fields: Head, piece: np.ndarray, admit: Admit) -> tuple[Head, np.ndarray] | None:
     """Add a piece to the arriving message, and return the message's head and body if it is now complete."""
     if "head" in fields:
-        if fields["size"] > MOST_BODY_BYTES:
-            raise ValueError(f"a piece announces a message of {fields['size']} bytes")
-        stream.arriving = _Message(fields["head"], np.empty(fields["size"], np.uint8))
+        stream.arriving = Arriving(fields["head"], fields["size"], admit(fields["head"], fields["size"]))
     message = stream.arriving
     assert message is not None
-    message.body[message.done_bytes :][: len(piece)] = piece
-    message.done_bytes += len(piece)
-    if message.done_bytes < len(message.body):
+    message.add(piece.data)
+    if message.done_bytes < message.size_bytes:
         return None
     stream.arriving = None
-    return message.head, message.body
+    return None if message.body is None else (message.head, message.body)

@@ -75,3 +75,23 @@ def test_a_link_drops_what_it_is_to_pass_on_once_too_much_waits():
     own, other = socket.socketpair()
     with other:
         assert asyncio.run(send()) == [1, 0, PASSED_ON_BYTES >> 16]
+
+
+def test_the_backlog_can_be_counted_while_the_event_loop_changes_the_queue():
+    async def count():
+        class Interrupted:
+            """Looking at this message queues another, as the event loop may do at any time."""
+
+            passed_on_bytes = property(lambda self: link.post({}))
+
+        link = await _link(own)
+        link._outgoing[Lane.CONTROL].extend([Interrupted(), Interrupted()])
+        try:
+            return link.backlog
+        finally:
+            link._outgoing[Lane.CONTROL].clear()
+            link.close()
+
+    own, other = socket.socketpair()
+    with other:
+        assert asyncio.run(count()) == 2

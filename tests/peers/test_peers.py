@@ -72,11 +72,11 @@ def test_a_worker_that_expects_another_number_is_told_so():
 def _overtake(peers):
     mesh, arrived = peers.mesh, []
     for lane in Lane:
-        mesh.on(lane.name, lambda message, lane=lane: arrived.append((lane.name, len(message.body))))
+        mesh.on(f"message: {lane.name}", lambda message, lane=lane: arrived.append((lane.name, len(message.body))))
     who_is_there(peers)
     with mesh.changed:
         for lane, size in ((Lane.BULK, 30_000_000), (Lane.SWAPS, 3_000_000), (Lane.CONTROL, 3)) * (not mesh.worker):
-            mesh.send(1, lane.name, None, np.zeros(size, np.uint8), lane)
+            mesh.send(1, f"message: {lane.name}", None, np.zeros(size, np.uint8), lane)
     mesh.wait(lambda: len(arrived) == 3 * mesh.worker, list, "")
     return arrived
 
@@ -337,11 +337,11 @@ def _send_much_to_a_frozen_worker(peers):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     if mesh.worker == 1:
         time.sleep(0.3)
-        mesh.send(2, "large", None, np.ones(size, np.uint8), Lane.BULK)
+        mesh.send(2, "message", None, np.ones(size, np.uint8), Lane.BULK)
     elif mesh.worker == 2:
         freeze(2.0)
-        mesh.wait(lambda: mesh.inbox["large"], list, "")
-        assert mesh.inbox["large"][0].body.sum() == size
+        mesh.wait(lambda: mesh.inbox["message"], list, "")
+        assert mesh.inbox["message"][0].body.sum() == size
     who_is_there(peers)
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
 

@@ -28,14 +28,18 @@ def test_a_seed_replays_exactly():
     assert swaps(3) == swaps(3) != swaps(4)
 
 
+def admit(head, size_bytes):
+    return np.empty(size_bytes, np.uint8)
+
+
 class LossyTunnel(Events):
     """Two ends, and between them a path that loses and reorders pieces."""
 
     def __init__(self, seed, loss):
         super().__init__()
         self.draw, self.loss, self.arrived, self.most_in_flight = random.Random(seed), loss, [], 0
-        self.sender = tunnel.Tunnel(self._to(1), lambda lane: self.sender.pieces_in_flight(lane) < 4)
-        self.ends = self.sender, tunnel.Tunnel(self._to(0), lambda lane: True)
+        self.sender = tunnel.Tunnel(self._to(1), lambda lane: self.sender.pieces_in_flight(lane) < 4, admit)
+        self.ends = self.sender, tunnel.Tunnel(self._to(0), lambda lane: True, admit)
         self._tick()
 
     def _to(self, end):

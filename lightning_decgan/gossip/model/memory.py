@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from pathlib import Path
 
 import torch
+from torch.nn import Module
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from lightning_decgan.gossip.model.device import CPU
 from lightning_decgan.gossip.model.vector import FlatVector
 from lightning_decgan.invitation import MOST_WORKERS
+from lightning_decgan.peers import limits
 
 _FREE_BYTES = 256_000_000  # this much memory is not worth saving
 _LEAST_FRAGMENT_BYTES = 64 << 20  # so that a small model is swapped whole
@@ -57,6 +57,13 @@ def device_bytes(model_bytes: int, has_fragments: bool) -> int:
     return most_fragment_bytes(model_bytes) + _WORK_BYTES if has_fragments else model_bytes
 
 
+def whole_model_bytes(modules: Sequence[Module], vector: FlatVector) -> int:
+    """Return the size of a model with its frozen parameters and its buffers, and at least that of what gossips."""
+    tensors = {tensor for module in modules for tensor in (*module.parameters(), *module.buffers())}
+    sizes = (tensor.numel() * tensor.element_size() for tensor in tensors if not is_lazy(tensor))
+    return max(sum(sizes), vector.size_bytes)
+
+
 def check_fits(vector: FlatVector, optimizers: Sequence[Optimizer], main_bytes: float | None = None) -> None:
     """Raise a MemoryError if the training would run out of main memory, at the final average at the latest.
 
@@ -64,7 +71,7 @@ def check_fits(vector: FlatVector, optimizers: Sequence[Optimizer], main_bytes: 
     """
     models = {"weights": 1, "Adam's moments": _moments(optimizers)} if vector.device == CPU else {}
     needs = {name: count * vector.size_bytes for name, count in (models | {"the mean": MEAN_MODELS}).items()}
-    available_bytes = _main_bytes() if main_bytes is None else main_bytes
+    available_bytes = limits.main_bytes() if main_bytes is None else main_bytes
     _refuse_above(available_bytes, needs, "main memory", "Give it more memory or swap space, or train fewer parameters")
 
 
@@ -96,15 +103,3 @@ def _refuse_above(available_bytes: float, needs: Mapping[str, int], memory: str,
             f"this worker needs at least {needed_bytes / 1e9:.3g} GB of {memory} ({terms}), and has"
             f" {available_bytes / 1e9:.3g} GB. {advice}"
         )
-
-
-def _main_bytes() -> float:
-    """Return main memory plus swap space, within a container's limit; infinite outside Linux, where swap can grow."""
-    total_bytes = math.inf
-    with suppress(OSError, ValueError, KeyError):  # "max" where a container has no limit
-        if sys.platform == "linux":
-            rows = map(str.split, Path("/proc/meminfo").read_text().splitlines())
-            sizes = {row[0]: 1024 * int(row[1]) for row in rows}  # a row is, for example, "MemTotal: 1024 kB"
-            total_bytes = sizes["MemTotal:"] + sizes["SwapTotal:"]
-            total_bytes = min(total_bytes, int(Path("/sys/fs/cgroup/memory.max").read_text()) + sizes["SwapTotal:"])
-    return total_bytes
