@@ -40,7 +40,7 @@ from lightning_decgan.gossip.model.codebooks import correct_means, start_togethe
 from lightning_decgan.gossip.model.consensus import Consensus
 from lightning_decgan.gossip.model.layout import Layout, caches
 from lightning_decgan.gossip.model.lr_scale import LearningRateScale
-from lightning_decgan.gossip.model.memory import check_fits, check_fits_device
+from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, whole_model_bytes
 from lightning_decgan.gossip.model.optimizers import Optimizers
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.run import entry, plain_loop
@@ -190,6 +190,7 @@ class Node:
         It uses the current compression, and is synchronous or asynchronous as the mode of the run requires.
         """
         settings, roster, worker = self.settings, self.roster, self.peers.mesh.worker
+        self.peers.mesh.limits.model_bytes = whole_model_bytes(self._training.modules(), vector)
         topology, rounds = self.topology, settings.rounds
         if settings.mode.has_rounds and merges_well(topology, rounds):  # t rounds as one, with the weights of W^t
             topology, rounds = PowerTopology(topology, rounds), 1

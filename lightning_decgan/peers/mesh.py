@@ -39,6 +39,7 @@ NEWS_SECONDS = 10.0
 
 _MEASURE_SECONDS = 10.0  # interval between two measurements of a fast link
 _PROBE_SECONDS, _MOST_PROBE_BYTES = 0.02, 1 << 22  # limit how much a measurement delays other messages
+_FILLER = np.zeros(_MOST_PROBE_BYTES, np.uint8)  # all probes send a part of it, whatever size is asked for
 _MOST_TRACEBACK_CHARACTERS = 60_000
 _POLLS_A_TICK = 20  # how often the mesh's thread looks for changes while a run starts or ends
 _BUSY_CPU_SHARE = 0.1  # a silent worker on this machine counts as alive if it uses more than this share of a core
@@ -182,7 +183,7 @@ class Mesh(Dispatcher):
                 # A link times the messages that it receives, whereas a tunnel times those that it sends.
                 self.send(worker, "probe", {"sent": meter.probed, "bytes": size if is_direct else 0})
                 if not is_direct:
-                    self.send(worker, "ping", None, np.zeros(size, "u1"), Lane.SWAPS)
+                    self.send(worker, "ping", None, _FILLER[:size], Lane.SWAPS)
             return speed
 
     # ---- waiting ----
@@ -245,6 +246,8 @@ class Mesh(Dispatcher):
         Another worker's failure counts only if that worker is in `needed`, or if `needed` is None.
         """
         own = self.members.own
+        if isinstance(self._error, PeerError):
+            raise self._error
         if self._error is not None:
             raise RuntimeError(f"worker {own.number} could not handle a message: {self._error!r}") from self._error
         if own.state is State.LEFT:
@@ -260,6 +263,7 @@ class Mesh(Dispatcher):
     def begin_session(self) -> None:
         """Start the next session, and clear this worker's failure: the user's code may have caught that error."""
         self.session, self._has_failed = self.session + 1, False
+        self.limits.model_bytes = math.inf  # the new session may have another model
 
     def fail(self, traceback: str) -> None:
         """Tell all workers that this worker's code has failed, so that they stop waiting for it and it for them."""
@@ -383,7 +387,7 @@ class Mesh(Dispatcher):
         """Answer a probe, or record the latency of an answer. Filler bytes after the answer show the bandwidth."""
         if "bytes" in message.head:
             self.send(message, "probe", {"sent": message.head["sent"]})
-            self.send(message, "ping", None, np.zeros(message.head["bytes"], "u1"), Lane.SWAPS)
+            self.send(message, "ping", None, _FILLER[: message.head["bytes"]], Lane.SWAPS)
         else:
             latency_seconds = (time.perf_counter() - message.head["sent"]) / 2
             self.router.speedometer(message.envelope["from"]).latencies.append(latency_seconds)

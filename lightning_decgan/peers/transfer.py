@@ -207,6 +207,7 @@ def _receive(mesh: Mesh, sender: int, number: int, arriving: _Arriving, source: 
             error = PeerError(f"worker {sender} cannot send a copy of the training: {piece.head['error']}")
             raise error if source is None else _ChainBroken
         with mesh.changed:
+            mesh.limits.check(piece.envelope, "a part of a copy", arriving.size_bytes + len(piece.body))
             arriving.file.seek(arriving.size_bytes)
             arriving.size_bytes += arriving.file.write(piece.body.data)
             arriving.is_whole = len(piece.body) == 0  # an empty piece ends the copy
