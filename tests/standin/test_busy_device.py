@@ -21,6 +21,7 @@ from lightning_decgan.peers.speed import Speed
 from tests import standin
 from tests.distributed.models import make_trainer
 from tests.distributed.workers import run_cases, run_workers
+from tests.standin import skipping
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, standin.needs_compiler]
 
@@ -120,9 +121,9 @@ def train_on_one_thread(settings):
         others.append(standin.kernels())
 
     torch.save = save_and_count
-    # At its own pace the first worker could end this short run before the newcomer has trained.
-    with Node(layer, [optimizer], min_workers=2, pace="equal", **settings) as node:
-        while node.progress < 50:
+    skipping.count_newcomer_as_slower()
+    with Node(layer, [optimizer], min_workers=2, **settings) as node:
+        for _ in skipping.steps(node, 60):
             optimizer.zero_grad()
             layer.weight.square().sum().backward()
             optimizer.step()

@@ -19,6 +19,7 @@ from tests import standin
 from tests.distributed.models import make_trainer
 from tests.distributed.quantizers import AsParameters, points, state_of
 from tests.distributed.workers import run_cases
+from tests.standin import skipping
 from tests.unit.test_networks import CHANNELS, DISCRIMINATORS, GENERATORS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, standin.needs_compiler]
@@ -165,9 +166,9 @@ def join(devices):
     standin.load()
     worker, layer = harness.own_number(), nn.Linear(80, 80)
     optimizer = torch.optim.Adam(layer.to(devices[worker]).parameters(), lr=0.01)
-    # At its own pace a newcomer that is held up for a moment would skip most of this short run.
-    with Node(layer, [optimizer], min_workers=2, max_mbit=1, pace="equal") as node:
-        while node.progress < 100:
+    skipping.count_newcomer_as_slower()
+    with Node(layer, [optimizer], min_workers=2, max_mbit=1) as node:
+        for _ in skipping.steps(node, 130):
             optimizer.zero_grad()
             (layer.weight - 0.1).square().sum().backward()
             optimizer.step()
