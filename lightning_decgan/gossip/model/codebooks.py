@@ -2,10 +2,10 @@
 
 Such a layer keeps a count n and a sum S of the vectors assigned to each code, and the code is `e = S / n`. Compression
 errors in S and n could cause unbounded errors in e. So workers gossip one row per code instead, which holds e and `r =
-sqrt(n)`. A worker treats the increments d of a row as half the distance to one neighbour, and moves to the mean
-weighted by counts:
+sqrt(n)`. Swaps with the total weight w give a row the increments d, which are w times the distance to the
+neighbours' mean row. The worker moves to the mean weighted by w and by the counts:
 
-    r' = r + 2 d_r        e <- e + 2 d_e n' / (n + n')        n <- (n + n') / 2        S <- n e
+    r' = r + d_r / w        n <- (1 - w) n + w n'        e <- e + d_e n' / n        S <- n e
 
 The mean of two unrelated codes is not a useful code, so only the first worker initializes and restarts codes. When
 another worker would do so, it marks its code as *vacant*: the code moves no neighbour, and is replaced by the next one
@@ -17,7 +17,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Mapping
 from functools import cache, partial
-from typing import Any
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -35,7 +36,19 @@ _CODES = ("embed", "weight")  # the names that different libraries give the code
 _FLAGS = ("initted", "inited")  # their names for the flag that says whether k-means has initialized the codes
 _UNUSED = 1e-3  # a code whose count is below this fraction of the mean count is unused
 _VACANT = -1.0  # sent instead of r for a vacant code
+_USUAL_WEIGHT = 0.5  # assumed for increments that come from no known swap, such as those of an outer step
+_LEAST_WEIGHT = 1e-4  # with less, the neighbour's row is lost in the rounding of the increments
 _LIBRARY = "vector_quantize_pytorch.vector_quantize_pytorch"
+
+
+class _Swap(NamedTuple):
+    """A swap in the increments: its round and weight, the elements of `rows` that it carried, and the rows it sent."""
+
+    round: int
+    weight: float
+    start: int
+    stop: int
+    sent: Tensor
 
 
 class Codebook:
@@ -56,6 +69,8 @@ class Codebook:
         self._sent = table.new_zeros(counts.numel(), table.shape[-1] + 1, dtype=dtype)
         self.rows = self._sent.flatten().clone()
         self._vacant = torch.zeros(len(self._sent), 1, dtype=torch.bool, device=table.device)
+        self._posted = WeakKeyDictionary[object, Tensor]()  # `_sent` as it was for the open swap of each link
+        self._swaps: list[_Swap] = []
         self.begin()
         self.write()
 
@@ -105,12 +120,41 @@ class Codebook:
         codes = codes * (largest_used_norm / norms).clamp(max=1).nan_to_num(1)
         roots = shares.sqrt().masked_fill(self._vacant, _VACANT) * _root_mean_square(codes)
         self._sent = torch.cat([codes, roots], 1)
+        self._swaps = []
         self.rows.copy_(self._sent.flatten())
+
+    def note_post(self, link: object) -> None:
+        """Remember the rows that a link sends. At own pace, newer ones may be written before its answer comes."""
+        self._posted[link] = self._sent
+
+    def note_swap(self, link: object, round: int, weight: float, carried: list[slice], has_outer: bool) -> None:
+        """Record that a link's swap, which has `carried` these elements of the rows, is part of the next increments."""
+        sent = self._posted.pop(link, self._sent)  # the program may have replaced the layer during the swap
+        if not has_outer or weight >= _USUAL_WEIGHT:  # what an outer step adds must not be divided by a small weight
+            self._swaps += [_Swap(round, weight, part.start, part.stop, sent) for part in carried]
+
+    def _take_increments(self) -> tuple[Tensor, Tensor]:
+        """Reset the rows, and return the distance from each to the neighbours' row, and their weight w in it."""
+        increments = self.rows - self._sent.flatten()
+        self.rows.copy_(self._sent.flatten())
+        has_moved = increments != 0
+        by_round = {swap.round: torch.zeros_like(increments) for swap in self._swaps}
+        for round, weight, start, stop, sent in self._swaps:
+            by_round[round][start:stop] += weight
+            if sent is not self._sent:  # this swap has measured the distance from older rows
+                increments[start:stop] += (weight * (sent - self._sent).flatten() * has_moved)[start:stop]
+        self._swaps = []
+        weights = torch.zeros_like(increments)
+        for round_weights in by_round.values():
+            weights += (1 - weights) * round_weights
+        weights = weights.view_as(self._sent).amax(1, keepdim=True)
+        weights = weights.masked_fill(weights == 0, _USUAL_WEIGHT)
+        to_neighbor = (increments.view_as(self._sent) / weights).masked_fill(weights < _LEAST_WEIGHT, 0)
+        return to_neighbor, weights.clamp(max=1)
 
     def read(self) -> None:
         """Update the layer's codes, counts and sums from the increments that have been added to the rows."""
-        to_neighbor = 2 * (self.rows.view_as(self._sent) - self._sent)  # 2 d in the module's docstring
-        self.rows.copy_(self._sent.flatten())
+        to_neighbor, weights = self._take_increments()
         codes, counts = self._load()
         sent_codes = self._sent[:, :-1]
         scale = _root_mean_square(sent_codes)
@@ -123,11 +167,12 @@ class Codebook:
         their_shares = their_roots.clamp(min=0).square().clamp(max=len(codes))
         is_mixed = is_replaced | (has_arrived & (their_shares > _UNUSED))
         # A pull of 0 keeps this worker's code, 1 meets the neighbour's halfway, and 2 adopts it.
-        pull = (2 * their_shares / (own_shares + their_shares)).masked_fill(is_replaced, 2)
+        pull = (2 * weights * their_shares / own_shares.lerp(their_shares, weights)).masked_fill(is_replaced, 2)
         # The more the neighbour's code outweighs this one, the less of the local change since the snapshot is kept.
         mixed = codes.lerp(sent_codes, (pull - 1).clamp(min=0)) + pull / 2 * to_neighbor[:, :-1]
         mean_count = _mean(counts)
-        mixed_counts = (counts + (their_shares - own_shares) / 2 * mean_count).maximum(their_shares / 4 * mean_count)
+        mixed_counts = counts + weights * (their_shares - own_shares) * mean_count
+        mixed_counts = mixed_counts.maximum(weights * their_shares / 2 * mean_count)
         mixed = _normalize_if_cosine(self.layer, mixed)
         for tensor, values in zip(self.tensors, (mixed, mixed_counts, mixed * mixed_counts), strict=True):
             tensor.data.copy_(values.where(is_mixed, tensor.data.reshape(values.shape)).view(tensor.shape))
@@ -135,13 +180,15 @@ class Codebook:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that is needed to apply the increments in flight after resuming."""
-        return {"sent": self._sent, "vacant": self._vacant, "waits_for_start": self._waits_for_start}
+        swaps = [[swap.round, swap.weight, swap.start, swap.stop] for swap in self._swaps]
+        return {"swaps": swaps, "sent": self._sent, "vacant": self._vacant, "waits_for_start": self._waits_for_start}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore `state_dict`."""
         self._sent, self._waits_for_start = state["sent"].to(self.rows), state["waits_for_start"]
         self.rows.copy_(self._sent.flatten())
         self._vacant.copy_(state["vacant"])
+        self._swaps = [_Swap._make([*swap, self._sent]) for swap in state.get("swaps", [])]
 
 
 def start_together(codebooks: Collection[Codebook], collectives: Collectives) -> None:

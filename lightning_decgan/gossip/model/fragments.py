@@ -82,6 +82,11 @@ class Blocks:
                 if flat.data_ptr() != rows.data_ptr():  # `reshape` made a copy, as it does for a channels-last weight
                     rows.copy_(flat.view_as(rows))
 
+    def elements_in(self, span: Span, index: int) -> list[slice]:
+        """Return the elements of one tensor that lie in a span."""
+        pieces = self.pieces(span, torch.empty(span.blocks, 0, device="cpu"))
+        return [elements for tensor_index, elements, _ in pieces if tensor_index == index]
+
     def pieces(self, span: Span, values: Tensor) -> Iterator[tuple[int, slice, Tensor]]:
         """For each tensor in a span, yield its index, the slice of its elements, and its blocks of `values`, flat."""
         done = 0
