@@ -283,6 +283,8 @@ class Exchange:
             kept_points = sum(other.auto.has_point for other in self._links.values() if other.auto)
             link.auto.may_keep_point = kept_points < most_points(self._vector.size_bytes)
             link.auto.origin = self._origin
+        for codebook in self._vector.codebooks.values():
+            codebook.note_post(link)
         payload = link.message(number, point, Head(self._version, norm, stake))
         link.is_sent = self._messenger.post(link.neighbor, link.sent, payload)
 
@@ -304,6 +306,7 @@ class Exchange:
         tally.bytes_sent += link.message_bytes
         # The first difference is written straight to the increments, which saves two passes over memory.
         target = self.increments if tally.is_empty else self._scratch
+        span = link.auto.span if link.auto else None  # reading moves on to the next fragment
         distance = link.read_difference(head, arrived.payload, point, target, weight)
         reason = link.outliers.check((link.sent.norm, head.norm), distance)
         if reason is not None:
@@ -314,6 +317,11 @@ class Exchange:
         else:
             self._drift.see_swap(tally.step, link.neighbor, distance, link.sent.norm, self._vector.names, target)
             tally.distances.append(distance)
+            for name, codebook in self._vector.codebooks.items():
+                carried = [slice(0, len(codebook.rows))]
+                if link.auto and span:
+                    carried = link.auto.blocks.elements_in(span, self._vector.names.index(name))
+                codebook.note_swap(link, link.last, weight, carried, has_outer=self._outer is not None)
             if not tally.is_empty:
                 self.increments.add_(target)
             tally.is_empty = False
