@@ -148,8 +148,10 @@ class OwnSteps(Steps):
         epoch, _ = position
 
         def has_news() -> bool:
-            is_awaited = node.peers.collectives.awaited or self._early_ends.is_told(epoch)
-            return bool(is_awaited) or node.clock.furthest.position > position or self._welcomes.is_due
+            # Another idle worker may have got the record first, and may already wait in a collective after the batch.
+            is_in_batch = not node.peers.collectives.awaited.keys().isdisjoint(self._workers_to_follow())
+            is_awaited = is_in_batch or self._epochs.is_called or self._early_ends.is_told(epoch)
+            return is_awaited or node.clock.furthest.position > position or self._welcomes.is_due
 
         if not (was_furthest and self._workers_to_follow()):
             node.wait_for_stragglers(or_until=self._has_other_epochs)
