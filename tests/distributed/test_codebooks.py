@@ -5,12 +5,12 @@ from __future__ import annotations
 import io
 import os
 import time
+from collections import ChainMap
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 import torch
-import torch.distributed as dist
 from lightning.fabric import Fabric
 from lightning.pytorch import seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -20,6 +20,7 @@ from lightning_decgan import DecentralizedGossipStrategy, Node, OuterNesterov, P
 from tests.distributed.models import make_trainer
 from tests.distributed.quantizers import CENTRES, AsBuffers, AsParameters, Tokenizer, library, points, state_of
 from tests.distributed.workers import run_cases
+from tests.simulation import runners
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -53,9 +54,6 @@ def train(make, settings=None, steps=60, first_step=0, state=None, save_at=None,
             if node.progress >= first_step:
                 layer(points(64)[None])
             time.sleep(seconds[rank])
-            # A worker that has stalled would otherwise restart codes long after the others have ended.
-            if node.settings.pace == "own" and node.progress % 10 == 5:
-                dist.barrier()
             node.step()
             history.append(state_of(layer))
             if node.progress == save_at:
@@ -129,13 +127,14 @@ def found(tmp_path_factory):
     folder = tmp_path_factory.mktemp("codebooks")
     cases = {name: (train, restarting, settings) for name, settings in SETTINGS.items()}
     cases |= {name: (train, make, {}, 20) for name, make in LAYERS.items()}
-    cases |= {"own": (train, restarting, PACES["own pace"], 100, 0, None, None, (0.02, 0.02, 0.04, 0.08))}
     cases |= {"cosine": (train, cosine, {"compression": "int8"}, 10), "late": (train, AsBuffers, {}, 20, 5)}
     cases |= {"huge": (train, AsParameters, {"compression": "int8"}, 10), "resumed": (resume,)}
     cases |= {f"older, {name}": (resume_older, SETTINGS[name]) for name in ("default", "outer step")}
     cases |= {"Fabric": (count_collectives, {}), "synchronized": (count_collectives, {"sync_codebook": True})}
     cases |= {name: (fit, str(folder / name), settings) for name, settings in PACES.items()}
-    return run_cases(4, cases | {"fit resumed": (fit, str(folder / "equal pace"), {}, "epoch=1.ckpt")})
+    cases |= {"fit resumed": (fit, str(folder / "equal pace"), {}, "epoch=1.ckpt")}
+    timed = runners.run_workers(4, train, restarting, PACES["own pace"], 100, 0, None, None, (0.02, 0.02, 0.04, 0.08))
+    return ChainMap({"own": timed}, run_cases(4, cases))
 
 
 def last_codes(workers):

@@ -9,10 +9,10 @@ from torch.utils.data import DataLoader, Subset
 from lightning_decgan import DecentralizedGossipStrategy
 from tests.distributed.models import make_trainer
 from tests.distributed.test_own_pace import Line, data
-from tests.distributed.workers import run_workers
 from tests.peers.processes import die
+from tests.simulation.runners import run_workers
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 class Late(Line):
@@ -47,7 +47,7 @@ class LogsNothing(Line):
 
 def test_a_worker_that_skips_whole_epochs_runs_their_hooks_counts_their_steps_and_follows_their_schedule():
     settings = {"max_epochs": 100, "limit_train_batches": 3}
-    found = run_workers(2, fit, LogsNothing, ((0.02, 0.6), (4, 4), "epoch"), settings)
+    found = run_workers(2, fit, LogsNothing, ((0.02, 0.3), (4, 4), "epoch"), settings)
     (fast, _, _), (slow, _, epochs) = found
     assert len({epoch for epoch, *_ in slow}) < 50
     assert epochs == [*range(100)]
@@ -58,18 +58,18 @@ def test_a_worker_that_skips_whole_epochs_runs_their_hooks_counts_their_steps_an
 @pytest.mark.parametrize("cls", [Late, SplitByRank])
 def test_an_epoch_of_whoever_is_left_is_one_pass_through_the_data(cls):
     settings = {"max_epochs": 6, "use_distributed_sampler": cls is Late}
-    ((_, samples, _),) = run_workers(2, fit, cls, ((0.03, 0.03), (4, 16), "epoch"), settings, lost=[0])
+    ((_, samples, _),) = run_workers(2, fit, cls, ((0.03, 0.03), (4, 16), "epoch"), settings)
     assert sorted(sample for epoch, sample in samples if epoch == 5) == [*range(480)]
 
 
 def test_an_epoch_keeps_its_length_for_a_schedule_by_steps_when_the_data_is_split_anew():
     settings = {"max_epochs": 6, "use_distributed_sampler": False}
-    ((seen, samples, _),) = run_workers(2, fit, SplitByRank, ((0.03, 0.03), (8, 8), "one cycle"), settings, lost=[0])
+    ((seen, samples, _),) = run_workers(2, fit, SplitByRank, ((0.03, 0.03), (8, 8), "one cycle"), settings)
     assert seen[-1][:3] == (5, 29, 179)
     assert sorted(sample for epoch, sample in samples if epoch >= 4) == [*range(480)], "it goes on where it was"
 
 
 def test_a_late_worker_with_fewer_batches_keeps_the_length_that_a_schedule_by_steps_counts_on():
     settings = {"max_epochs": 6, "use_distributed_sampler": False}
-    ((seen, *_),) = run_workers(2, fit, SplitByRank, ((0.03, 0.03), (8, 16), "step"), settings, lost=[0])
+    ((seen, *_),) = run_workers(2, fit, SplitByRank, ((0.03, 0.03), (8, 16), "step"), settings)
     assert seen[-1][:3] == (5, 29, 179)

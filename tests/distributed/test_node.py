@@ -11,9 +11,7 @@ import torch
 from torch import nn
 
 from lightning_decgan import Node
-from tests.distributed.workers import run_cases
-
-pytestmark = pytest.mark.processes
+from tests.simulation.runners import run_cases
 
 
 def train(steps, state=None, save_at=None, seconds=(0.0, 0.0), **settings):

@@ -20,12 +20,11 @@ from torchmetrics import MeanMetric
 
 from lightning_decgan import DecentralizedGossipStrategy
 from tests.distributed.models import make_trainer
-from tests.distributed.workers import run_cases
-from tests.peers.processes import freeze
+from tests.simulation.runners import freeze, run_cases
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 SECONDS = (0.02, 0.04, 0.1)  # of a step, by rank: paces 1, 1/2 and 1/5
-FAR_APART = (0.02, 0.08, 0.3)  # where batches are counted: a busy machine adds up to 0.1 s to each step
+FAR_APART = (0.02, 0.08, 0.3)
 
 
 def data(samples=480):
@@ -268,8 +267,8 @@ def test_each_worker_trains_by_its_pace_and_steps_mean_the_same_everywhere(found
     assert_one_end(workers)
     assert workers[0]["steps"] == 100
     fast, half, slow = [len(its["seen"]) for its in workers][:: 1 if case == "steps" else -1]
-    assert slow < 0.8 * half
-    assert slow < 0.6 * fast
+    assert slow < 0.6 * half
+    assert half < 0.6 * fast
     for its in workers:
         assert [rate for *_, rate in its["seen"]] == pytest.approx([0.05 * 0.99**step for *_, step, _ in its["seen"]])
     assert workers[0]["weights"].tolist() == pytest.approx([1, 1, 1, 1, 0], abs=0.02)

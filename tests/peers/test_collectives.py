@@ -17,6 +17,7 @@ from torch.distributed._functional_collectives import all_reduce
 from lightning_decgan.peers import WorkerLost, averages
 from lightning_decgan.peers.backend import make_default_group
 from tests.peers.processes import cut, die, run
+from tests.simulation.runners import run_peers
 
 pytestmark = pytest.mark.processes
 both_ways = pytest.mark.parametrize("network", [False, True], ids=["one machine", "network"])
@@ -272,7 +273,7 @@ def _begin_a_session_slowly(peers):
 
 
 def test_a_call_waits_for_a_worker_that_is_just_beginning_the_next_fit():
-    assert run(2, _begin_a_session_slowly, seconds=60) == {0: {0: 0, 1: 1}, 1: {0: 0, 1: 1}}
+    assert run_peers(2, _begin_a_session_slowly) == {0: {0: 0, 1: 1}, 1: {0: 0, 1: 1}}
 
 
 def _notice_a_loss_late(peers):

@@ -18,6 +18,7 @@ from lightning_decgan.peers.mesh import Mesh
 from lightning_decgan.peers.objects import unpack
 from lightning_decgan.peers.transfer import CopyServer, fetch_copy
 from tests.peers.processes import die, run
+from tests.simulation.runners import run_peers
 
 pytestmark = pytest.mark.processes
 
@@ -51,7 +52,7 @@ def front_after_a_copy(peers):
 
 
 def test_a_newcomer_knows_how_far_the_run_has_come_while_its_copy_travelled():
-    assert run(2, front_after_a_copy, network=True)[1] == 40
+    assert run_peers(2, front_after_a_copy)[1] == 40
 
 
 @pytest.mark.parametrize("why_not", ["slow", "is_waiting"])
@@ -92,7 +93,8 @@ def serve_three_in_a_row(mesh, is_chain):
         if topic == "piece":
             answered.add(to.worker)
         if topic == "piece" and len(body):
-            may_send.wait()
+            while not may_send.is_set():
+                time.sleep(0.01)
             time.sleep(0.02)
         return send(to, topic, head, body, *lane)
 
@@ -137,17 +139,17 @@ def copy_to_three(peers, dies=None, is_equal=False):
 
 
 def test_newcomers_with_weights_of_their_own_pass_one_copy_on_to_each_other():
-    assert run(4, copy_to_three, network=True) == {0: (True, 2), 1: (True, 2), 2: (True, 2), 3: (True, 0)}
+    assert run_peers(4, copy_to_three) == {0: (True, 2), 1: (True, 2), 2: (True, 2), 3: (True, 0)}
 
 
 def test_a_newcomer_whose_chain_breaks_gets_a_copy_from_the_source():
-    found = run(4, copy_to_three, 2, network=True)
+    found = run_peers(4, copy_to_three, 2)
     assert found.pop(1)[0]  # how much it has passed on depends on when it notices the death
     assert found == {0: (True, 4), 3: (True, 0)}
 
 
 def test_newcomers_that_have_the_weights_already_copy_nothing():
-    assert run(4, copy_to_three, None, True, network=True) == dict.fromkeys(range(4), (True, 0))
+    assert run_peers(4, copy_to_three, None, True) == dict.fromkeys(range(4), (True, 0))
 
 
 def start_from_first(peers, is_equal):

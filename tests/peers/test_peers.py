@@ -23,6 +23,8 @@ from lightning_decgan.peers.place import Place
 from lightning_decgan.peers.security import Key
 from tests.distributed.workers import free_port
 from tests.peers.processes import CLOSED_PORTS, KEY, cut, die, freeze, run
+from tests.simulation import runners
+from tests.simulation.runners import run_peers
 
 pytestmark = pytest.mark.processes
 both_ways = pytest.mark.parametrize("network", [False, True], ids=["one machine", "network"])
@@ -168,7 +170,7 @@ def test_nobody_waits_for_a_message_that_its_receiver_did_not_live_to_read(netwo
     assert run(2, _die_while_receiving, network=network) == {0: None}
 
 
-def _freeze_one(peers, seconds, then):
+def _freeze_one(peers, seconds, then, freeze=freeze):
     peers.collectives.outlive_losses = True
     who_is_there(peers)
     if peers.mesh.worker == 0:
@@ -192,7 +194,7 @@ def test_a_worker_frozen_for_long_is_given_up_and_learns_it(then):
 
 
 def test_a_worker_frozen_for_less_than_the_deadline_stays():
-    assert run(3, _freeze_one, 1.5, 0.2) == {worker: [0, 1, 2] for worker in range(3)}
+    assert run_peers(3, _freeze_one, 8.0, 0.2, runners.freeze) == {worker: [0, 1, 2] for worker in range(3)}
 
 
 def _be_late(peers):
@@ -201,7 +203,7 @@ def _be_late(peers):
 
 
 def test_a_worker_that_is_only_late_is_waited_for():
-    assert run(3, _be_late, network=True, timeout=3.0) == {worker: [0, 1, 2] for worker in range(3)}
+    assert run_peers(3, _be_late, timeout=3.0) == {worker: [0, 1, 2] for worker in range(3)}
 
 
 def _compute_without_answering(peers):
@@ -227,11 +229,10 @@ def _come_too_late(peers, is_open):
         return str(error)
 
 
-@pytest.mark.slow
 def test_who_answers_but_does_not_come_is_an_error_and_is_given_up_where_others_can_join():
-    answers = run(3, _come_too_late, False)
+    answers = run_peers(3, _come_too_late, False)
     assert all("for workers [0] in a test; they are alive" in answers[worker] for worker in (1, 2))
-    answers = run(3, _come_too_late, True)
+    answers = run_peers(3, _come_too_late, True)
     assert "the others have waited too long for it" in answers.pop(0)
     assert answers == {1: [1, 2], 2: [1, 2]}
 
@@ -272,7 +273,7 @@ def _lose_the_only_way(peers):
 
 
 def test_two_who_reached_each_other_by_way_of_a_lost_worker_go_on_alone():
-    assert run(3, _lose_the_only_way, network=True, apart=(1, 2), timeout=3.0) == {1: [1], 2: [2]}
+    assert run_peers(3, _lose_the_only_way, apart=(1, 2), timeout=3.0) == {1: [1], 2: [2]}
 
 
 def _resign_together(peers):
@@ -284,7 +285,7 @@ def _resign_together(peers):
 
 
 def test_two_that_leave_at_the_same_moment_do_not_wait_for_each_other():
-    assert run(2, _resign_together, seconds=30.0) == {0: None, 1: None}
+    assert run_peers(2, _resign_together) == {0: None, 1: None}
 
 
 def _fail(peers):
@@ -301,7 +302,7 @@ def _fail(peers):
 
 def test_an_error_in_one_workers_code_reaches_all():
     expected = "worker 1 has failed:\n\nTraceback ...\nZeroDivisionError: division by zero"
-    assert run(3, _fail) == {0: expected, 1: "told", 2: expected}
+    assert run_peers(3, _fail) == {0: expected, 1: "told", 2: expected}
 
 
 def test_a_mesh_that_is_closed_leaves_no_thread_and_no_socket():
@@ -366,7 +367,7 @@ def _handle_badly(peers):
 
 
 def test_an_error_in_a_handler_is_raised_in_the_training_and_breaks_no_link():
-    assert run(2, _handle_badly) == {0: TypeError, 1: (True, 0)}
+    assert run_peers(2, _handle_badly) == {0: TypeError, 1: (True, 0)}
 
 
 def test_a_full_run_refuses_a_newcomer_and_says_how_many_it_may_have(monkeypatch):

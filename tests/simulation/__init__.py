@@ -6,5 +6,7 @@ provides is replaced, and the proof of the key:
 kernel.py    the clock, processes and threads
 network.py   TCP connections between machines
 lab.py       puts the package on those two, and starts workers as `decgan run` or torchrun would
+runners.py   runs a test, or the workers of a test, in such a lab
+climbers.py  programs whose weights show how much training they hold
 storm.py     draws sleeps, splits, deaths, joins, stops and speeds, and checks what must hold in spite of them
 """

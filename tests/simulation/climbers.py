@@ -90,7 +90,7 @@ class Slope(LightningModule):
 
 
 def together(lab, *seconds, **program):
-    """Start machines whose steps take these times, one after the other, and return when all have trained for a while."""
+    """Start machines whose steps take these times, one after the other, and return when all have trained a little."""
     climbers = []
     for its_seconds in seconds:
         climbers.append(Climber(lab, seconds=its_seconds, **program))

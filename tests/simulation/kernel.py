@@ -1,4 +1,4 @@
-"""A virtual clock with processes and threads. One thread runs at a time, and time passes only while all of them wait."""
+"""A virtual clock with processes and threads. One thread runs at a time, and time passes only while all wait."""
 
 import asyncio
 import heapq

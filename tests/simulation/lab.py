@@ -1,26 +1,25 @@
 """Puts the package on the virtual clock and network, and starts its workers there.
 
-A `Lab` changes its process for good. So `simulate` gives each one a process of its own.
+A `Lab` changes its process for good. So `runners.py` gives each one a process of its own.
 """
 
 import asyncio
 import functools
-import gc
-import inspect
+import io
 import logging
 import os
-import pickle
 import random
 import secrets
+import signal
 import socket
 import sys
-import tempfile
 import threading
 import time
 import traceback
 import warnings
 from collections import OrderedDict
 from concurrent import futures
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -28,14 +27,14 @@ from types import SimpleNamespace
 import torch
 import torch._dynamo  # every optimizer imports this, so let it happen before the processes are forked
 from lightning.pytorch.trainer import call
+from lightning.pytorch.trainer.connectors import checkpoint_connector
 from lightning.pytorch.utilities import rank_zero_only
 from torch.distributed import distributed_c10d as c10d
 
 from lightning_decgan import invitation
 from lightning_decgan.gossip.run import clock
-from lightning_decgan.peers import backend, dial, meeting, mesh, open_run, place, security
+from lightning_decgan.peers import backend, dial, meeting, mesh, open_run, place, security, transfer
 from lightning_decgan.strategy import gossip_strategy, launcher  # noqa: F401  # its modules must be there to be changed
-from tests.distributed import workers as real
 from tests.simulation import kernel
 from tests.simulation.network import Network
 
@@ -98,7 +97,7 @@ class Lab:
     # ---- for tests ----
 
     def run(self, program, machine=None, join=None):
-        """Start a worker as `decgan run` does, by default on a new machine. It begins a run, or joins that at `join`."""
+        """Start a worker as `decgan run` does, by default on a new machine. It begins a run, or joins at `join`."""
         machine = machine or self.network.add()
         file = self.folder / str(len(self.workers)) / "invitations"
         file.parent.mkdir()
@@ -162,6 +161,16 @@ class Lab:
         def address():
             return system.process.machine.address
 
+        def kill(pid, number):
+            assert (pid, number) == (os.getpid(), signal.SIGKILL)
+            system.process.kill()
+            kernel.sleep(None)
+
+        def save(content, file):
+            """Keep `file` from waiting inside torch's C++ code, where pybind11 allows no switch of greenlets."""
+            torch.save(content, whole := io.BytesIO())
+            file.write(whole.getvalue())
+
         async def prove(reader, writer, kind, key):
             writer.write(bytes([kind]))
             await reader.readexactly(1)
@@ -171,10 +180,11 @@ class Lab:
             return security.Key(*kind)
 
         time.perf_counter = time.monotonic = system.clock
-        time.sleep, time.thread_time = kernel.sleep, float
+        time.sleep, time.thread_time, os.kill = kernel.sleep, float, kill
         os.getpid = partial(int, 1 << 30)  # it is sent, and the length of a message decides when the message arrives
         os.chdir(self.folder)
         secrets.randbits, secrets.token_bytes = system.random.getrandbits, system.random.randbytes
+        transfer.torch = SimpleNamespace(save=save)
         clock.random = SimpleNamespace(Random=lambda: system.random)
         asyncio.SelectorEventLoop = kernel.EventLoop
         asyncio.open_connection, asyncio.start_server = network.open_connection, network.start_server
@@ -203,7 +213,7 @@ class Lab:
         def separate(owner, names, make=None):
             for name in names.split():
                 self.kernel.variables.append((partial(getattr, owner, name), partial(setattr, owner, name)))
-                self.initial_values.append(make or (lambda value=getattr(owner, name): value))
+                self.initial_values.append(make or partial(lambda value: value, getattr(owner, name)))
 
         for name in ("RANK", "GROUP_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID"):
             os.environ.pop(name, None)
@@ -217,86 +227,10 @@ class Lab:
         separate(c10d, "_pickler _unpickler _group_count")
         separate(c10d, "_world", c10d._World)
         separate(c10d, "_pg_map _pg_names _pg_group_ranks _pg_backend_config _tags_to_pg _pg_to_tag", dict)
+        checkpoint_connector.pl_legacy_patch = nullcontext  # it holds a global lock while workers wait for each other
         c10d._register_process_group = lambda name, group: None
         hooks = "_global_optimizer_pre_hooks _global_optimizer_post_hooks"
         separate(sys.modules["torch.optim.optimizer"], hooks, OrderedDict)
         generator = torch.default_generator
         self.kernel.variables.append((generator.get_state, generator.set_state))
         self.initial_values.append(lambda: torch.Generator().manual_seed(self.random.getrandbits(32)).get_state())
-
-
-def play(scenario, *arguments, seed=0):
-    """Run `scenario(lab, *arguments)` in a fork of this process; return its result, its error as text, and its story."""
-    gc.freeze()  # or the child's collector would touch, and so copy, every page
-    with tempfile.TemporaryDirectory() as folder:
-        outcome = Path(folder, "outcome")
-        if (child := os.fork()) == 0:
-            try:
-                lab, result, error = Lab(seed, folder), None, ""
-                try:
-                    result = scenario(lab, *arguments)
-                except BaseException:
-                    error = traceback.format_exc()
-                outcome.write_bytes(pickle.dumps((result, error, "\n".join(lab.story))))
-            except BaseException:
-                traceback.print_exc()
-            finally:
-                os._exit(0)
-        os.waitpid(child, 0)
-        return pickle.loads(outcome.read_bytes())
-
-
-@functools.cache
-def _parent():
-    """Return a process from which to fork. pytest's own will not do, as it has threads and the state of other tests."""
-    return real.CONTEXT.Pool(1, torch.set_num_threads, (1,))
-
-
-def _play_pickled(*arguments, seed):
-    return pickle.dumps(play(*arguments, seed=seed))  # a pool would send tensors through shared memory
-
-
-def simulate(scenario, *arguments, seed=0):
-    """Return what `scenario(lab, *arguments)` returns. If it raises an error, fail with the story of the run."""
-    result, error, story = pickle.loads(_parent().apply(_play_pickled, (scenario, *arguments), {"seed": seed}))
-    assert not error, f"{story}\n\n{error}"
-    return result
-
-
-def _on_one_machine(lab, count, function, arguments):
-    workers = lab.torchrun(partial(function, *arguments), [lab.network.add()] * count)
-    lab.finish(3600.0)
-    assert not any(worker.error for worker in workers)
-    return [worker.result for worker in workers]
-
-
-def run_workers(count, function, *arguments):
-    """Do what `tests.distributed.workers.run_workers` does, in virtual time."""
-    return simulate(_on_one_machine, count, function, arguments)
-
-
-def run_cases(count, cases):
-    """Do what `tests.distributed.workers.run_cases` does, in virtual time."""
-    return real.Outcomes(run_workers(count, real.go_through, dict(cases)))
-
-
-def freeze(seconds):
-    """Stop the calling worker for a time, as SIGSTOP does."""
-    kernel.getcurrent().process.freeze(seconds)
-    kernel.sleep(0.0)
-
-
-def simulated(test):
-    """Run a test in a `Lab`, which it gets as its first argument. Its other arguments come from pytest."""
-
-    @functools.wraps(test)
-    def in_a_lab(**arguments):
-        simulate(_run_test, in_a_lab, arguments)
-
-    _, *parameters = inspect.signature(test).parameters.values()
-    in_a_lab.__signature__ = inspect.Signature(parameters)
-    return in_a_lab
-
-
-def _run_test(lab, test, arguments):
-    test.__wrapped__(lab, **arguments)

@@ -1,4 +1,4 @@
-"""TCP on the virtual clock, as asyncio's streams show it: uplinks, latency, routers, and paths that drop all packets."""
+"""TCP on the virtual clock, as asyncio's streams show it: uplinks, latency, routers, and paths that drop packets."""
 
 import asyncio
 import errno
@@ -71,6 +71,8 @@ class Network:
     async def open_connection(self, address, port, **_):
         process = self.kernel.process
         here = process.machine
+        if address not in ("127.0.0.1", *self.machines):
+            raise OSError(errno.EHOSTUNREACH, "No route to host")
         there = here if address == "127.0.0.1" else self.machines[address]
         while self.is_cut(here, there) or (there.is_behind_router and there is not here):
             await asyncio.sleep(1.0)

@@ -26,7 +26,7 @@ import torch
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
 from lightning_decgan.peers import RunEnded
 from tests.simulation.climbers import Climber
-from tests.simulation.lab import play
+from tests.simulation.runners import play
 
 STEPS, STEP_SECONDS = 64, 0.5  # of the fastest kind of machine
 SLOWER = (1, 1, 1, 1.5, 2, 4)

@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from lightning_decgan.peers import RunEnded
+from lightning_decgan.peers import GivenUp, RunEnded
 from tests.simulation.climbers import Climber, together
-from tests.simulation.lab import simulated
+from tests.simulation.runners import simulated
 
 WITH_A_TRAINER = pytest.param(50, marks=pytest.mark.slow)
 
@@ -89,6 +89,17 @@ def test_a_worker_that_wakes_after_the_end_is_told(lab, who, is_offline):
     sleeper.worker.freeze(60)
     lab.finish()
     assert isinstance(sleeper.worker.error, RunEnded) or sleeper.worker.said("may have finished the training")
+
+
+@pytest.mark.parametrize("is_offline", [True, False])
+@simulated
+def test_a_worker_of_torchrun_that_wakes_after_the_end_is_told(lab, is_offline):
+    sleeper, _ = lab.torchrun(lambda: Climber(lab, 20).train(), [lab.network.add(), lab.network.add()])
+    lab.wait(2)
+    lab.network.cut([sleeper.machine], 100 * is_offline)
+    sleeper.freeze(100)
+    lab.finish()
+    assert isinstance(sleeper.error, GivenUp) or sleeper.said("may have finished the training")
 
 
 @pytest.mark.parametrize("epoch_samples", [0, 50])

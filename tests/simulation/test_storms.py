@@ -3,7 +3,7 @@
 import pytest
 
 from lightning_decgan.peers.members import Trained
-from tests.simulation.lab import simulate
+from tests.simulation.runners import simulate
 from tests.simulation.storm import storm
 
 HAVE_FOUND_FAULTS = (7, 11)
@@ -29,6 +29,6 @@ def test_a_wrong_rule_for_parts_that_meet_fails_twice_in_the_same_way():
     stories = set()
     for _ in range(2):
         with pytest.raises(AssertionError, match="for one that had trained less") as failure:
-            simulate(storm_in_which_the_oldest_worker_wins, OLD, seed=OLD)
+            simulate(storm_in_which_the_oldest_worker_wins, 18, seed=18)
         stories.add(str(failure.value))
     assert len(stories) == 1

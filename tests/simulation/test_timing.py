@@ -1,12 +1,13 @@
 """What depends on how long things take: timeouts, thin lines, and warnings that come after a while."""
 
 import itertools
+import os
 
 import pytest
 import torch
 
 from tests.simulation.climbers import Climber, together
-from tests.simulation.lab import simulate, simulated
+from tests.simulation.runners import simulate, simulated
 
 
 @pytest.mark.parametrize("who", [0, 1])
@@ -75,11 +76,11 @@ def train_in_rounds(lab):
     """Three workers with different gradients, whose speeds and pauses the lab's seed chooses."""
     settings = {"compression": "int8"}
     climbers = [Climber(lab, 20, lab.random.uniform(0.1, 0.5), slope=slope, settings=settings) for slope in (1, 2, 6)]
-    waiting = iter(climbers)
-    workers = lab.torchrun(lambda: next(waiting).train(), [lab.network.add() for _ in climbers])
+    workers = lab.torchrun(lambda: climbers[int(os.environ["RANK"])].train(), [lab.network.add() for _ in climbers])
     lab.wait(3)
     lab.random.choice(workers).freeze(5)
     lab.finish()
+    assert all(worker.has_succeeded for worker in workers)
     return [[batch.height for batch in climber.batches] for climber in climbers], climbers[0].height
 
 
@@ -88,3 +89,24 @@ def test_a_run_with_rounds_keeps_the_mean_and_is_the_same_bit_for_bit_whatever_t
     assert simulate(train_in_rounds, seed=2) == (heights, last)
     means = torch.tensor(heights, dtype=torch.float64).mean(0)
     assert [*means.tolist(), last] == pytest.approx([3 * step for step in range(21)], abs=1e-10)
+
+
+@pytest.mark.parametrize(
+    ("mbits", "compression", "shrinks"),
+    [((1000, 1000), None, False), ((13, 13), "exact", False), ((13, 13), None, True), ((1000, 13), None, True)],
+    ids=["wide", "exact is asked for", "thin", "narrowing"],
+)
+@simulated
+def test_messages_shrink_only_where_they_do_not_fit_and_one_line_says_so(lab, mbits, compression, shrinks):
+    climbers = [Climber(lab, 16, 0.1, 125_000, slope, settings={"compression": compression}) for slope in (0, 2)]
+    machines = [lab.network.add(mbit=mbits[0], latency_seconds=0.001) for _ in climbers]
+    workers = lab.torchrun(lambda: climbers[int(os.environ["RANK"])].train(), machines)
+    lab.until(lambda: len(climbers[0].batches) > 3)
+    assert (climbers[0].node.gossiper.totals.bytes_sent < 1_000_000) == (shrinks and mbits[0] == 13)
+    machines[0].mbit = machines[1].mbit = mbits[1]
+    lab.finish()
+    assert [len(worker.said("compressed from now on (compression='auto')")) for worker in workers] == [shrinks, 0]
+    for climber in climbers:
+        sent_bytes = climber.node.gossiper.last_report.bytes_sent
+        assert sent_bytes < 300_000 if shrinks else sent_bytes == 1_000_000
+        assert climber.height == pytest.approx(16), "the change has left the mean alone"

@@ -344,6 +344,19 @@ def test_a_worker_may_find_itself_behind_between_a_snapshot_and_its_message() ->
     assert exchange.has_open_swaps
 
 
+def test_exact_fragments_have_made_a_pass_only_when_every_block_has_had_its_turn() -> None:
+    vector = FlatVector([("x", torch.ones(8 * 1024 * 256))])
+    codec, snapshot, passes = Auto().codec(vector, (0, 1), 0, 0), vector.new_buffer(), []
+    codec.follow(Line(1e12, 0.0, 0.1), blocks=1024)
+    for number in range(9):  # the first message is tiny
+        vector.write(snapshot)
+        codec.encode(number, snapshot, message := torch.zeros(codec.message_bytes, dtype=torch.uint8))
+        codec.decode(number, message, message, snapshot)
+        passes.append(codec.passes)
+    assert codec.size == (1024, 32)
+    assert passes == pytest.approx([number / 8 for number in range(9)], abs=0.01)
+
+
 def test_a_worker_with_many_neighbours_keeps_few_public_points_and_all_still_agree(monkeypatch) -> None:
     monkeypatch.setattr("lightning_decgan.gossip.exchange.rounds.most_points", lambda _: 2)
     workers = Workers(5, "complete")
