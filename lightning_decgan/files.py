@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import functools
+import hashlib
 import json
 import os
+import re
+import socket
 import sys
+import time
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+# The name of a temporary file has its writer's machine and process ID. Earlier releases left these out.
+_UNFINISHED = re.compile(r"\.unfinished\.(?:(?P<machine>[0-9a-f]{8})-(?P<pid>[0-9]{1,9})-)?[0-9a-f]{32}")
+_ABANDONED_SECONDS = 86_400.0
 
 
 def cache_folder(kind: str) -> Path:
@@ -30,11 +39,57 @@ def flush_to_disk(path: str | os.PathLike[str]) -> None:
         os.fsync(file.fileno())
 
 
+def stamp_of(path: str) -> list[int]:
+    """Return a file's size and time, which show whether two machines see the same file; empty if there is none."""
+    try:
+        status = os.stat(os.path.expanduser(path))
+    except OSError:
+        return []
+    return [status.st_size, status.st_mtime_ns]
+
+
+def remove_unfinished(folder: Path) -> None:
+    """Remove the temporary files of `replaced` that killed processes have left in a folder.
+
+    A file from another machine may still be in use, so it stays until it has not changed for a day.
+    """
+    with suppress(OSError):
+        for found in filter(None, map(_UNFINISHED.fullmatch, os.listdir(folder))):
+            with suppress(OSError):  # another process may have renamed or removed it
+                file = folder / found.string
+                is_orphan = found["machine"] == _machine() and _has_ended(int(found["pid"]))
+                if is_orphan or time.time() - file.stat().st_mtime > _ABANDONED_SECONDS:
+                    file.unlink()
+
+
+_remove_unfinished_once = functools.lru_cache(remove_unfinished)  # a folder may get thousands of pictures
+
+
+def _machine() -> str:
+    """Return a token that is the same for processes that know each other by their IDs, which containers do not."""
+    namespace = ""
+    with suppress(OSError):
+        namespace = os.readlink("/proc/self/ns/pid")
+    return hashlib.sha256(repr((socket.gethostname(), namespace)).encode()).hexdigest()[:8]
+
+
+def _has_ended(pid: int) -> bool:
+    if sys.platform == "win32":
+        return False  # signal 0 is Ctrl-C there
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return isinstance(error, ProcessLookupError)
+    return False
+
+
 @contextmanager
 def replaced(target: Path, flush: bool = True) -> Iterator[Path]:
     """A temporary file beside this one, whose place it takes at the end of the block."""
     target.parent.mkdir(parents=True, exist_ok=True)
-    temporary = target.with_name(f".unfinished.{uuid.uuid4().hex}")  # torch.save wants a name before the last dot
+    _remove_unfinished_once(target.parent)
+    # torch.save wants a name before the last dot.
+    temporary = target.with_name(f".unfinished.{_machine()}-{os.getpid()}-{uuid.uuid4().hex}")
     try:
         yield temporary
         if flush:  # else a power cut could leave an empty file under the new name

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import ipaddress
 import json
 import math
 import os
@@ -16,13 +17,14 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer, number, usable_cores
 from lightning_decgan.cli.misplaced import check_flags
+from lightning_decgan.files import remove_unfinished
 from lightning_decgan.invitation import (
     BAD_INPUT,
     CONNECTED,
@@ -43,6 +45,7 @@ from lightning_decgan.invitation import (
     is_here,
     listen_to_all,
 )
+from lightning_decgan.journal import Journal
 
 _LOOK_SECONDS = 0.2
 _CALL_SECONDS = 4.0  # that one call waits for an answer
@@ -126,6 +129,9 @@ def main(argv: Sequence[str]) -> int:
     variables = {"DECGAN_OPTIONS": json.dumps(options), "DECGAN_BEGAN": str(time.time())}
     if not arguments.workers:  # a script that lists its GPUs may need fewer
         variables["DECGAN_WORKER_PER_GPU"] = "1"
+    has_port = not arguments.join or _reserve(run.port) is not None  # else another `decgan run` was here first
+    if not has_port:
+        variables["DECGAN_PORT_IS_TAKEN"] = "1"
     # A sweep of `decgan train` may find all its runs done.
     must_connect = arguments.script != "train" and not {"-h", "--help"} & {*arguments.arguments}
     with tempfile.TemporaryDirectory(prefix="decgan-run-") as folder:
@@ -148,13 +154,59 @@ def main(argv: Sequence[str]) -> int:
         if not begins_here and address != run.address:
             # Workers take seconds to import torch before they can call, so a wrong address is found sooner here.
             threading.Thread(target=crew.look_for, args=(run, arguments.wait), daemon=True).start()
-        elif not arguments.join or _free_port(run.port) == run.port:  # else another `decgan run` was here first
+        elif has_port:
             crew.hold(run.port)
+            crew.watch_address = _AddressWatch(run, line).look
         if arguments.join and not file.with_name(STARTING).exists():
             file.with_name(JOINS).touch()
         for place in range(workers):
             crew.start(place, others if place else first, may_begin=not place)
-        return crew.wait(must_connect)
+        code = crew.wait(must_connect)
+        if arguments.script != "train" or code:  # at its end, `decgan train` names its files itself
+            _name_checkpoint(Journal(file.parent), arguments.script, has_finished=code in (0, WORKERS_LOST))
+        return code
+
+
+def _say(text: str) -> None:
+    with suppress(OSError):  # the terminal may be gone, or `tee`
+        print(f"decgan run: {text}", file=sys.stderr, flush=True)
+
+
+def _name_checkpoint(journal: Journal, script: str, has_finished: bool) -> None:
+    """Say where this machine's model is and, if the training has not finished, how to resume it."""
+    if (newest := journal.newest()) is None:
+        return
+    _say(f"this machine's newest checkpoint is {newest.path} (step {newest.step})")
+    if not has_finished and (saved := journal.newest(to_resume=True)):
+        how = f"trainer.fit(..., ckpt_path={saved.path!r})"
+        if script == "train":
+            how = f"decgan run train resume={shlex.quote(saved.path)}"
+        _say(f"if no other machine trains on, resume with: {how}")
+
+
+class _AddressWatch:
+    """Prints the new command for joining when this machine loses the IP address that the others call."""
+
+    def __init__(self, run: Invitation, line: str) -> None:
+        self._run, self._line = run, line
+        self._address = ""  # stays empty for a host name, and for the address of a router or a tunnel
+        with suppress(ValueError):
+            if is_here(str(ipaddress.ip_address(run.address))):
+                self._address = run.address
+
+    def look(self) -> None:
+        """Check whether the address has changed since the last call."""
+        if not self._address:
+            return
+        address = next(filter(is_here, (self._run.address, self._address)), None) or own_address()
+        if address in (self._address, "127.0.0.1"):  # without any network, there is nothing to type yet
+            return
+        invitation = shlex.quote(printed(replace(self._run, address=address)))
+        _say(
+            f"this machine's address has changed from {self._address} to {address}. Leave this command running. On each"
+            f" machine that has lost the run, press Ctrl-C and type:\n  decgan run --join {invitation} {self._line}"
+        )
+        self._address = address
 
 
 def hide_key(run: Invitation) -> None:
@@ -175,7 +227,7 @@ def invite(address: str | None, port: int) -> Invitation:
     key = os.environ.get("DECGAN_KEY") or secrets.token_urlsafe(12)
     if not key.isprintable() or " " in key:
         raise UsageError("DECGAN_KEY must be a word without spaces, because it becomes a part of the line to join by")
-    if (found := _free_port(port)) != port:
+    if (found := _reserve(port) or _reserve(0) or port) != port:
         why = "is taken" if port > 1023 else "is taken, or only root may use it"
         print(f"port {port} {why}: port {found} is used, and must be open to the others", file=sys.stderr, flush=True)
     return Invitation(address or own_address(), found, key)
@@ -198,17 +250,22 @@ def own_address() -> str:
     return "127.0.0.1"
 
 
-def _free_port(port: int) -> int:
-    """This port, or another one if somebody has it."""
-    for wanted in (port, 0):
-        with suppress(OSError), listen_to_all(wanted) as stream:
-            found = int(stream.getsockname()[1])
-            if sys.platform == "linux":  # it takes seconds until a worker listens there: this keeps other runs away
-                name = socket.socket(socket.AF_UNIX)
-                name.bind(f"\0decgan port {found}")
-                _reserved.append(name)
-            return found
-    return port
+def _reserve(port: int) -> int | None:
+    """Reserve a port, or any port for 0, for this command's first worker. Return it, or None if somebody has it."""
+    with suppress(OSError), ExitStack() as undo:
+        if not port:
+            with listen_to_all(0) as stream:
+                port = stream.getsockname()[1]
+        # On Linux a name keeps other commands away while no worker listens. It is taken before the port is tried,
+        # because even that brief try could take the port from the worker of the command that has reserved it.
+        names = [undo.enter_context(socket.socket(socket.AF_UNIX))] if sys.platform == "linux" else []
+        for name in names:
+            name.bind(f"\0decgan port {port}")
+        listen_to_all(port).close()
+        _reserved.extend(names)
+        undo.pop_all()
+        return port
+    return None
 
 
 _reserved: list[socket.socket] = []  # until this process ends
@@ -242,12 +299,15 @@ class _Crew:
         self._workers, self._address = workers, address
         self._processes: dict[int, subprocess.Popen] = {}
         self._deaths: list[float] = []  # of the last day, after which a worker was started again
-        self._stop_signal, self._kill_at = 0, math.inf
+        self._journal = Journal(file.parent)
+        self._signals: list[int] = []  # those that ask this command to end
+        self._kill_at = math.inf  # finite once the workers were asked to leave
+        self.watch_address: Callable[[], None] = lambda: None
         self._held: socket.socket | None = None
         self._not_found = ""  # why the run could not be reached
         for each in filter(None, (signal.SIGINT, signal.SIGTERM, getattr(signal, "SIGUSR1", None), _HANGUP)):
             if each != _HANGUP or signal.getsignal(each) != signal.SIG_IGN:  # as `nohup` leaves it
-                signal.signal(each, self._leave)
+                signal.signal(each, self._note_signal)
 
     def hold(self, port: int) -> None:
         """Listen until a worker can: machines that are started at the same moment see that the run will come."""
@@ -288,7 +348,7 @@ class _Crew:
             "RANK": str(place),  # a worker keeps these two up to date once it has connected
             "WORLD_SIZE": str(self._workers),
         }
-        # Not in this process group: Ctrl-C in the terminal comes through `_leave`, once.
+        # Not in this process group: Ctrl-C in the terminal comes through `_follow_signals`, once.
         on_windows = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
         self._processes[place] = subprocess.Popen(  # noqa: S603  # the script is what this program is for
             self._command, env=environment, start_new_session=True, creationflags=on_windows
@@ -299,6 +359,8 @@ class _Crew:
         code, has_ended_well = 0, False
         while self._processes:
             time.sleep(_LOOK_SECONDS)
+            self._follow_signals()
+            self.watch_address()
             if self._held is not None and not self._file.with_name(STARTING).exists():
                 self._held.close()
             if self._not_found:
@@ -312,14 +374,19 @@ class _Crew:
                 if process.poll() is None:
                     continue
                 del self._processes[place]
+                for folder in self._journal.checkpoint_folders():
+                    remove_unfinished(Path(folder))
+                if self._journal.is_given_up:  # a worker that has joined this one would train from the start
+                    code, self._kill_at = BAD_INPUT, -math.inf
+                    continue
                 if self._is_surplus(place):
                     continue
                 has_connected = self._file.with_name(CONNECTED.format(place=place)).exists()
-                if must_connect and not has_connected and not process.returncode and not self._stop_signal:
+                if must_connect and not has_connected and not process.returncode and not self._signals:
                     print(f"decgan run: worker {place} of this machine {_NEVER_CONNECTED}", file=sys.stderr, flush=True)
                     process.returncode = BAD_INPUT
                 has_ended_well |= process.returncode in (0, WORKERS_LOST)
-                if not process.returncode or self._stop_signal:
+                if not process.returncode or self._signals:
                     continue
                 how = f"worker {place} of this machine ended with exit code {process.returncode}"
                 is_final = process.returncode in (BAD_INPUT, WORKERS_LOST) or self._over.exists()
@@ -342,8 +409,8 @@ class _Crew:
                         self._over.touch()
         if self._held is not None:
             self._held.close()
-        if self._stop_signal:
-            return 128 + self._stop_signal
+        if self._signals:
+            return 128 + self._signals[0]
         return WORKERS_LOST if code and has_ended_well and self._over.exists() else code
 
     def _is_surplus(self, place: int) -> bool:
@@ -362,18 +429,17 @@ class _Crew:
         with suppress(OSError):  # after the first batch there is no such file
             os.truncate(self._file.with_name(TOGETHER), len(self._processes))
 
-    def _leave(self, number: int, _: object) -> None:
-        """Let the workers say goodbye: the others go on."""
-        if number == _HANGUP:
-            signal.signal(number, signal.SIG_IGN)  # a shell that ends sends it twice
-            if self._stop_signal:
-                return  # closing the terminal after Ctrl-C does not ask for the end at once
-        if self._stop_signal:
+    def _note_signal(self, number: int, _: object) -> None:
+        """Only record the signal: a handler may interrupt the start of a worker, a `print`, or another handler."""
+        self._signals.append(number)
+
+    def _follow_signals(self) -> None:
+        """At the first signal, let the workers save and say goodbye. At the second, kill them."""
+        # A shell that ends sends SIGHUP twice, and closing the terminal after Ctrl-C does not ask for the end at once.
+        if any(number != _HANGUP for number in self._signals[1:]):
+            self._kill_at = -math.inf
+        elif self._signals and self._kill_at == math.inf:
+            self._kill_at = time.perf_counter() + _GRACE_SECONDS
             for process in self._processes.values():
-                process.kill()
-            return
-        self._stop_signal, self._kill_at = number, time.perf_counter() + _GRACE_SECONDS
-        for process in self._processes.values():
-            process.send_signal(signal.SIGTERM)
-        with suppress(OSError):  # the terminal may be gone, or `tee`
-            print("decgan run: leaving; once more to end at once", file=sys.stderr, flush=True)
+                process.send_signal(signal.SIGTERM)
+            _say("leaving; once more to end at once, without saving")

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 
 from lightning_decgan.invitation import GUIDE, Invitation, is_private
-from lightning_decgan.peers.members import Row
+from lightning_decgan.peers.members import Row, State
 from lightning_decgan.peers.place import Address
 
 _log = logging.getLogger("lightning_decgan")
@@ -23,6 +23,7 @@ class Entrance:
         self._address = address
         self._row: Row | None = None  # the row of the worker that listens at the address
         self._is_closed = False  # whether that worker is gone, and no other one can be reached
+        self._guests: set[int] = set()  # the names of the active workers on other machines
 
     def follow(self, own: Row, active: Sequence[Row], known: Sequence[Row]) -> None:
         """Log when the address for joining changes, or when no worker can be reached any more.
@@ -40,6 +41,17 @@ class Entrance:
                 who = "machines of the same network" if is_private(invitation.address) else "others"
                 _log.warning("%s can join from now on by: decgan run --join %s ...", who, invitation)
         should_log = is_first_of_machine(own, active)
+        guests = {row.name for row in active if row.endpoint.machine != own.endpoint.machine}
+        is_any_cut_off = any(row.name in self._guests and row.state is State.ACTIVE for row in known)
+        if is_any_cut_off and not guests and self._row is not None and self._row.name == own.name:
+            # A machine behind a router cannot see that the router has a new address.
+            _log.warning(
+                "no other machine answers. They call %s, and join again by themselves when they reach it. If this"
+                " machine's address has changed, leave this command running; the others %s",
+                own.endpoint.address,
+                _explain_new_address(own),
+            )
+        self._guests = guests
         if listener is not None:
             if self._is_closed and should_log:
                 _log.warning("the run can be reached again, on %s", listener.endpoint.host)
@@ -75,5 +87,10 @@ def _explain_loss(row: Row) -> str:
         f"worker {row.number} on {host} is gone or cut off, and it was the only one that other machines could reach."
         " This machine trains on without those that it reached through it, and nobody can join. All join again by"
         f" themselves when {host} is back: restore its connection or tunnel, or start the same command there again with"
-        f" the old key (DECGAN_KEY=KEY decgan run ...). See {GUIDE}"
+        f" the old key (DECGAN_KEY=KEY decgan run ...). If the address of {host} has changed,"
+        f" {_explain_new_address(row)} See {GUIDE}"
     )
+
+
+def _explain_new_address(row: Row) -> str:
+    return f"press Ctrl-C and type: decgan run --join NEW_ADDRESS:{row.endpoint.port}/KEY ..."

@@ -11,8 +11,8 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -31,6 +31,7 @@ from lightning_decgan.invitation import (
     is_open_run,
     run_options,
 )
+from lightning_decgan.journal import Journal, write_privately
 from lightning_decgan.peers import meeting
 from lightning_decgan.peers.dispatcher import Message
 from lightning_decgan.peers.entrance import Entrance
@@ -40,6 +41,7 @@ from lightning_decgan.peers.members import FINISHED, TICK_SECONDS, Row, View
 from lightning_decgan.peers.mesh import Mesh
 from lightning_decgan.peers.place import Place
 from lightning_decgan.peers.progress import Progress
+from lightning_decgan.peers.restart import Restart
 from lightning_decgan.peers.script import digest_script, warn_of_other_script
 from lightning_decgan.peers.security import Key
 
@@ -65,7 +67,8 @@ class OpenRun:
     Attributes:
         options: the flags of this machine's `decgan run`. After `connect`, the run's first worker supplies the rest.
         progress: logs how far the training is.
-        ended: how many trainings this script has finished.
+        journal: the records of this machine's progress and checkpoints.
+        restart: checks where the training goes on if this worker replaces one that has died.
     """
 
     def __init__(self, file: Path, seconds: float, may_begin: bool) -> None:
@@ -81,7 +84,10 @@ class OpenRun:
         self._view = View()  # the membership that `follow` saw last
         self.progress = Progress()
         self._script_digest = digest_script()
-        self.ended = 0
+        self.journal = Journal(file.parent)
+        self.restart = Restart(self.journal)
+        # Another command on this machine may have reserved the port, which is closed while it passes to its worker.
+        self._has_port = may_begin and "DECGAN_PORT_IS_TAKEN" not in os.environ
         self.options: dict[str, Any] = run_options()
         self._has_trained = False
 
@@ -114,7 +120,7 @@ class OpenRun:
         local_rank = int(os.environ.get("LOCAL_RANK", "0"))
         command_id = str(self._file)  # the same for all workers that one `decgan run` has started
         self._file.with_name(CONNECTED.format(place=local_rank)).touch()
-        if self._may_begin:
+        if self._has_port:
             self._take_port()
         invitations = (*self._invitations, self._first_invitation)
         place = Place(
@@ -122,7 +128,7 @@ class OpenRun:
             workers=0,
             contacts=[*dict.fromkeys((invitation.address, invitation.port) for invitation in invitations)],
             keys={Key.SECRET: self._first_invitation.key},
-            port=self._first_invitation.port if self._may_begin else 0,
+            port=self._first_invitation.port if self._has_port else 0,
             address=os.environ.get("DECGAN_ADDRESS", ""),
         )
         mesh = Mesh(place, timeout, patience)
@@ -137,6 +143,7 @@ class OpenRun:
             warn_of_other_script(mesh.members.own, first, self._file.with_name(_OTHER_SCRIPT))
             if meeting.find_founders(mesh):
                 self._file.with_name(TOGETHER).unlink(missing_ok=True)
+                self.restart.note_alone()
                 return _with_rank_variables(meeting.begin(mesh))
         except BaseException as error:
             mesh.close()
@@ -165,7 +172,8 @@ class OpenRun:
                 return ""
             if self._file.with_name(OVER).exists():
                 raise PeerError("the training has ended; there is nothing to take part in any more")
-            if may_begin and all(isinstance(problems.get(contact), ConnectionRefusedError) for contact in others):
+            is_nobody_there = all(isinstance(problems.get(contact), ConnectionRefusedError) for contact in others)
+            if may_begin and is_nobody_there and (self._has_port or not self._is_new):
                 gathers_until = min(gathers_until, time.perf_counter() + _SIBLING_SECONDS)
                 return self._gather(mesh, founders, is_late=time.perf_counter() > gathers_until)
             if members.living:  # the other workers are starting a run, or are joining too
@@ -234,15 +242,16 @@ class OpenRun:
         rows = active if is_first_machine else [*active, *reversed(lost)]
         invitations = [*dict.fromkeys(self._invite(row, own) for row in rows)][:_MOST_CONTACTS]
         with suppress(OSError):  # if the disk is full, for example, restarted workers use the older addresses
-            _write(self._file.with_name(_TOOK_PART), str(self._first_invitation))
-            _write(self._file, "\n".join(map(str, invitations)))
+            write_privately(self._file.with_name(_TOOK_PART), str(self._first_invitation))
+            write_privately(self._file, "\n".join(map(str, invitations)))
 
     def _invite(self, row: Row, own: Row) -> Invitation:
         address = "127.0.0.1" if row.endpoint.machine == own.endpoint.machine else row.endpoint.address
         return Invitation(address, row.endpoint.port, self._first_invitation.key)
 
-    def note_batch(self) -> None:
+    def note_batch(self, step: int) -> None:
         """Tell `decgan run` that the script has trained a batch. After that, it restarts a worker that dies."""
+        self.restart.note_batch(step)
         if not self._has_trained:
             self._has_trained = True
             with suppress(OSError):
@@ -251,9 +260,10 @@ class OpenRun:
     def note_end(self, is_over: bool) -> None:
         """Tell `decgan run` whether the training has finished. If it has, no worker is restarted."""
         if is_over:
-            self.ended += 1
+            self.restart.note_end()
             self._file.with_name(OVER).touch()
         else:
+            self.restart.note_begin()
             self._file.with_name(OVER).unlink(missing_ok=True)
 
     def lock(self) -> Callable[[], None]:
@@ -264,6 +274,25 @@ class OpenRun:
 
             fcntl.flock(file, fcntl.LOCK_EX)  # held until the file is closed or this process ends
         return file.close
+
+    @contextmanager
+    def try_lock(self, name: str) -> Iterator[bool]:
+        """Hold a lock within the block. If another worker of this machine holds it, yield False at once."""
+        is_free = True
+        with self._file.with_name(name).open("w") as file:
+            try:
+                import fcntl
+
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except (OSError, ImportError) as error:  # Windows and some file servers have no such lock
+                is_free = not isinstance(error, BlockingIOError)
+            yield is_free
+
+    def is_first_of_command(self, peers: Peers) -> bool:
+        """Whether this worker is the oldest that takes part, among those that its `decgan run` has started."""
+        rows = peers.mesh.view.rows
+        older = (rows[worker] for worker in peers.world.workers if worker < peers.mesh.worker and worker in rows)
+        return all(_command_id(row) != str(self._file) for row in older)
 
 
 def _oldest_row(mesh: Mesh) -> Row:
@@ -334,10 +363,3 @@ def end_after(parent: int, is_free: Callable[[], bool] = lambda: False) -> None:
 def _is_own(address: str) -> bool:
     """Whether an address belongs to this machine, according to the system or to DECGAN_ADDRESS."""
     return address == os.environ.get("DECGAN_ADDRESS") or is_here(address)
-
-
-def _write(file: Path, text: str) -> None:
-    # Do not use `files.replaced`: if the private folder is gone, it would create one where others can read the key.
-    unfinished = file.with_suffix(f".{os.getpid()}")
-    unfinished.write_text(text)
-    unfinished.replace(file)

@@ -26,8 +26,9 @@ from torch import Tensor
 from torch.utils._pytree import tree_map
 from typing_extensions import override
 
-from lightning_decgan.files import flush_to_disk, replaced
+from lightning_decgan.files import flush_to_disk, remove_unfinished, replaced
 from lightning_decgan.lightning_api import UNPICKLE_ALL, TorchCheckpointIO, Trainer, takes
+from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.strategy import migration
 from lightning_decgan.strategy.questions import WatchedRank
 
@@ -49,6 +50,9 @@ class WholeFiles(TorchCheckpointIO):
             super().save_checkpoint(checkpoint, path, storage_options)
             return
         target = Path(path).expanduser()
+        remove_unfinished(target.parent)  # the worker that wrote the last checkpoint may have been killed meanwhile
+        if open_run := OpenRun.of_this_process():
+            open_run.journal.note_writing(str(target))
         # A file must be on disk before it replaces an older one. `Checkpoints` flushes other files in the background.
         with replaced(target, flush=target.exists()) as temporary, temporary.open("wb") as file:
             _save(checkpoint, file)

@@ -13,7 +13,9 @@ import pytest
 
 from lightning_decgan.cli.charts import read_metrics
 from lightning_decgan.cli.config import trained_steps
-from lightning_decgan.invitation import is_here
+from lightning_decgan.cli.run import _AddressWatch, _reserve
+from lightning_decgan.invitation import Invitation, is_here
+from lightning_decgan.peers.open_run import OpenRun
 from tests.cli.conftest import GOSSIP
 from tests.distributed.workers import free_port
 
@@ -210,3 +212,66 @@ def test_a_machine_knows_its_own_name_before_others_do():
     assert is_here(f"{socket.gethostname()}.invalid")
     assert not is_here("another-machine.invalid")
     assert not is_here("192.168..5")
+
+
+def test_a_run_that_cannot_go_on_ends_all_workers_clears_up_and_says_how_to_resume(decgan, tmp_path):
+    script = """
+import time
+from lightning_decgan.files import replaced
+from lightning_decgan.journal import Journal, Training
+if os.environ["LOCAL_RANK"] == "1":
+    time.sleep(3600)
+journal = Journal(pathlib.Path(os.environ["DECGAN_INVITATIONS"]).parent)
+journal.note_training(Training(0, 0.0))
+pathlib.Path("a.ckpt").touch()
+journal.note_checkpoint("a.ckpt", 7, True)
+journal.note_writing("b.ckpt")
+journal.give_up()
+with replaced(pathlib.Path("b.ckpt")) as half:
+    half.touch()
+    os._exit(9)
+"""
+    (tmp_path / "script.py").write_text(AS_A_WORKER + script)
+    ended = decgan("run", "--address", "127.0.0.1", "--port", free_port(), "--workers", 2, "script.py", cwd=tmp_path)
+    assert ended.code == 2
+    assert f"ckpt_path='{tmp_path / 'a.ckpt'}'" in ended.err
+    assert sorted(os.listdir(tmp_path)) == ["a.ckpt", "script.py"]
+
+
+def test_a_signal_reaches_the_worker_that_is_just_being_started(decgan, tmp_path, monkeypatch):
+    started = []
+
+    def start(*args, popen=subprocess.Popen, **kwargs):
+        signal.raise_signal(signal.SIGINT)
+        started.append(popen(*args, **kwargs))
+        return started[-1]
+
+    monkeypatch.setattr("subprocess.Popen", start)
+    (tmp_path / "script.py").write_text("import time; time.sleep(3600)")
+    ended = decgan("run", "--address", "127.0.0.1", "--port", free_port(), "--workers", 1, "script.py", cwd=tmp_path)
+    assert (ended.code, started[0].returncode) == (130, -signal.SIGTERM)
+
+
+def test_a_joiner_leaves_the_port_to_the_command_that_has_reserved_it(decgan, tmp_path, monkeypatch):
+    port = _reserve(free_port())  # nobody listens there, as when the port passes from a command to its worker
+    (tmp_path / "script.py").write_text("import json, os; json.dump({**os.environ}, open('variables', 'w'))")
+    decgan("run", "--join", f"127.0.0.1:{port}/key", "script.py", cwd=tmp_path)
+    for name, value in json.loads((tmp_path / "variables").read_text()).items():
+        if name.startswith("DECGAN_"):
+            monkeypatch.setenv(name, value)
+    (tmp_path / "invitations").write_text(f"127.0.0.1:{port}/key")
+    with pytest.raises(SystemExit):  # it has not begun a run of its own
+        OpenRun(tmp_path / "invitations", seconds=0, may_begin=True).connect(10, 60)
+
+
+def test_a_first_machine_with_a_new_address_prints_the_new_command_once(monkeypatch, capsys):
+    addresses = ["192.168.1.2"]
+    monkeypatch.delenv("DECGAN_KEY", raising=False)
+    monkeypatch.setattr("lightning_decgan.cli.run.is_here", lambda address: address == addresses[-1])
+    monkeypatch.setattr("lightning_decgan.cli.run.own_address", lambda: addresses[-1])
+    watch, of_tunnel = (_AddressWatch(Invitation(host, 7117, "key"), "a.py") for host in (*addresses, "203.0.113.5"))
+    for address in ("192.168.1.2", "127.0.0.1", "192.168.1.9", "192.168.1.9"):
+        addresses.append(address)
+        watch.look()
+        of_tunnel.look()
+    assert capsys.readouterr().err.splitlines()[1:] == ["  decgan run --join 192.168.1.9:7117/key a.py"]

@@ -57,6 +57,12 @@ def test_the_new_address_is_that_of_a_machine_that_can_be_reached(address, who, 
     assert lines == [f"{who} can join from now on by: decgan run --join {address}:7119/KEY ..."]
 
 
+@pytest.mark.parametrize("own", [ANNA, BEN])
+def test_both_sides_of_a_lost_connection_say_what_to_type_if_the_address_has_changed(own, caplog):
+    (line,) = logged_by(own, [[ANNA, BEN], [own], [own]], caplog)
+    assert "decgan run --join NEW_ADDRESS:7117/KEY" in line
+
+
 def wait_until(ready):
     until = time.perf_counter() + 60
     while not ready():
