@@ -20,6 +20,9 @@ CONFIG = "config.yaml"
 TYPED = "typed.json"
 """The options that were on its command line."""
 
+BEFORE_SITE_LEFT = "before-site-left-step-{step}.ckpt"
+"""The name of a checkpoint that is kept because a site has left the run after it."""
+
 
 def run_folder(path: Path) -> Path:
     """The folder of a run, from itself or a checkpoint; of a checkpoint that was moved, the folder that it is in.

@@ -12,6 +12,7 @@ from typing import Any
 
 from lightning_decgan.callbacks.batches import find_callback
 from lightning_decgan.callbacks.sample_grid import SampleGrid
+from lightning_decgan.cli.absent_sites import AbsentSites
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
 from lightning_decgan.data.folder.left_out import listed
@@ -165,7 +166,8 @@ def _digest(value: object) -> str:
 class OwnResults(Callback):
     """Gives each worker of `decgan run` the last checkpoint and samples; else only the first worker would have them.
 
-    Nothing is sent for this: at the end of training every worker holds the mean of all models.
+    Nothing is sent for this: at the end of training every worker holds the mean of all models. Each site also
+    keeps a checkpoint from before another site left.
 
     Args:
         path: of the checkpoint.
@@ -174,6 +176,7 @@ class OwnResults(Callback):
     def __init__(self, path: Path) -> None:
         super().__init__()
         self.path = path
+        self._absent_sites = AbsentSites(path.parent)
 
     def on_fit_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Draws this machine's real images."""
@@ -181,16 +184,31 @@ class OwnResults(Callback):
             with trainer.strategy.peers.world.among(Participants.SOLO):
                 grid.on_fit_start(trainer, pl_module)
 
+    def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Tells the strategy where to save this worker's model when it leaves or the training ends."""
+        if getattr(trainer.strategy, "is_open", False):
+            trainer.strategy.steps.own_model.path = str(self.path)
+
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+        """Keeps a checkpoint if a site has left."""
+        if _saves(trainer):
+            self._absent_sites.follow(trainer.strategy)
+
+    def on_validation_end(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Saves the checkpoint that is kept if a site leaves before the next validation."""
+        if _saves(trainer) and not trainer.sanity_checking:
+            self._absent_sites.save_spare(trainer.strategy)
+
     def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
-        """Saves and draws as a worker that is alone would."""
-        if not _is_follower(trainer):
-            return
-        with trainer.strategy.peers.world.among(Participants.SOLO):
-            if grid := find_callback(trainer, SampleGrid):
+        """Draws samples as a worker that is alone would."""
+        self._absent_sites.remove_spare()
+        if _is_follower(trainer) and (grid := find_callback(trainer, SampleGrid)):
+            with trainer.strategy.peers.world.among(Participants.SOLO):
                 grid.on_validation_end(trainer, pl_module)
-            if trainer.checkpoint_callbacks:
-                trainer.save_checkpoint(self.path, weights_only=False)
-                trainer.strategy.checkpoints.written = []  # the summary would say that it is on another machine
+
+
+def _saves(trainer: Trainer) -> bool:
+    return getattr(trainer.strategy, "is_open", False) and bool(trainer.checkpoint_callbacks)
 
 
 def _is_follower(trainer: Trainer) -> bool:

@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import signal
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -24,6 +25,7 @@ SAVE_SECONDS = 20
 
 _HANGUP, _ALARM = (getattr(signal, name, None) for name in ("SIGHUP", "SIGALRM"))  # Windows has neither
 _SIGNALS = [*filter(None, (signal.SIGINT, signal.SIGTERM, _HANGUP))]
+_CHOOSING = -2  # stands in for the last batch while `ask` chooses it
 
 MOST_WORKERS = 1024
 """Of one machine."""
@@ -47,10 +49,12 @@ class SaveAndStop(Callback):
 
     def ask(self) -> bool:
         """Names a batch that no worker has finished; False if training has not begun."""
-        latest = int(self._batches.max())
-        if latest >= 0 and not is_open_run():  # there each worker leaves by itself, after its batch
-            self._last_batch.fill_(latest + 2)
-        return latest >= 0
+        if self._batches.max() < 0:
+            return False
+        if not is_open_run():  # there each worker leaves by itself, after its batch
+            self._last_batch.fill_(_CHOOSING)  # the workers wait, or one could pass the batch before it is named
+            self._last_batch.fill_(int(self._batches.max()) + 2)
+        return True
 
     @property
     def has_stopped(self) -> bool:
@@ -71,6 +75,9 @@ class SaveAndStop(Callback):
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Stops where it was asked for."""
         self._count(trainer)
+        until = time.perf_counter() + SAVE_SECONDS
+        while self._last_batch == _CHOOSING and time.perf_counter() < until:
+            time.sleep(0.001)
         if 0 <= self._last_batch <= training_batches(trainer):
             trainer.save_checkpoint(self.path, weights_only=False)
             trainer.limit_val_batches = 0
@@ -83,7 +90,8 @@ class SaveAndStop(Callback):
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         """Saves where a SIGTERM ends a run in one process: Lightning does so after the batch, whatever we ask for."""
-        is_alone = (trainer.world_size == 1 or is_open_run()) and self._batches[0] >= 0
+        # Under `decgan run` the strategy has saved already.
+        is_alone = trainer.world_size == 1 and not is_open_run() and self._batches[0] >= 0
         if isinstance(exception, SIGTERMException) and is_alone and not trainer.should_stop:
             trainer.save_checkpoint(self.path, weights_only=False)
 
@@ -116,8 +124,8 @@ def stops_on_signals(callback: SaveAndStop, summary: Path | None) -> Iterator[li
             signal.signal(number, signal.SIG_IGN)  # a shell that ends sends it twice
         if asked and (is_open_run() or number == _HANGUP) and number != _ALARM:
             return  # the same once more, by way of `decgan run`, which ends its workers itself; or the terminal closed
-        if not asked and callback.ask():
-            asked.append(number)
+        asked.append(number)  # first of all, because another signal may interrupt this handler
+        if len(asked) == 1 and callback.ask():
             if number == signal.SIGTERM and summary is not None:
                 with suppress(OSError):  # now: Docker kills ten seconds later, when a validation may still go on
                     if json.loads(summary.read_text())["status"] != "finished":
@@ -128,7 +136,7 @@ def stops_on_signals(callback: SaveAndStop, summary: Path | None) -> Iterator[li
                 if not is_open_run():  # `decgan run` has said so
                     print("\nSaving a checkpoint. Once more ends the run at once.", flush=True)
         else:
-            end(asked[0] if asked else number)
+            end(asked[0])
 
     def end(number: int) -> NoReturn:
         raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(128 + number)

@@ -32,9 +32,18 @@ from lightning_decgan.cli.conf_folder import config_dir
 from lightning_decgan.cli.config import command_line, trained_steps
 from lightning_decgan.cli.own_images import with_recipe
 from lightning_decgan.cli.report import write_report
-from lightning_decgan.cli.runs import CONFIG, claim_folder, find_checkpoint, leaves, path_option, read_summary
+from lightning_decgan.cli.runs import (
+    BEFORE_SITE_LEFT,
+    CONFIG,
+    claim_folder,
+    find_checkpoint,
+    leaves,
+    path_option,
+    read_summary,
+)
 from lightning_decgan.cli.words import asks_for_sweep, options_in, plain_words
 from lightning_decgan.invitation import FOLDERS, WORKERS_LOST, is_open_run
+from lightning_decgan.journal import Journal
 from lightning_decgan.temporary import changed, restored_environment
 
 log = logging.getLogger(__name__)
@@ -190,6 +199,8 @@ def train(
                 find_checkpoint(run_dir)
                 command = "decgan run train" if is_open_run() else "decgan train"
                 log.error("to go on from its last checkpoint: %s resume=%s", command, shlex.quote(str(run_dir)))
+            for line in _name_kept(run_dir):
+                log.error("%s", line)
             if interrupted:
                 raise KeyboardInterrupt from error
             raise
@@ -226,11 +237,9 @@ def _note_folder(run_dir: Path) -> None:
 
 def _last_checkpoint_here() -> str | None:
     """For a worker that has died and was started again: if it finds nobody, it goes on from there."""
-    file = _list_of_folders()
-    folders = file.read_text().splitlines() if file.is_file() else []
-    # Also last-3f9a.ckpt, as it is named where this machine has older files of the run.
-    saved = [path for folder in folders for path in Path(folder, "checkpoints").glob("last*.ckpt")]
-    return str(max(saved, key=lambda path: path.stat().st_mtime)) if saved else None
+    from lightning_decgan.peers.restart import Restart
+
+    return Restart(Journal(_list_of_folders().parent)).own_checkpoint()
 
 
 def _go_on_with_sweep(config: DictConfig) -> dict[str, Any] | None:
@@ -305,7 +314,14 @@ def report(summary: dict[str, Any], run_dir: Path) -> list[str]:
             lines.append(f"samples:    {summary['last_sample_grid']}")
         end = f"{summary.get('file_suffix') or ''}.ckpt"
         files = {"checkpoint": f"checkpoints/last{end}", "best": f"checkpoints/best{end}"} | files
-    return lines + [f"{name + ':':<11} {run_dir / file}" for name, file in files.items() if (run_dir / file).is_file()]
+    lines += [f"{name + ':':<11} {run_dir / file}" for name, file in files.items() if (run_dir / file).is_file()]
+    return lines + _name_kept(run_dir)
+
+
+def _name_kept(run_dir: Path) -> list[str]:
+    """Return a line for each checkpoint that was kept because a site left."""
+    kept = sorted((run_dir / "checkpoints").glob(BEFORE_SITE_LEFT.format(step="*")))
+    return [f"before a site left, with its classes: {path}" for path in kept]
 
 
 def _quiet_lightning() -> None:

@@ -8,18 +8,20 @@ import threading
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
+from types import FrameType
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_decgan.lightning_api import SIGTERMException, SLURMEnvironment
+from lightning_decgan.lightning_api import SLURMEnvironment
 from lightning_decgan.peers.backend import reduction
 from lightning_decgan.peers.collectives import Share
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.objects import Objects
 from lightning_decgan.peers.world import Participants
+from lightning_decgan.strategy.leaving import Leaving
 from lightning_decgan.strategy.run import Run
 
 
@@ -118,12 +120,14 @@ def wrap_signal_handlers(run: Run, environment: Any) -> None:
     """
     world, collectives = run.peers.world, run.peers.collectives
 
-    def note_sigterm(handler: Callable[..., None], *arguments: Any) -> None:
-        with world.among(Participants.ECHO):
-            handler(*arguments)
-        only_waits = world.is_outside or collectives.missing  # this worker only waits for others, who can do without it
-        if run.settings.mode.is_open and only_waits:
-            raise SIGTERMException
+    leaving = Leaving(run) if run.settings.mode.is_open else None
+
+    def note_sigterm(handler: Callable[..., None], number: int, frame: FrameType | None) -> None:
+        if not (leaving and leaving.is_asked):  # `Leaving` repeats the signal
+            with world.among(Participants.ECHO):
+                handler(number, frame)
+        if leaving:
+            leaving.see_signal(frame)
 
     def requeue(handler: Callable[..., None], *arguments: Any) -> None:
         if world.size > 1 and run.stage is not None:

@@ -4,6 +4,9 @@ There is one way to save: all workers meet, each writes its shard if there are s
 file. The writer is the first worker. But if the workers decide not to average their models (`means.py`), the file holds
 the writer's own model, so the writer is then the first worker that does not skip steps. Callbacks may name a file after
 a metric that differs between workers; the first worker's file name is then used.
+
+Between sites with data of their own no path or file name is sent. Each worker uses its own, and the workers refer to a
+checkpoint by a random token.
 """
 
 from __future__ import annotations
@@ -21,11 +24,14 @@ from typing import Any
 
 import torch
 
+from lightning_decgan.files import replaced, stamp_of
 from lightning_decgan.lightning_api import ModelCheckpoint, rank_zero_info, rank_zero_warn
 from lightning_decgan.peers import WorkerLost
+from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import Participants
 from lightning_decgan.strategy import checkpoint as stored
 from lightning_decgan.strategy import means, own_files, patches
+from lightning_decgan.strategy.each_machine import save_on_each_machine
 from lightning_decgan.strategy.evaluation import Evaluations
 from lightning_decgan.strategy.files import Files
 from lightning_decgan.strategy.questions import find_asker
@@ -39,7 +45,7 @@ class _Together:
     """What the workers have agreed on for a checkpoint that they save together.
 
     Attributes:
-        name: the file name that all workers use.
+        name: the file name that this worker uses.
         mark: a random token that tells the shards from those of an older checkpoint of the same name.
         writer: the worker that writes the file, if it is still there by then.
         has_mean: whether the file gets the mean of all workers, or the writer's own model.
@@ -62,6 +68,7 @@ class Checkpoints:
 
     Attributes:
         written: the host name and the path of the last checkpoint.
+        last_saved: the path, as the script knows it, and the step of this `fit`'s last checkpoint.
         restored: this worker's shard of the checkpoint that is resumed.
         rest_of_epoch: the samples that are left in the resumed checkpoint's epoch, if it lists them.
     """
@@ -69,6 +76,9 @@ class Checkpoints:
     def __init__(self, run: Run, files: Files, evaluations: Evaluations) -> None:
         self._run, self._files, self._evaluations = run, files, evaluations
         self.written: list[str] = []
+        self.last_saved: tuple[str, int] | None = None
+        self._marks: dict[str, str] = {}  # the token of each file that the workers have saved together
+        self._on_each_machine: dict[str, list[int]] = {}  # the stamps of the files that each machine has written itself
         self.restored: dict[str, Any] | None = None
         self.rest_of_epoch: dict[str, Any] | None = None
         self._together: _Together | None = None
@@ -104,6 +114,30 @@ class Checkpoints:
             with world.among(world.participants), changed(self, _together=self._meet(filepath, is_users_call)):
                 original(filepath, *args, **kwargs)
 
+    def save_alone(self, path: str, is_last: bool = True) -> str:
+        """Save this worker's state without meeting the others, wait until it is on disk, and return the file.
+
+        With `is_last=False` it is an additional file, and the run's last checkpoint stays the one that it was.
+        """
+        before = self.written, self.last_saved
+        with self._run.peers.world.among(Participants.SOLO), changed(self, _together=None):
+            self.write(patches.dump_checkpoint(self._run.trainer), path, None)
+        self.finish()
+        if is_last:
+            self.written = []  # it is not elsewhere
+        else:
+            self.written, self.last_saved = before
+        return self._saved_as[path]
+
+    @property
+    def _is_private(self) -> bool:
+        """Whether other workers may belong to another site, which must neither learn nor choose this one's paths."""
+        return self._run.connection is not None and self._run.sites.is_private
+
+    def _file_of(self, mark: str) -> str:
+        """Return this worker's file for a checkpoint's token, or "" if it has none."""
+        return next((file for file, its_mark in self._marks.items() if its_mark == mark), "")
+
     def _meet(self, path: str | Path, is_users_call: bool) -> _Together | None:
         """Agree with the others on the checkpoint's name, model and writer. Return None if this worker saves alone."""
         run = self._run
@@ -120,7 +154,8 @@ class Checkpoints:
         skips = bool(node and node.roster.skips)
         # The user's next line may read the file on the first worker, so that worker must write it.
         vote = self._evaluations.means.vote(is_needed=is_users_call and skips and world.is_first)
-        offer = [os.path.basename(path), uuid.uuid4().hex[:16], run.worker, skips, is_recent, vote]
+        name = os.path.basename(path)
+        offer = ["" if self._is_private else name, uuid.uuid4().hex[:16], run.worker, skips, is_recent, vote]
         try:
             offers = run.gather_values(offer, "save_checkpoint")
         except WorkerLost:
@@ -131,16 +166,18 @@ class Checkpoints:
             world.refresh()  # if the first worker is gone, the next one writes
             return None
         names, tokens, workers, do_skip, are_recent, votes = zip(*offers, strict=True)
+        if all(names):  # otherwise there are sites
+            name = names[0]
         if node and not all(are_recent):  # the model may have changed on only one worker
             node.consensus.restore()
             node.consensus.forget()
             if not means.is_taken(votes):
                 _, writer = min(zip(do_skip, workers, strict=True))  # the first that does not skip, if there is one
-                return _Together(names[0], tokens[0], writer=writer, has_mean=False)
+                return _Together(name, tokens[0], writer=writer, has_mean=False)
             node.take_average()
             if is_evaluating:
                 node.consensus.apply()
-        return _Together(names[0], tokens[0], writer=workers[0])
+        return _Together(name, tokens[0], writer=workers[0])
 
     def state_dict(self, own: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Return the average model's state dict if the workers have taken it and it is current, otherwise `own()`."""
@@ -166,16 +203,26 @@ class Checkpoints:
         self._removed.discard(_renamed(path, file))  # the file exists again
         self.written = [run.peers.mesh.members.own.endpoint.host, file] if run.connection else []
         self._writers.pop(file, None)
+        self._marks.pop(file, None)
         shards: list[dict[str, Any]] = []
         if together is not None:
+            self._marks[file] = together.mark
             # All workers have met, so a worker that is lost from here on has died. The others save without it, even
             # after `fit`.
             collectives = run.peers.collectives
             with changed(collectives, outlive_losses=collectives.outlive_losses or run.trainer.state.finished):
                 shards = self._write_together(checkpoint, file, write, together)
+                if run.settings.mode.is_open and run.trainer.state.finished:  # the script saves its final model
+                    patches.wait_until_written(self._plugin)
+                    save_on_each_machine(run.peers, file, self._step, partial(write, file))
+                    own_files.remember(file)
+                    self._on_each_machine[file] = stamp_of(file)
         is_writer = self._is_in_charge_of(file)
         if is_writer and together is None:
             write(file)
+            self._note_on_disk(checkpoint, file)
+        if run.stage is not Stage.SETUP:  # a Tuner's checkpoints are temporary
+            self.last_saved = str(path), self._step
         if is_writer:  # this is queued first: nothing older may be removed before the file is written
             self._do_later(partial(patches.wait_until_written, self._plugin))
             self._do_later(partial(own_files.remember, file))
@@ -185,6 +232,15 @@ class Checkpoints:
             self._do_later(partial(stored.remove_shards, file, stored.other_shards(file, ())))
         if is_writer and "optimizer_states" in checkpoint:
             self._do_later(partial(self._warn_of_unsafe_objects, file))
+
+    @property
+    def _step(self) -> int:
+        return self._run.node.steps if self._run.node else 0
+
+    def _note_on_disk(self, checkpoint: dict[str, Any], file: str) -> None:
+        """Tell `decgan run` that this machine has a checkpoint."""
+        if (open_run := OpenRun.of_this_process()) and self._run.stage is not Stage.SETUP:
+            open_run.journal.note_checkpoint(file, self._step, can_resume="optimizer_states" in checkpoint)
 
     @property
     def _plugin(self) -> Any:
@@ -225,15 +281,21 @@ class Checkpoints:
                             manifest = stored.make_manifest(checkpoint["state_dict"], shards, only_shard)
                             checkpoint[stored.MANIFEST_KEY] = manifest
                         write(file)
+                        self._note_on_disk(checkpoint, file)
                         if has_shards or outdated:  # all workers are about to remove the older shards
                             patches.wait_until_written(self._plugin)
             except Exception:  # the disk may be full
                 stored.remove_shards(file, [shard["file"] for shard in shards])
                 raise
-            locations = self.wait_for_all(self.written)
+            own_host = run.peers.mesh.members.own.endpoint.host
+            locations = self.wait_for_all([own_host, "" if self._is_private else file, stamp_of(file)])
             writer = last_writer if last_writer in locations else min(locations)
-            self.written = locations[writer]
+            host, its_file, stamp = locations[writer]
+            self.written = [host, its_file or together.name]
             self._writers[file] = writer
+        is_on_shared_disk = (stamp and stamp == stamp_of(file)) or ("://" in file and file == its_file)
+        if writer != run.worker and is_on_shared_disk:
+            self._note_on_disk(checkpoint, file)
         if outdated:
             self._do_later(partial(stored.flush, file, [shard["file"] for shard in shards], with_file=True))
             self._do_later(partial(stored.remove_shards, file, outdated))
@@ -306,9 +368,10 @@ class Checkpoints:
         The workers also learn which checkpoints the first worker has removed, and remove the shards on their machines.
         """
         run = self._run
-        reports = run.gather_values([run.worker, news, list(self._removed)], "save_checkpoint")
+        has_shards = run.settings.mode.has_rounds  # a run with sites has none
+        reports = run.gather_values([run.worker, news, [*self._removed] if has_shards else []], "save_checkpoint")
         self._removed.clear()
-        if run.is_first_of_machine:
+        if has_shards and run.is_first_of_machine:
             _, _, removed_by_first = reports[0]
             for path in map(self._files.on_this_machine, removed_by_first):
                 self._do_later(partial(stored.remove_shards, path, stored.other_shards(path, ())))
@@ -323,6 +386,7 @@ class Checkpoints:
             self._do_later(partial(stored.remove_shards, file, stored.other_shards(file, ())))
             self._removed.add(_renamed(path, file))
         self._writers.pop(file, None)
+        self._marks.pop(file, None)
 
     def finish(self) -> None:
         """Wait until what was saved is on disk, and what was removed is gone."""
@@ -354,16 +418,36 @@ class Checkpoints:
     # ---- loading ----
 
     def resume(self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
-        """Replace Lightning's `resume_start`, so that a worker with no `"last"` checkpoint loads another worker's."""
+        """Replace Lightning's `resume_start`, so that a worker with no `"last"` checkpoint loads another worker's.
+
+        A worker that has died alone loads the run's newest checkpoint in place of the script's.
+        """
         run = self._run
-        if run.is_outside and run.is_fitting:
-            return  # this worker is joining a run, and gets a copy from the others
-        report = [path and str(path), self._files.own_folders()]
-        for their_path, their_folders in run.gather_values(report, "ckpt_path"):
+        if run.is_fitting:
+            self.last_saved = None
+            if run.is_outside:
+                return  # this worker is joining a run, and gets a copy from the others
+        open_run = OpenRun.of_this_process()
+        is_tuning = any(getattr(callback, "_early_exit", False) for callback in run.trainer.callbacks)
+        if open_run and open_run.restart.must_resume and run.is_fitting and not is_tuning:
+            try:
+                original(self._agree_to_resume(open_run.restart.choose(path and str(path))), *args, **kwargs)
+            except stored.CheckpointError as error:
+                open_run.restart.give_up(str(error))
+        else:
+            original(self._agree_to_resume(path), *args, **kwargs)
+
+    def _agree_to_resume(self, path: Any) -> Any:
+        """Return `path`, or if only other workers have one, a path that stands for theirs. All must call this."""
+        is_private = self._is_private
+        report = [bool(path), None] if is_private else [path and str(path), self._files.own_folders()]
+        for their_path, their_folders in self._run.gather_values(report, "ckpt_path"):
             if their_path and not path:
+                if is_private or their_folders is None:  # there is no such file, so this worker is sent a copy
+                    return os.path.join(self._run.trainer.default_root_dir, "checkpoint-of-another-site")
                 # The other worker's folders are needed to translate the path for this machine.
                 path, self._files.folders = their_path, their_folders
-        original(path, *args, **kwargs)
+        return path
 
     def load(self, path: str | Path, read: Callable[..., dict[str, Any]], weights_only: bool) -> dict[str, Any]:
         """Load a checkpoint, with this worker's shard if as many workers resume it as have saved it."""
@@ -371,11 +455,19 @@ class Checkpoints:
         run = self._run
         self.restored = None
         path = self._saved_as.get(str(path), self._files.on_this_machine(path))
-        first_path = run.gather_values(path, "load_checkpoint")[0]
-        if not self._files.own_suffix:  # with per-worker metrics, workers may disagree on which file is the best
+        is_own_copy = bool(stamp := stamp_of(path)) and self._on_each_machine.get(path) == stamp
+        is_private = self._is_private
+        path_or_mark = self._marks.get(path, "") if is_private else path
+        reports = run.gather_values([path_or_mark, is_private, is_own_copy], "load_checkpoint")
+        (first_path, *_), are_private, are_own_copies = zip(*reports, strict=True)
+        # With per-worker metrics, workers may disagree on which file is the best.
+        if any(are_private):
+            path = self._file_of(first_path) or path
+        elif not self._files.own_suffix:
             path = _renamed(path, first_path)
+        source = nullcontext(path) if all(are_own_copies) else at_hand(path, run)
         trusted_digests = own_files.of_all_workers(run.peers) if run.connection else own_files.digests
-        with stored.explain_unpickling_error(path), at_hand(path, run) as file:
+        with stored.explain_unpickling_error(path), source as file:
             is_of_other_site = file != path and run.peers.collectives.is_between_sites()
             is_trusted = not is_of_other_site and (not weights_only or own_files.is_among(file, trusted_digests))
             checkpoint = read(file, weights_only=not is_trusted)
@@ -412,16 +504,39 @@ class Checkpoints:
         for callback in self._run.trainer.checkpoint_callbacks:
             if isinstance(callback, ModelCheckpoint):
                 kept.update(callback.best_k_models, [callback.best_model_path, callback.last_model_path])
-        kept_by_first = self._run.gather_values(sorted(filter(None, kept)), "the end of the training")[0]
-        for path in kept_by_first:
-            local_path = self._files.place(path)
+        paths = sorted(filter(None, kept))
+        is_private = any(self._run.gather_values(self._is_private, "the end of the training"))
+        if is_private:
+            files = (self._saved_as.get(path, "") for path in paths)
+            paths = [self._marks[file] for file in files if file in self._marks]
+        for path_or_mark in self._run.gather_values(paths, "the end of the training")[0]:
+            local_path = self._file_of(path_or_mark) if is_private else self._files.place(path_or_mark)
             try:
                 with at_hand(local_path, self._run, only_first=True) as file:
-                    if file != local_path:
-                        os.makedirs(os.path.dirname(local_path), exist_ok=True)
-                        shutil.copyfile(file, local_path)
+                    if local_path and file != local_path:
+                        with replaced(Path(local_path)) as temporary:
+                            if is_private:
+                                torch.save(self._as_own(torch.load(file, "cpu", weights_only=True)), temporary)
+                            else:
+                                shutil.copyfile(file, temporary)
             except StaysAtSite as error:
                 rank_zero_warn(str(error))
+
+    def _as_own(self, received: dict[str, Any]) -> dict[str, Any]:
+        """Complete another site's checkpoint with this site's hyperparameters, and its own state for what was kept."""
+        with self._run.peers.world.among(Participants.SOLO):
+            own = stored.with_plain_settings(patches.dump_checkpoint(self._run.trainer))
+        for key in ("optimizer_states", "lr_schedulers", patches.REST_KEY):  # these would not fit the received step
+            own.pop(key, None)
+        return _completed(received, own) | {key: value for key, value in own.items() if "hyper_parameters" in key}
+
+
+def _completed(received: Any, own: Any) -> Any:
+    """Add to `received` the entries that only `own` has, at any depth of dictionaries, and return it."""
+    if isinstance(received, dict) and isinstance(own, dict):
+        for key, value in own.items():
+            received[key] = _completed(received[key], value) if key in received else value
+    return received
 
 
 def _renamed(path: str | Path, other: str) -> str:

@@ -27,6 +27,7 @@ from lightning_decgan.strategy.ends import Ends
 from lightning_decgan.strategy.evaluation import Evaluations
 from lightning_decgan.strategy.logs import Logs
 from lightning_decgan.strategy.notices import Notices
+from lightning_decgan.strategy.own_model import OwnModel
 from lightning_decgan.strategy.program import has_hook
 from lightning_decgan.strategy.progress import show_progress
 from lightning_decgan.strategy.run import Run, Stage
@@ -44,6 +45,7 @@ class Steps:
 
     Attributes:
         edits: detects the changes that hooks make to the model.
+        own_model: saves this machine's model when it leaves, or when the training ends.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class Steps:
         # For epochs that `on_train_batch_start` ends by returning -1.
         self._early_ends = Ends("begun", node.peers, node.clock)
         self._may_end_early = has_hook(self._trainer, "on_train_batch_start")
+        self.own_model = OwnModel(run, checkpoints)
         self.edits = Edits(run.module)
         self._notices = Notices(node, self.edits, self._trainer)
         self.edits.open()
@@ -190,6 +193,7 @@ class Steps:
         if self._run.stage is Stage.TRAINING:
             self.edits.close()
             self._notices.exchange()
+            self.own_model.has_trained = True
 
     def clip_gradients(
         self, original: Callable[..., None], optimizer: Any, clip_val: float = 0.0, *args: Any, **kwargs: Any
@@ -219,7 +223,8 @@ class Steps:
             self._world.enter(moment, batch)
         if patches.is_validation_due(self._trainer):
             self._evaluations.prepare_validation()
-            self._run_validation(lambda: original(fetcher))
+            with self.own_model.validating():
+                self._run_validation(lambda: original(fetcher))
         else:
             original(fetcher)
         self.follow_stop()
@@ -268,6 +273,8 @@ class Steps:
         if True in are_changed.values():
             consensus.restore()
             self._evaluations.apply_mean()
+        if self._run.stage is Stage.OVER:
+            self.own_model.save_at_end()
 
     def follow_stop(self) -> bool:
         """Make `should_stop` true on all workers or on none yet, and return whether to stop.

@@ -1,0 +1,44 @@
+"""`decgan run train` keeps the checkpoint from before a site left."""
+
+import contextlib
+import os
+import signal
+
+import pytest
+from lightning.pytorch import Callback
+
+from lightning_decgan.callbacks.batches import training_batches
+from lightning_decgan.cli.checkpoint import load_trained
+from lightning_decgan.cli.config import trained_steps
+from tests.distributed.test_joining import Lab, lab  # noqa: F401
+from tests.pictures import fill
+
+
+class FirstLeaves(Callback):
+    def on_train_batch_end(self, trainer, *_):
+        if training_batches(trainer) >= 40:
+            trainer.strategy.min_workers = 1
+            if trainer.strategy.worker == 0:
+                signal.raise_signal(signal.SIGTERM)
+
+
+@pytest.mark.slow
+def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("PYTHONPATH", os.getcwd())
+    words = [f"callbacks.leaves._target_={__name__}.FirstLeaves", "logger=none", "hydra.run.dir=run", "steps=90"]
+    words += ["validate_every_steps=30", "model.generator.width=2", "model.discriminator.width=2"]
+    first = "--address", "127.0.0.1", "--port", str(lab.port), "--min-workers", "2", "--pace", "equal"
+    for owner, place in {"anna": first, "ben": ("--join", lab.invitation)}.items():
+        photos = fill(lab.folder / owner / "photos", {"cats": 50, owner: 20 * len(owner)})
+        with contextlib.chdir(photos.parent):
+            lab.start(*place, "--restarts", "0", script="train", arguments=[str(photos), *words])
+        lab.wait_until(lambda: "Others can join" in lab.log(0).read_text())
+    assert [machine.wait(400) for machine in lab.machines] == [143, 0], lab.log(1).read_text()
+    folder = lab.folder / "ben" / "run" / "checkpoints"
+    kept = folder / "before-site-left-step-000030.ckpt"
+    assert {file: trained_steps(file) for file in folder.iterdir()} == {kept: 30, folder / "last.ckpt": 90}
+    assert lab.log(1).read_text().count(str(kept)) == 2, "when the site leaves, and at the end"
+    assert load_trained(kept).config["data"]["root"] == str(photos)
+    left = lab.folder / "anna" / "run" / "checkpoints" / "last.ckpt"
+    assert trained_steps(left) == 40
+    assert f"resume={left}" in lab.log(0).read_text()
