@@ -42,6 +42,7 @@ from lightning_decgan.peers.open_run import OpenRun, refuse
 from lightning_decgan.strategy import own_data, start
 from lightning_decgan.strategy.checkpoint import WholeFiles
 from lightning_decgan.strategy.devices import own_device
+from lightning_decgan.strategy.each_machine import save_on_each_machine
 
 if TYPE_CHECKING or PACKAGE == "lightning.pytorch":
     from lightning.fabric.strategies import DDPStrategy, Strategy
@@ -371,17 +372,22 @@ class DecentralizedGossipStrategy(Strategy):
     # ---- checkpoints, and the end ----
 
     @override
-    def save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+    def save_checkpoint(self, path: Any, *args: Any, **kwargs: Any) -> None:
         self.average()
         if self._peers is not None:
             self._peers.world.refresh()  # the first worker may have been lost since the last step
-        super().save_checkpoint(*args, **kwargs)
+        write = partial(super().save_checkpoint, path, *args, **kwargs)
+        write()
+        if self._peers is not None:
+            save_on_each_machine(self._peers, str(path), self._loop.steps, write)
 
     @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
         if self._node is not None:  # the exchange in flight belongs to the weights that are replaced
             self._node.gossiper.finish()
             self._node.gossiper.forget()
+        if open_run := OpenRun.of_this_process():
+            open_run.restart.note_loaded(str(path))
         load = super().load_checkpoint
         if isinstance(state, Optimizer):  # from `fabric.load_raw`
             load_state(state, load(path, None, *args, **kwargs))

@@ -399,7 +399,7 @@ class Node:
         collectives, roster = self.peers.collectives, self.roster
         self.optimizers.is_training = False
         if self._open_run is not None:
-            self._open_run.note_batch()
+            self._open_run.note_batch(self.steps)
         has_stepped = self.steps > self._steps_before_batch
         waited_seconds = collectives.seconds - self._collective_seconds_before_batch
         roster.stopwatch.stop(samples, self.steps if has_stepped else None, waited_seconds)

@@ -214,6 +214,10 @@ class FirstHooks(Callback):
         """Give the model the average of all workers, because users save their model in this hook."""
         trainer.strategy.steps.before_last_hooks()
 
+    def on_exception(self, trainer: Any, pl_module: LightningModule, exception: BaseException) -> None:
+        """Save this machine's model if it is leaving the run."""
+        trainer.strategy.steps.own_model.save_on_leaving(exception)
+
 
 def no_group_for_preparing() -> AbstractContextManager[None]:
     """Hide the process group within the block.
