@@ -42,8 +42,11 @@ class Entrance:
                 _log.warning("%s can join from now on by: decgan run --join %s ...", who, invitation)
         should_log = is_first_of_machine(own, active)
         guests = {row.name for row in active if row.endpoint.machine != own.endpoint.machine}
-        is_any_cut_off = any(row.name in self._guests and row.state is State.ACTIVE for row in known)
-        if is_any_cut_off and not guests and self._row is not None and self._row.name == own.name:
+        cut_off = {row.name for row in known if row.state is State.ACTIVE} & (self._guests - guests)
+        if self._row is not None and self._row.name in cut_off and listener is not None and should_log:
+            text = "this machine keeps calling %s. If the run goes on there under a new address, %s"
+            _log.warning(text, self._row.endpoint.host, _explain_new_address(self._row))
+        if cut_off and not guests and self._row is not None and self._row.name == own.name:
             # A machine behind a router cannot see that the router has a new address.
             _log.warning(
                 "no other machine answers. They call %s, and join again by themselves when they reach it. If this"

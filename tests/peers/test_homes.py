@@ -53,8 +53,9 @@ def test_when_the_only_reachable_machine_dies_no_address_is_printed(ben, clara, 
 @pytest.mark.parametrize(("address", "who"), [("203.0.113.9", "others"), ("10.0.0.9", "machines of the same network")])
 def test_the_new_address_is_that_of_a_machine_that_can_be_reached(address, who, caplog):
     server = worker(2, "server", address)
-    lines = logged_by(BEN, [[ANNA, BEN, server], [BEN, server]], caplog)
+    *lines, if_moved = logged_by(BEN, [[ANNA, BEN, server], [BEN, server]], caplog)
     assert lines == [f"{who} can join from now on by: decgan run --join {address}:7119/KEY ..."]
+    assert "--join NEW_ADDRESS:7117/KEY" in if_moved
 
 
 @pytest.mark.parametrize("own", [ANNA, BEN])
