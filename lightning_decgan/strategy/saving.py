@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import shutil
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -84,6 +84,7 @@ class Checkpoints:
         self._together: _Together | None = None
         self._saved_as: dict[str, str] = {}  # the real path for each path that this worker's callbacks know
         self._writers: dict[str, int] = {}  # the worker that wrote each file
+        self._resumed_paths: set[str] = set()  # the older checkpoints that a checkpoint on this disk has listed
         self._removed: set[str] = set()  # removed checkpoints whose shards other machines have yet to remove
         self._has_warned = False  # whether the user was warned of objects that torch does not load by default
         self._tasks: list[Future[None]] = []
@@ -379,6 +380,8 @@ class Checkpoints:
 
     def remove(self, path: str | Path) -> None:
         """Remove a checkpoint. Its shards on other machines are removed when all workers next meet."""
+        if self._run.settings.data == "own" and not self._is_own(str(path)):
+            return  # a callback has this name from another site
         file = self._saved_as.pop(str(path), self._files.place(path))
         if self._is_in_charge_of(file):  # With per-worker metrics, other workers may disagree about keeping the file.
             self._do_later(partial(self._plugin.remove_checkpoint, file))
@@ -387,6 +390,13 @@ class Checkpoints:
             self._removed.add(_renamed(path, file))
         self._writers.pop(file, None)
         self._marks.pop(file, None)
+
+    def _is_own(self, path: str) -> bool:
+        """Whether this machine has saved a checkpoint under this name, in this run or in the one that it resumes."""
+        if path in self._saved_as or path in self._resumed_paths:
+            return True
+        open_run, file = OpenRun.of_this_process(), self._files.place(path)
+        return open_run is not None and any(saved.path == file for saved in open_run.journal.checkpoints())
 
     def finish(self) -> None:
         """Wait until what was saved is on disk, and what was removed is gone."""
@@ -471,6 +481,8 @@ class Checkpoints:
             is_of_other_site = file != path and run.peers.collectives.is_between_sites()
             is_trusted = not is_of_other_site and (not weights_only or own_files.is_among(file, trusted_digests))
             checkpoint = read(file, weights_only=not is_trusted)
+        if file == path and run.settings.data == "own":
+            self._resumed_paths.update(_kept_paths(checkpoint))
         manifest = stored.verify(path, checkpoint) or {}
         self.rest_of_epoch = checkpoint.get(patches.REST_KEY)
         saved_by = manifest.get("workers") if run.is_fitting else None  # how many workers have saved it
@@ -515,28 +527,16 @@ class Checkpoints:
                 with at_hand(local_path, self._run, only_first=True) as file:
                     if local_path and file != local_path:
                         with replaced(Path(local_path)) as temporary:
-                            if is_private:
-                                torch.save(self._as_own(torch.load(file, "cpu", weights_only=True)), temporary)
-                            else:
-                                shutil.copyfile(file, temporary)
+                            shutil.copyfile(file, temporary)
             except StaysAtSite as error:
                 rank_zero_warn(str(error))
 
-    def _as_own(self, received: dict[str, Any]) -> dict[str, Any]:
-        """Complete another site's checkpoint with this site's hyperparameters, and its own state for what was kept."""
-        with self._run.peers.world.among(Participants.SOLO):
-            own = stored.with_plain_settings(patches.dump_checkpoint(self._run.trainer))
-        for key in ("optimizer_states", "lr_schedulers", patches.REST_KEY):  # these would not fit the received step
-            own.pop(key, None)
-        return _completed(received, own) | {key: value for key, value in own.items() if "hyper_parameters" in key}
 
-
-def _completed(received: Any, own: Any) -> Any:
-    """Add to `received` the entries that only `own` has, at any depth of dictionaries, and return it."""
-    if isinstance(received, dict) and isinstance(own, dict):
-        for key, value in own.items():
-            received[key] = _completed(received[key], value) if key in received else value
-    return received
+def _kept_paths(checkpoint: dict[str, Any]) -> Iterator[str]:
+    """Yield the files that the `ModelCheckpoint` callbacks kept when a checkpoint was saved."""
+    for state in checkpoint.get("callbacks", {}).values():
+        if isinstance(state, dict) and "best_k_models" in state:
+            yield from (*state["best_k_models"], state.get("best_model_path"), state.get("last_model_path"))
 
 
 def _renamed(path: str | Path, other: str) -> str:

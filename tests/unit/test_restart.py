@@ -6,7 +6,11 @@ import sys
 import time
 
 import pytest
+from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.demos.boring_classes import BoringModel
 
+from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.files import remove_unfinished, replaced
 from lightning_decgan.journal import Journal
 from lightning_decgan.peers.restart import Restart
@@ -92,6 +96,23 @@ def test_loops_that_resume_or_join_go_on(journal, caplog):
     fabric.note_batch(1)
     joiner.note_batch(160)
     assert [message.startswith("the run goes on") for message in caplog.messages] == [True, True]
+
+
+def resume_with_own_data(folder):
+    for epochs in (2, 4):
+        saver = ModelCheckpoint(folder, "{epoch}", save_last=True)
+        saver.best_model_path = str(folder / "precious.ckpt")  # as the state of another site's callback may say
+        trainer = Trainer(
+            strategy=DecentralizedGossipStrategy(data="own"), accelerator="cpu", devices=1, max_epochs=epochs,
+            limit_train_batches=2, limit_val_batches=0, logger=False, callbacks=[saver],
+        )  # fmt: skip
+        trainer.fit(BoringModel(), ckpt_path="last" if epochs == 4 else None)
+
+
+def test_a_site_removes_only_the_checkpoints_that_it_has_saved_before_or_after_resuming(tmp_path):
+    (tmp_path / "precious.ckpt").touch()
+    resume_with_own_data(tmp_path)
+    assert sorted(os.listdir(tmp_path)) == ["epoch=3.ckpt", "last.ckpt", "precious.ckpt"]
 
 
 def test_only_the_files_of_dead_writers_are_cleared_away(tmp_path):
