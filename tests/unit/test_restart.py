@@ -14,6 +14,7 @@ from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.files import remove_unfinished, replaced
 from lightning_decgan.journal import Journal
 from lightning_decgan.peers.restart import Restart
+from tests.distributed.workers import run_workers
 
 
 @pytest.fixture
@@ -109,9 +110,10 @@ def resume_with_own_data(folder):
         trainer.fit(BoringModel(), ckpt_path="last" if epochs == 4 else None)
 
 
+@pytest.mark.slow
 def test_a_site_removes_only_the_checkpoints_that_it_has_saved_before_or_after_resuming(tmp_path):
     (tmp_path / "precious.ckpt").touch()
-    resume_with_own_data(tmp_path)
+    run_workers(1, resume_with_own_data, tmp_path)
     assert sorted(os.listdir(tmp_path)) == ["epoch=3.ckpt", "last.ckpt", "precious.ckpt"]
 
 
