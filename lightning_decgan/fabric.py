@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import sys
 import threading
-import traceback
 from collections.abc import Mapping
 from contextlib import ExitStack, nullcontext
 from functools import partial
@@ -26,6 +25,7 @@ from typing_extensions import override
 
 from lightning_decgan.checks import check_choice
 from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model.border import describe_error
 from lightning_decgan.gossip.model.optimizer_state import load_state
 from lightning_decgan.gossip.model.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules
@@ -187,8 +187,8 @@ class DecentralizedGossipStrategy(Strategy):
         At equal pace the workers split the data. At their own pace each worker draws from all data in its own order,
         because a slow worker would fall behind on a fixed share.
         """
-        if self.settings.pace == "equal" and self._peers is not None and self.settings.data == "own":
-            rank_in_site, site_size = Sites(self._peers, self.settings).place
+        if self.settings.pace == "equal" and self._peers and (sites := Sites(self._peers, self.settings)).has_own_data:
+            rank_in_site, site_size = sites.place
             return {"rank": rank_in_site, "num_replicas": site_size}
         if self.settings.pace == "equal":
             return {"num_replicas": self.world_size, "rank": self.global_rank}
@@ -258,8 +258,7 @@ class DecentralizedGossipStrategy(Strategy):
     @override
     def setup_module(self, module: Module) -> Module:
         assert self._peers is not None
-        sameness.compare_workers(self._peers.collectives, sameness.describe_module(module))
-        sameness.start_from_first(self._peers.collectives, module)
+        Sites(self._peers, self.settings).start_alike(module)
         self._modules.append(module)
         if not self._idle_steps:
             self._until_optimizer.enter_context(register_optimizer_step_pre_hook(self._refuse_step))
@@ -325,6 +324,7 @@ class DecentralizedGossipStrategy(Strategy):
         if (earlier := DecentralizedGossipStrategy._gossiping) is not None:
             earlier._end()
         self._peers.begin_session()
+        self._loop.guard(Sites(self._peers, self.settings))
         node = self._node = Node.of(self._loop, self._peers, self.settings)
         DecentralizedGossipStrategy._gossiping = self
         if not self._has_published:
@@ -411,7 +411,7 @@ class DecentralizedGossipStrategy(Strategy):
             return
         error = getattr(sys, "last_value", None)
         if isinstance(error, Exception) and not isinstance(error, PeerError) and not self.settings.mode.is_open:
-            self._node.peers.mesh.fail("".join(traceback.format_exception(error)))
+            self._node.peers.mesh.fail(describe_error(error, self._node.sites.is_private))
         self._end(is_over=error is None)
 
 

@@ -44,6 +44,9 @@ STARTING = "starting"
 CONNECTED = "connected-{place}"
 """A file beside the invitations, once the script of this machine's worker has begun to look for the run."""
 
+STARTED_HERE = "worker-{name}"
+"""A file beside the invitations for each worker with `data="own"`, by which it proves to be of this machine."""
+
 SURPLUS = "surplus-{place}"
 """A file beside the invitations with the GPUs that the script lists, if there is none among them for this worker."""
 
@@ -52,6 +55,9 @@ TRAINED = "trained"
 
 RUN_OPTIONS = ("pace", "max_mbit", "min_workers", "data")
 """The settings of the strategy that `decgan run` has flags for, and that a machine takes over from the run."""
+
+MACHINE_OPTIONS = ("site_weight", "shared_attributes", "own_attributes")
+"""The settings that `decgan run` has flags for, and that a machine never takes from another."""
 
 FOLDERS = "folders"
 """A file beside the invitations: the run folders that workers of this machine have made."""

@@ -85,6 +85,8 @@ class StopAfterBatches(Callback):
         2000
     """
 
+    shared_attributes = ("same_for_all",)
+
     def __init__(self, steps: int) -> None:
         super().__init__()
         self.steps = check_integer("steps", steps, 1)

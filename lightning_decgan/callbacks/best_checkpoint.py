@@ -36,6 +36,8 @@ class BestCheckpoint(ModelCheckpoint):
         ValueError: score must be one of frechet_distance, kernel_distance, inception_score, found 'fid'
     """
 
+    own_attributes = ("features",)  # they may be named after a folder of this machine
+
     def __init__(
         self,
         dirpath: str | Path | None = None,

@@ -46,8 +46,12 @@ class ClassHistogram(Callback):
                 warnings.warn(f"ClassHistogram needs an ImageDataModule to show anything, found {found}", stacklevel=2)
             return
         classes = datamodule.num_classes or 1
-        digests, sizes = gather_rows(trainer, [datamodule.partition_digest(), classes]).T.tolist()
-        others = [worker for worker, digest in enumerate(digests) if digest != digests[0]]
+        # A site with data of its own sends 0, because the digest is one of its file names and labels.
+        has_own_data = getattr(getattr(trainer.strategy, "settings", None), "data", None) == "own"
+        digests, sizes = gather_rows(
+            trainer, [0 if has_own_data else datamodule.partition_digest(), classes]
+        ).T.tolist()
+        others = [worker for worker, digest in enumerate(digests) if digests[0] and digest not in (0, digests[0])]
         if others and datamodule.partition != "iid":
             raise ValueError(
                 f"workers {others} have other training labels, or another partition, alpha or seed, than worker 0 "

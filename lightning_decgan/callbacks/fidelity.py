@@ -84,6 +84,8 @@ class FidelityCallback(Callback):
         'digits_cnn'
     """
 
+    shared_attributes = ("history",)
+
     def __init__(
         self,
         features: nn.Module,

@@ -62,6 +62,8 @@ class EmbedConfig(Callback):
         {'decgan': 'model:\n  image_size: 8\ndata: {}\n', 'decgan_classes': []}
     """
 
+    shared_attributes = (VERSION_KEY,)
+
     def __init__(self, config: DictConfig) -> None:
         super().__init__()
         parts: Any = {key: OmegaConf.to_container(config[key], resolve=True) for key in ("model", "data")}

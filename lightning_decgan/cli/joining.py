@@ -52,7 +52,7 @@ SHARED = (*_LINKED, "generator", "discriminator", "validate_every_steps", "model
 _LINKS = {f"${{{name}}}" for name in (*_LINKED, "generator.lr", "discriminator.lr")}
 _OF_THE_MACHINE = re.compile(
     r"model\.(compile_networks|keep_memory|discriminator\.weights)"
-    r"|strategy\.(max_mbit|site_weight|workers_per_device|start_method|\w*timeout)"
+    r"|strategy\.(max_mbit|site_weight|workers_per_device|start_method|\w*timeout|\w+_attributes)"
 )
 _OUTER_STEP = "lightning_decgan.gossip.OuterNesterov"
 _START_SECONDS = 600.0  # that the first machine may take to read its images
@@ -249,6 +249,8 @@ def take_offer(config: DictConfig, offer: Offer, typed: Mapping[str, str]) -> No
                     f" taken from another machine; if you trust it, add {where}={value} to this command"
                 )
         own = split_options(_with_links(config))[1]
+        if before.get("strategy.data") == "own":  # no run can undo this
+            own["strategy.data"] = "own"
         with open_dict(config):
             config.pop("class_slots", None)
             for key, value in split_options(offer.options)[0].items():

@@ -10,9 +10,12 @@ from lightning_decgan.cli.arguments import UsageError
 
 # Each flag with a placeholder for its value, and the values with which it can only be meant for `decgan run`.
 _OWN_FLAGS = {
+    "--data": ("DATA", "own"),
     "--join": ("ADDRESS:PORT/KEY", r".+:\d+(/.*)?"),
     "--max-mbit": ("MBIT", r"[\d.]+"),
     "--min-workers": ("N", r"\d+"),
+    "--own-attribute": ("NAME", ".+"),
+    "--shared-attribute": ("NAME", ".+"),
     "--pace": ("PACE", "own|equal"),
 }
 # Many scripts have flags of these names, but `decgan train` has none.
@@ -34,6 +37,6 @@ def check_flags(arguments: argparse.Namespace) -> None:
             continue
         name = flag[2:].replace("-", "_")
         is_named = flag in source or ("_" in name and name in source)  # Typer and Fire make flags of arguments
-        if is_train or not (is_named or getattr(arguments, name) is not None):
+        if is_train or not (is_named or getattr(arguments, name, None) is not None):
             line = f"decgan run {flag} {flags[flag][0]} {'-m ' * arguments.module}{script} ..."
             raise UsageError(f"{flag} belongs before {script}, which gets all that follows its name: {line}")

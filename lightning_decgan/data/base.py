@@ -225,6 +225,11 @@ class ImageDataModule(LightningDataModule, ABC):
             self._fingerprint = digest.hexdigest()
         return self._fingerprint
 
+    def _place_key(self) -> str:
+        """What tells this data from other data on the same machine, with no hash of any image or name."""
+        root = os.path.expanduser(getattr(self, "root", None) or "")
+        return f"{os.stat(root).st_ino if os.path.exists(root) else 0} {len(self.train_dataset)}"
+
     @property
     def same_for_all(self) -> list[str]:
         """What the gossip strategy compares between workers whose model has classes.

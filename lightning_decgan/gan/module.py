@@ -123,6 +123,10 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
         torch.Size([2, 1, 8, 8])
     """
 
+    # What the gossip strategy may copy between sites, and what it never copies between workers.
+    shared_attributes: Sequence[str] = ("batches_seen", "given_as_objects", "same_for_all")
+    own_attributes: Sequence[str] = ("own_slots", "_averaged_at", "_losses", "_last_finite")
+
     def __init__(
         self,
         generator: nn.Module,

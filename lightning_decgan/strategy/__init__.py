@@ -9,6 +9,7 @@
     adapter.py                     connects a Trainer to the `Node`, which does this worker's gossip
     saving.py, checkpoint.py       checkpoints; migration.py reads older ones, resume.py restores random numbers
     own_data.py, sending.py        machines with different data sets; sending checkpoints to machines that lack them
+    crossing.py, site_paths.py     checkpoints and their paths, as they go from one site to another
     logs.py, files.py              logged values, and where files go
     autoload.py, takeover.py       registering the strategy's name; replacing DDP with gossip under `decgan run`
     launcher.py, start.py          starting workers; like_ddp.py provides what scripts expect of DDP

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -12,14 +13,14 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from lightning_decgan.gossip.model.border import Border, token_for, without_rest_of_storage
 from lightning_decgan.gossip.model.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules, set_rates
 from lightning_decgan.lightning_api import BaseFinetuning, ModelCheckpoint, Timer, move_data_to_device
 from lightning_decgan.peers.world import Participants
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import crossing, patches, site_paths
 from lightning_decgan.strategy.checkpoint import with_plain_settings
 from lightning_decgan.strategy.files import Files
-from lightning_decgan.strategy.own_data import without_data
 from lightning_decgan.strategy.program import ProgramState
 from lightning_decgan.strategy.run import Run
 
@@ -27,9 +28,7 @@ _MOST_ITEMS = 16  # how many items of a list in the module's attributes are sear
 # These settings of the Trainer must be the same on all workers.
 _LIMITS = ("max_epochs", "max_steps", "accumulate_grad_batches", "val_check_interval", "check_val_every_n_epoch")
 # These keys of a checkpoint are not sent to a joining worker, which gets its hyperparameters from its own script.
-_HYPERPARAMETER_KEYS = {
-    f"{prefix}{name}" for prefix in ("", "datamodule_") for name in ("hyper_parameters", "hparams_name", "hparams_type")
-}
+_HYPERPARAMETER_KEYS = {f"{prefix}{name}" for prefix in ("", "datamodule_") for name in crossing.HYPERPARAMETER_KEYS}
 
 
 class TrainerAdapter:
@@ -56,7 +55,7 @@ class TrainerAdapter:
     def begin_training(self) -> None:
         """Start watching the user's state. Call this after the start hooks, before the node begins or joins."""
         if not self._run.settings.mode.has_rounds:
-            self.program = ProgramState(self._trainer, is_private=lambda: self._run.sites.is_private)
+            self.program = ProgramState(self._trainer, self._run.border)
 
     def modules(self) -> list[Module]:
         """Return the LightningModule, followed by the averaged copies that `WeightAveraging` callbacks keep of it."""
@@ -79,16 +78,19 @@ class TrainerAdapter:
         """Return the settings that must be the same on all workers, as lines of text.
 
         They say when the Trainer validates and stops. A callback, the module or the DataModule can add settings of its
-        own to this comparison, as text in an optional attribute `same_for_all`.
+        own to this comparison, as text in an optional attribute `same_for_all`. With `data="own"` only a hash of that
+        text is sent, unless the attribute is declared shared.
         """
         trainer = self._trainer
-        return [
-            f"evaluate: {self._evaluate}",
-            *(f"Trainer({name}={getattr(trainer, name)})" for name in _LIMITS),
-            *(text for callback in trainer.callbacks if (text := getattr(callback, "same_for_all", None))),
-            *getattr(trainer.lightning_module, "same_for_all", ()),
-            *getattr(trainer.datamodule, "same_for_all", ()),
-        ]
+        border = self._run.border.between_sites(self._run.settings.data == "own")
+        lines = [f"evaluate: {self._evaluate}", *(f"Trainer({name}={getattr(trainer, name)})" for name in _LIMITS)]
+        owners = {**border.declarations.callbacks, "self": trainer.lightning_module, "DataModule": trainer.datamodule}
+        for name, owner in owners.items():
+            path, texts = f"{name}.same_for_all", getattr(owner, "same_for_all", None) or []
+            texts = [texts] if isinstance(texts, str) else [*texts]
+            is_readable = border.allows(path.removeprefix("self."), texts)
+            lines += [text if is_readable else f"{path}, hashed for --data own: {token_for(text)}" for text in texts]
+        return lines
 
     # ---- counters ----
 
@@ -119,14 +121,12 @@ class TrainerAdapter:
         """Return the state for a joining worker: this worker's checkpoint, the user's state, and the file locations."""
         entries = patches.dump_checkpoint(self._trainer).items()
         checkpoint = with_plain_settings({key: value for key, value in entries if key not in _HYPERPARAMETER_KEYS})
-        if self._run.sites.is_private:
-            checkpoint = without_data(checkpoint, self._trainer.datamodule)
         joining = {
             "record": [*self.batch_record()],
             "program": self.describe_program(),
             "files": self._files.describe(),
         }
-        return checkpoint | {"joining": joining}
+        return crossing.for_others(checkpoint, self._run) | {"joining": joining}
 
     def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
         """Load what `copy` has returned, as Lightning does for a resumed run. `is_new` is false on a rejoin."""
@@ -144,7 +144,7 @@ class TrainerAdapter:
         self._run_missed_hooks(program, range(first_missed, record.epoch + 1))
         # This comes first, because a ModelCheckpoint ignores state that was saved for another folder.
         self._load_savers(program["savers"])
-        patches.load_checkpoint(trainer, copy, prepare_optimizers)
+        patches.load_checkpoint(trainer, crossing.from_other(copy, self._run), prepare_optimizers)
         self.take_over_program(program)
         self._files.join(joining["files"])
         # Drop the queued messages about changes that hooks made to the first worker's model: the copy includes them.
@@ -164,7 +164,7 @@ class TrainerAdapter:
 
     def describe_program(self) -> dict[str, Any]:
         """Return the training state except weights, optimizer moments and counters, as plain values and tensors."""
-        trainer = self._trainer
+        run, border = self._run, self._run.border
         names = {parameter: name for name, parameter in self._run.module.named_parameters()}
         program = {
             "trained": [name for parameter, name in names.items() if parameter.requires_grad],
@@ -174,22 +174,38 @@ class TrainerAdapter:
             ],
             "rates": self.batch_record().rates,
             "schedulers": [scheduler.state_dict() for scheduler in self.schedulers()],
-            "metrics": dict(trainer.callback_metrics),
-            "savers": self.savers(),
-            "callbacks": [callback.state_dict() for callback in self._stop_and_save_callbacks()],
+            "metrics": self._logged_values(border),
+            "savers": [site_paths.public_state(run, state) for state in self.savers()],
+            "callbacks": [
+                crossing.callback_state_for_others(callback, callback.state_dict(), run, border)
+                for callback in self._stop_and_save_callbacks()
+            ],
         }
         return with_plain_settings(program) | {"state": self.program.summary()}
+
+    def _logged_values(self, border: Border) -> dict[str, Any]:
+        """Return the last logged values that may be sent. A name that a callback monitors is the program's own."""
+        trainer = self._trainer
+        if not border.is_private():
+            return dict(trainer.callback_metrics)
+        monitors = [getattr(owner, "monitor", None) for owner in (*trainer.callbacks, *trainer.lr_scheduler_configs)]
+        return {
+            name: without_rest_of_storage(value)
+            for name, value in trainer.callback_metrics.items()
+            if border.allows("" if name in monitors else re.sub(r"_(step|epoch)$", "", name), value)
+        }
 
     def take_over_program(self, program: dict[str, Any], missed_epochs: Iterable[int] = ()) -> None:
         """Load the result of `describe_program`; `missed_epochs` are those whose hooks this worker has not run."""
         self._run_missed_hooks(program, missed_epochs)
         self._follow_optimizers(program)
-        self.program.take_over(program["state"]["values"])
+        self.program.take_over(program["state"]["values"], program["state"]["whole"])
         metrics, states = move_data_to_device([program["metrics"], program["callbacks"]], self._run.module.device)
         self._trainer.callback_metrics.update(metrics)
         self._load_savers(program["savers"])
         for callback, state in zip(self._stop_and_save_callbacks(), states, strict=False):
-            callback.load_state_dict(state)
+            if completed := crossing.callback_state_from_other(callback, state, self._run):
+                callback.load_state_dict(completed)
         for scheduler, state in zip(self.schedulers(), program["schedulers"], strict=False):
             # If keys are missing, a callback has replaced the scheduler with one of another kind.
             if state.keys() >= scheduler.state_dict().keys():
@@ -239,7 +255,8 @@ class TrainerAdapter:
 
     def _load_savers(self, states: list[dict[str, Any]]) -> None:
         for saver, state in zip(self._savers(), states, strict=False):
-            vars(saver).update(state)
+            own = site_paths.own_state(self._run, state, saver)
+            vars(saver).update({name: own[name] for name in ("dirpath", *patches.SAVER_STATE)})
 
     def _savers(self) -> list[ModelCheckpoint]:
         return [callback for callback in self._trainer.checkpoint_callbacks if isinstance(callback, ModelCheckpoint)]

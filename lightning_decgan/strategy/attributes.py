@@ -67,6 +67,10 @@ class Attributes:
             changed += self._read(self._unread.pop())
         return changed
 
+    def paths(self) -> list[str]:
+        """Return the paths of the attributes that are watched, without buffers, parameters and layers."""
+        return [f"{path}.{key}" for (path, kind), owner in self._owners.items() if not kind for key in owner.versions]
+
     def place(self, path: str) -> tuple[dict[str, Any], str] | None:
         """Return the dictionary and the key of an attribute, which need not exist yet; None if its owner is unknown."""
         owner, _, key = path.rpartition(".")

@@ -1,13 +1,14 @@
 """Decides where checkpoints and logs go when machines have different folders, or another worker takes over writing.
 
 Callbacks run on every worker. They name files by worker 0's project folder, which on this machine may belong to another
-user.
+user. A machine with `data="own"` keeps its own folders and log versions instead, and tells no other machine of them.
 """
 
 from __future__ import annotations
 
 import csv
 import os
+import re
 import sys
 import time
 import warnings
@@ -77,7 +78,10 @@ class Files:
 
     def agree(self) -> None:
         """Give all workers worker 0's folders and log versions, so that any can take over. All must call this."""
-        first = self._run.gather_values(self.describe(self.own_folders()))[0]
+        own = self._describe(self.own_folders())
+        first = self._run.gather_values(self._between_machines(own))[0]
+        if self._run.settings.data == "own":
+            first = self._run.sites.from_first_of_machine("the folders of logs", own)
         mesh, world = self._run.peers.mesh, self._run.peers.world
         self.folders = first["folders"]
         self._run_name = mesh.members.own.run
@@ -85,8 +89,19 @@ class Files:
         self._take_versions(first)
         self._logs_suffix = self.suffix if world.is_first else None
 
-    def describe(self, folders: list[str] | None = None) -> dict[str, Any]:
-        """Return where this worker writes its files, for another worker to adopt. Only `agree` passes `folders`."""
+    def describe(self) -> dict[str, Any]:
+        """Return where this worker writes its files, for a joining worker to adopt."""
+        return self._between_machines(self._describe())
+
+    def _between_machines(self, description: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a description as it may leave or enter this machine."""
+        if self._run.settings.data != "own":
+            return dict(description)
+        in_names = {key: re.sub(r"[^\w-]", "", description[key]) for key in ("run", "split_suffix")}
+        return {**description, **in_names, "folders": [], "versions": [], "tracked": []}
+
+    def _describe(self, folders: list[str] | None = None) -> dict[str, Any]:
+        """Return where this worker writes its files. Only `agree` passes `folders`."""
         loggers = self._run.trainer.loggers
         versions = [logger.version if hasattr(logger, "_version") else None for logger in loggers]
         return {
@@ -101,6 +116,7 @@ class Files:
 
     def join(self, other: Mapping[str, Any]) -> None:
         """Adopt the folders and log versions that another worker's `describe` has returned."""
+        other = self._between_machines(other)
         has_begun_anew_here = self._run_name and not self.own_suffix
         inodes_before = self._folder_inodes() if has_begun_anew_here else []
         self.folders, self.split_suffix = other["folders"], other["split_suffix"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -30,6 +30,7 @@ from lightning_decgan.gossip.model import sameness
 from lightning_decgan.gossip.model.optimizer_state import on_this_machine
 from lightning_decgan.gossip.run.connection import connect
 from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.lightning_api import (
     PACKAGE,
     UNPICKLE_ALL,
@@ -127,6 +128,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             find out. At equal pace under launchers other than `decgan run`, a difference is only logged, and the data
             is split as under DDP.
         site_weight: the weight of a sample of this machine's own data, relative to the samples of other machines.
+        shared_attributes: the names of buffers, attributes, metrics and checkpoint entries that hold no data and may
+            leave a site, such as `"encoder.mask"` or `"MyCallback.history"`. A name covers all that is below it, and
+            may contain `*`. A module, a layer or a callback can list its own in a class attribute of this name.
+        own_attributes: names, in the same form, of what each worker keeps for itself in any run: it is not averaged,
+            and not copied to a worker that joins or skips.
         accelerator, parallel_devices, cluster_environment, checkpoint_io, precision_plugin: as for `DDPStrategy`.
         world_timeout: how long to wait for a worker that still sends heartbeats, but has not reached the start of the
             run, an evaluation or a checkpoint. Then an error is raised, or with `decgan run` the others go on without
@@ -178,6 +184,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         lr_scale: float | Literal["auto"] | None = None,
         data: Literal["own", "shared"] | None = None,
         site_weight: float = 1.0,
+        shared_attributes: Sequence[str] = (),
+        own_attributes: Sequence[str] = (),
         accelerator: Accelerator | None = None,
         parallel_devices: list[torch.device] | None = None,
         cluster_environment: ClusterEnvironment | None = None,
@@ -188,7 +196,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     ) -> None:
         gossip = topology, rounds, overlap, max_delay, compression, gossip_every, outer, buffers, seed
         faults = timeout, on_failure, min_workers, world_timeout
-        settings = Settings(*gossip, *faults, pace, max_mbit, lr_scale, data, site_weight)
+        sites = data, site_weight, shared_attributes, own_attributes
+        settings = Settings(*gossip, *faults, pace, max_mbit, lr_scale, *sites)
         check_choice("evaluate", evaluate, ("consensus", "local"))
         check_choice("start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
         self.tamper: Tamper | None = None  # set by FaultInjector to corrupt outgoing messages
@@ -313,8 +322,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def _setup_model(self, model: Module) -> Module:  # type: ignore[override]
         """Give all workers the first worker's weights. As in DDP, this precedes optimizers, which may copy them."""
-        collectives = self.peers.collectives
-        lines = sameness.describe_module(model, with_buffers=self.is_fitting and not self.node)
+        collectives, border = self.peers.collectives, self.run.border
+        if self.is_fitting:
+            border.declarations.check()
+        SiteMetrics.declare(border.is_shared_metric)
+        lines = self.run.sites.describe_module(model, with_buffers=self.is_fitting and not self.node)
         sameness.compare_workers(collectives, [*lines, f"launch {self.launches} of the script"])
         # Each worker keeps the tensors that it has restored, and gets the other buffers from worker 0.
         kept: set[int] = set()
@@ -322,10 +334,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             saved = model.state_dict()  # users may override `state_dict`
             kept = {id(value) for name, value in Module.state_dict(model, keep_vars=True).items() if name in saved}
         if self.is_fitting or self.evaluate == "consensus" or self.node is None:
-            sameness.start_from_first(collectives, model, kept)
+            sameness.start_from_first(collectives, model, border, kept)
         if self.is_fitting and self.checkpoints.restored is None:
             for average in patches.averaged_modules(self.trainer)[1:]:  # callbacks have copied the module already
-                sameness.start_from_first(collectives, average)
+                sameness.start_from_first(collectives, average, border)
         return model
 
     @override

@@ -164,7 +164,7 @@ class Loaders:
     def _compare_first_batches(self, batch: Any) -> None:
         """Warn if another worker began with the same batch: then the data is not split, or is split by an old rank."""
         mesh = self._node.peers.mesh
-        if self.samplers or self._fetched > _COMPARED_BATCHES:
+        if self.samplers or self._fetched > _COMPARED_BATCHES or self._run.sites.is_private:
             return
         if self._fetched == 1:
             tensors = [leaf for leaf in tree_leaves(batch) if isinstance(leaf, torch.Tensor) and not leaf.is_sparse]

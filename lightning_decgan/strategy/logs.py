@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torchmetrics import Metric
 
+from lightning_decgan.gossip.model.border import token_for
 from lightning_decgan.peers.backend import reduction
 from lightning_decgan.strategy import like_ddp, patches
 from lightning_decgan.strategy.run import Run
@@ -75,7 +76,7 @@ class Logs:
         between two hooks gets here earlier than the others, and has logged fewer keys by then. So each collective
         reduces the keys that all workers have, and leaves the others for a later one.
         """
-        while due := self._due():
+        while due := {token_for(key): metric for key, metric in self._due().items()}:
             report = {
                 key: [float(metric.value), float(getattr(metric, "cumulated_batch_size", 1))]
                 for key, metric in due.items()

@@ -26,7 +26,7 @@ class Notices:
 
     def __init__(self, node: Node, edits: Edits, trainer: Any) -> None:
         self._mesh, self._world = node.peers.mesh, node.peers.world
-        self._edits, self._trainer = edits, trainer
+        self._edits, self._trainer, self._border = edits, trainer, node.border
         self._may_wait = node.settings.mode.has_rounds and node.settings.max_delay == 0
         # The worker that has promised a notice for the next epoch, if any.
         self._promised_by = None if self._world.is_outside else self._world.workers[0]
@@ -46,7 +46,7 @@ class Notices:
         this_epoch = [mesh.session, self._trainer.current_epoch]
         is_due, self.is_due = self.is_due, False
         if is_due and self._world.is_first and len(mesh.view.rows) > 1:
-            notice = self._edits.make_notice()
+            notice = self._edits.make_notice(self._border)
             promises_next = self._may_wait and self.is_due_each_epoch
             if any(notice.values()) or self._promised_by == mesh.worker:
                 body = pack(notice)
@@ -64,7 +64,7 @@ class Notices:
             (session, _), promises_next = message.head
             if session == mesh.session:
                 self._promised_by = message.worker if promises_next else None
-                self._edits.follow(unpack(message.body))
+                self._edits.follow(unpack(message.body), self._border)
 
 
 def _epoch_of(notice: Message) -> list[int]:

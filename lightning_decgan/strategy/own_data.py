@@ -1,7 +1,6 @@
 """Supports sites, which are groups of workers with data of their own (`gossip/run/sites.py`), in a Trainer.
 
-The functions here describe a loader to the other workers, give the epochs of all sites the same length, and remove the
-DataModule's state from what is sent to other sites.
+The functions here describe a loader to the other workers, and give the epochs of all sites the same length.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, get_worker_info
 
 from lightning_decgan.gossip.run.sites import Data, Sites
 from lightning_decgan.strategy.resume import drawing_from
@@ -38,39 +37,44 @@ def describe(loader: Any, reads_samples: bool) -> Data:
     digests: list[str] = []
     if reads_samples:
         with suppress(Exception):  # the training will hit the same error, and report it better
-            digests = [*_read_digests(loader)]
+            digests = _read_digests(loader)
     return Data(len(sampler.dataset), digests, batch_size_of(loader) or 0, len(loader.batch_sampler))
 
 
-def _read_digests(loader: DataLoader) -> Iterator[str]:
-    """Yield the digests of a few evenly spaced samples.
+def _read_digests(loader: DataLoader) -> list[str]:
+    """Return the digests of a few evenly spaced samples.
 
     If the loader has worker processes, the samples are read in a separate process too, because a file opened in this
     process could not be shared with them.
     """
-    rows = np.linspace(0, len(loader.dataset) - 1, _COMPARED_SAMPLES).astype(int).tolist()  # type: ignore[arg-type]
-    processes: dict[str, Any] = {}
-    if loader.num_workers:
-        processes = {"num_workers": 1, "multiprocessing_context": loader.multiprocessing_context}
-    yield from DataLoader(
-        _Digests(loader.dataset),
+    if not loader.num_workers:
+        return _digest_rows(loader.dataset)
+    # The process gets the user's own data set, because `worker_init_fn` may ask `get_worker_info()` for it.
+    (digests,) = DataLoader(
+        loader.dataset,
         batch_size=None,
-        sampler=rows,
+        sampler=[0],
+        collate_fn=_digest_in_worker,
         generator=torch.Generator(),
         worker_init_fn=loader.worker_init_fn,
-        **processes,
+        num_workers=1,
+        multiprocessing_context=loader.multiprocessing_context,
     )
+    return [*digests]
 
 
-class _Digests(Dataset[str]):
-    """A data set of the digests of another's samples. Random augmentations are seeded alike on all machines."""
+def _digest_in_worker(_: Any) -> list[str]:
+    worker = get_worker_info()
+    assert worker is not None
+    return _digest_rows(worker.dataset)
 
-    def __init__(self, samples: Any) -> None:
-        self.dataset = samples
 
-    def __getitem__(self, row: int) -> str:
-        with drawing_from([row]):
-            return digest_sample(self.dataset[row])
+def _digest_rows(samples: Any) -> list[str]:
+    digests = []
+    for row in np.linspace(0, len(samples) - 1, _COMPARED_SAMPLES).astype(int).tolist():
+        with drawing_from([row]):  # random augmentations are seeded alike on all machines
+            digests.append(digest_sample(samples[row]))
+    return digests
 
 
 def digest_sample(sample: Any) -> str:
@@ -138,15 +142,3 @@ def set_length(loader: Any, batches: int, place: tuple[int, int]) -> None:
         rank, workers = place
         sampler.num_samples = batches * (batch_size_of(loader) or 1)
         give_share(sampler, [[rank, rank + workers * sampler.num_samples, workers]])
-
-
-def without_data(checkpoint: dict[str, Any], datamodule: Any) -> dict[str, Any]:
-    """Return the checkpoint without the settings and the state of its DataModule and its loaders."""
-    state_key = type(datamodule).__qualname__  # Lightning saves a DataModule's state under the name of its class
-    rest = {key: value for key, value in checkpoint.items() if key != state_key and not key.startswith("datamodule_")}
-    replacements = rest.pop(FOR_OTHER_SITES, {})
-    dropped = {key for key, replacement in replacements.items() if replacement is None}
-    rest = {key: replacements.get(key, value) for key, value in rest.items() if key not in dropped}
-    if "loops" in rest:
-        rest["loops"] = {name: {**loop, "state_dict": {}} for name, loop in rest["loops"].items()}
-    return rest

@@ -11,18 +11,19 @@ state after each step, and publish what has changed:
 from __future__ import annotations
 
 import dis
-import inspect
-import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
-from functools import cache
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn import Parameter
+from torch.utils._pytree import tree_leaves, tree_map_only
 
+from lightning_decgan.gossip.model.border import Border
+from lightning_decgan.gossip.model.declarations import Declared
 from lightning_decgan.strategy.attributes import PLAIN, Attributes
 from lightning_decgan.strategy.questions import is_library
 
@@ -41,12 +42,19 @@ class Change(NamedTuple):
     rare: str
 
 
-def users_objects(trainer: Any) -> dict[str, Any]:
-    """Return the module and the callbacks whose classes the user has written, keyed by their names in the log."""
-    named = {"self": trainer.lightning_module}
+def named_callbacks(trainer: Any) -> dict[str, Any]:
+    """Return the callbacks by the names of their classes. The second of a class is called `Name 2`."""
+    named, counts = {}, Counter[str]()
     for callback in trainer.callbacks:
         name = type(callback).__name__
-        named[name if name not in named else f"{name} {len(named)}"] = callback
+        counts[name] += 1
+        named[name if counts[name] == 1 else f"{name} {counts[name]}"] = callback
+    return named
+
+
+def users_objects(trainer: Any) -> dict[str, Any]:
+    """Return the module and the callbacks whose classes the user has written, keyed by their names in the log."""
+    named = {"self": trainer.lightning_module} | named_callbacks(trainer)
     return {name: thing for name, thing in named.items() if not is_library(type(thing).__module__)}
 
 
@@ -61,13 +69,11 @@ class ProgramState:
 
     Args:
         trainer: the Trainer whose module, callbacks and optimizers are watched.
-        is_private: returns whether the changes go to workers with other data, which must not learn about this worker's
-            samples. A string is then sent only if it appears in the user's source code, as the name of a training phase
-            does and a sample's file name does not.
+        border: decides which attributes may be sent and taken over.
     """
 
-    def __init__(self, trainer: Any, is_private: Callable[[], bool] = lambda: False) -> None:
-        self._trainer, self._is_private = trainer, is_private
+    def __init__(self, trainer: Any, border: Border | None = None) -> None:
+        self._trainer, self._border = trainer, border or Border.without_sites(trainer.lightning_module)
         self._attributes = Attributes()
         self._steps = 0  # how many steps this worker has inspected
         self._objects = users_objects(trainer)
@@ -94,25 +100,34 @@ class ProgramState:
         rare = [path for path in paths if self._steps - self._changed_at.get(path, -_RARE_STEPS) > _RARE_STEPS]
         self._changed_at |= dict.fromkeys(paths, self._steps)
         self._sums.update(self._reset_by_epoch.intersection(paths).difference(rare))
-        return Change(self._values(paths, reads_device), rare[0] if rare else "")
+        return Change(self._values(paths, reads_device), self._public_path(rare[0]) if rare else "")
 
     def summary(self) -> dict[str, dict[str, Any]]:
         """Return the attributes that have changed during the training, for a joining worker.
 
         `values` holds those that can be sent. Layers, functions, optimizers and enum members are listed by name in
-        `kinds`, so that the joining worker can compare its own with them.
+        `kinds`, so that the joining worker can compare its own with them. `whole` holds the lists, dictionaries and
+        tensors that the user has declared shared.
         """
         self._find_changes()
         kinds = {path: kind for path in self._changed if not path.startswith(_DATA) and (kind := self._kind(path))}
-        return {"values": self._values(self._changed, reads_device=True), "kinds": kinds}
+        return {
+            "values": self._values(self._changed, reads_device=True),
+            "kinds": {path: kind for path, kind in kinds.items() if self._may_cross(path, None)},
+            "whole": self._shared_containers(),
+        }
 
-    def take_over(self, values: Mapping[str, Any]) -> None:
-        """Set the values that another worker has found."""
+    def take_over(self, values: Mapping[str, Any], whole: Mapping[str, Any] | None = None) -> None:
+        """Set the values that another worker has found, as far as this worker would send them too."""
         self._find_changes()
-        for path, value in values.items():
-            if (place := self._attributes.place(path)) is not None:
+        device = self._trainer.lightning_module.device
+        decoded = {path: _decode(value, self._value(path), device) for path, value in values.items()}
+        for path, (value, is_on_cpu) in (whole or {}).items():
+            decoded[path] = value if is_on_cpu else tree_map_only(Tensor, lambda tensor: tensor.to(device), value)
+        for path, value in decoded.items():
+            if (place := self._attributes.place(path)) is not None and self._may_cross(path, value):
                 entries, key = place
-                entries[key] = _decode(value, entries.get(key), self._trainer.lightning_module.device)
+                entries[key] = value
         self._find_changes()
         self._changed_at |= {path: self._steps for path in values if path in self._changed_at}
 
@@ -154,29 +169,63 @@ class ProgramState:
 
     def _values(self, paths: Iterable[str], reads_device: bool) -> dict[str, Any]:
         """Return the encoded values at these paths, leaving out those that are not sent to other workers."""
-        values = {}
+        values, staying = {}, []
         for path in paths:
-            is_per_worker = path.startswith(_DATA) or path in self._sums
-            if not is_per_worker and (encoded := _encode(self._value(path), reads_device)) is not ...:
+            if path.startswith(_DATA) or (path in self._sums and not self._is_shared(path)):
+                continue
+            value = self._value(path)
+            if not self._may_cross(path, value):
+                staying += [] if self._kind(path) else [path.removeprefix("self.")]
+            elif (encoded := _encode(value, reads_device)) is not ...:
                 values[path] = encoded
-        return {path: value for path, value in values.items() if self._may_leave(value)}
+        self._border.name_in_log(staying)
+        return values
 
-    def _may_leave(self, value: Any) -> bool:
-        """Whether `value` may be sent. A string goes to other sites only if it appears in the user's source code."""
-        items = value if isinstance(value, list) else [value]
-        texts = [item for item in items if isinstance(item, str)]
-        if not texts or not self._is_private():
-            return True
-        sources = [_source(type(thing).__module__) for thing in self._objects.values()]
-        return all(any(text in source for source in sources) for text in texts)
+    def _shared_containers(self) -> dict[str, Any]:
+        """Return each shared list, dictionary and tensor by its path, together with whether it is on the CPU."""
+        containers = {}
+        for path in self._attributes.paths():
+            value = self._value(path)
+            if isinstance(value, Tensor | list | tuple | dict) and self._is_shared(path):
+                tensors = [leaf for leaf in tree_leaves(value) if isinstance(leaf, Tensor)]
+                is_all_shared = not isinstance(value, dict) or all(self._is_shared(f"{path}.{key}") for key in value)
+                if _is_plain(value) and is_all_shared:
+                    copy = tree_map_only(Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), value)
+                    containers[path] = [copy, all(tensor.is_cpu for tensor in tensors)]
+        return containers
+
+    def _is_shared(self, path: str) -> bool:
+        return (
+            not path.startswith(_DATA) and self._border.declarations.of(path.removeprefix("self.")) is Declared.SHARED
+        )
+
+    def _is_setting(self, path: str) -> bool:
+        """Whether a path names a setting of the Trainer, an optimizer, or one of an optimizer's own settings."""
+        owner, _, key = path.partition(".")
+        if owner.startswith("optimizer "):
+            return any(key in getattr(optimizer, "defaults", ()) for optimizer in self._optimizers.values())
+        return (owner == "trainer" and key in _OF_THE_TRAINER) or (owner == "optimizer" and key.isdigit())
+
+    def _may_cross(self, path: str, value: Any) -> bool:
+        if path.startswith("optimizer ") and not self._is_setting(path):  # the user's own key in a parameter group
+            _, _, path = path.partition(".")
+        return self._is_setting(path) or self._border.allows(path.removeprefix("self."), value)
+
+    def _public_path(self, path: str) -> str:
+        """Return as much of a path as other workers may be told."""
+        if self._is_setting(path) or not self._border.is_private():
+            return path
+        root, _, rest = path.partition(".")
+        if root == "self":
+            return f"self.{self._border.known_part(rest)}".removesuffix(".")
+        return self._border.known_part(path) or root
 
 
-@cache
-def _source(module: str) -> str:
-    """Return the source code of a Python module; "" if it is not available."""
-    with suppress(OSError, TypeError, KeyError):
-        return inspect.getsource(sys.modules[module])
-    return ""
+def _is_plain(value: Any) -> bool:
+    """Whether a value can be sent without pickling."""
+    if type(value) in (list, tuple, dict):
+        return all(map(_is_plain, value.items() if isinstance(value, dict) else value))
+    return type(value) in (*PLAIN, Tensor)
 
 
 def _assigned(thing: Any) -> set[str]:

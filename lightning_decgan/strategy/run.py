@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.lightning_api import TrainerFn, set_rank_zero
@@ -14,6 +15,7 @@ from lightning_decgan.node import Node
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.world import Participants
 from lightning_decgan.strategy import own_data
+from lightning_decgan.strategy.program import named_callbacks
 from lightning_decgan.strategy.questions import Questions
 from lightning_decgan.strategy.resume import DataOrder, drawing_from
 from lightning_decgan.topology import Topology
@@ -82,6 +84,11 @@ class Run:
     def sites(self) -> Sites:
         """The grouping of the workers into sites, each of which has the same data on all its workers."""
         return Sites(self.peers, self.settings)
+
+    @property
+    def border(self) -> Border:
+        """The object that decides what this worker may send of the module and its callbacks."""
+        return self.sites.border(self.module, named_callbacks(self.trainer))
 
     @property
     def worker(self) -> int:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-import traceback
+import os
+import sys
 from contextlib import ExitStack
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
@@ -12,17 +14,19 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_decgan.checks import check_integer
+from lightning_decgan.gossip.model.border import STAYS, describe_error, is_single_number, without_rest_of_storage
 from lightning_decgan.lightning_api import (
     DDPStrategy,
     LightningModule,
 )
 from lightning_decgan.node import Node
-from lightning_decgan.peers import PeerError, meeting
+from lightning_decgan.peers import PeerError, WorkerLost, meeting
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import Participants
 from lightning_decgan.strategy import like_ddp, start
 from lightning_decgan.strategy.devices import own_device
+from lightning_decgan.strategy.questions import is_library
 from lightning_decgan.strategy.run import Run
 
 _T = TypeVar("_T")
@@ -228,9 +232,31 @@ class WorkerStrategy(DDPStrategy):
     def broadcast(self, obj: _T, src: int = 0) -> _T:
         if self._peers is None or self._peers.collectives.is_alone:
             return obj
-        received = like_ddp.broadcast(self._peers, obj, src)
+        # Lightning and this package broadcast the folders of checkpoints and logs, and no other text.
+        if isinstance(obj, str | os.PathLike | None) and is_library(sys._getframe(1).f_globals.get("__name__", "")):
+            return self._broadcast_path(obj, src)
+        # All workers send their objects, in case that the source is lost. Between sites only the source may.
+        may_send = is_single_number(obj) or not self.run.sites.is_private
+        for _ in self._peers.world.workers:
+            is_source = self._peers.world.workers.index(self.worker) == src
+            received = self._broadcast(obj if is_source else without_rest_of_storage(obj) if may_send else STAYS, src)
+            if not (isinstance(received, str) and received == STAYS):
+                return received
+        raise WorkerLost(f"the worker of rank {src} was lost before its broadcast")
+
+    def _broadcast(self, own: Any, source: int) -> Any:
+        received = like_ddp.broadcast(self.peers, own, source)
         self.run.follow_members()
         return received
+
+    def _broadcast_path(self, path: Any, source: int) -> Any:
+        """Return the source's path; with `data="own"`, that of the first worker on this machine."""
+        has_own_folders = self.settings.data == "own"
+        received = self._broadcast(STAYS if has_own_folders else path, source)
+        if has_own_folders:
+            first = self.run.sites.from_first_of_machine("broadcast of a folder", path and os.fspath(path))
+            return Path(first) if isinstance(path, Path) else first
+        return path if received == STAYS else received
 
     @override
     def reduce(self, tensor: Any, group: Any | None = None, reduce_op: Any = "mean") -> Any:
@@ -259,4 +285,4 @@ class WorkerStrategy(DDPStrategy):
             self._peers.world.participants = Participants.ECHO
             meeting.disconnect()
         elif is_own_error and self.world_size > 1:  # a single worker may still save a checkpoint
-            self._peers.mesh.fail("".join(traceback.format_exception(error)))
+            self._peers.mesh.fail(describe_error(error, self.run.sites.is_private))

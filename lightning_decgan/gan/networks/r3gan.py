@@ -151,6 +151,7 @@ class Halve(nn.Module):
     """Every second pixel of maps that are padded with zeros and filtered with [1, 3, 3, 1] / 8 in both directions."""
 
     kernel: Tensor
+    shared_attributes = ("kernel",)
 
     def __init__(self) -> None:
         super().__init__()

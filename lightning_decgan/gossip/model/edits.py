@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.nn.modules.batchnorm import _NormBase
 
+from lightning_decgan.gossip.model.border import Border, without_rest_of_storage
 from lightning_decgan.gossip.model.consensus import sum_of_bits
 
 _SAMPLED = 4096  # about this many elements are sampled to detect a change; buffers up to this size count as small
@@ -48,21 +49,22 @@ class Edits:
         now = fingerprints(self._tensors() if has_drawn else self._buffers())
         self._edited |= {name for name, fingerprint in now.items() if fingerprint != before.get(name, fingerprint)}
 
-    def make_notice(self) -> dict[str, dict[str, Tensor]]:
+    def make_notice(self, border: Border) -> dict[str, dict[str, Tensor]]:
         """On the first worker, return the tensors that hooks have `edited`, and other small buffers that `changed`."""
-        tensors = self._tensors()
-        changed = self._take_changed_buffers()
+        tensors = self._sendable(border)
+        changed = self._take_changed_buffers() & tensors.keys()
         edited = self._edited & tensors.keys()
         self._edited = set()
+        small = {name for name in changed - edited if tensors[name].numel() <= _SAMPLED}
         return {
-            "edited": {name: tensors[name].detach() for name in edited},
-            "changed": {name: tensors[name].detach() for name in changed - edited if tensors[name].numel() <= _SAMPLED},
+            kind: {name: without_rest_of_storage(tensors[name].detach()) for name in names}
+            for kind, names in (("edited", edited), ("changed", small))
         }
 
     @torch.no_grad()
-    def follow(self, notice: dict[str, dict[str, Tensor]]) -> None:
+    def follow(self, notice: dict[str, dict[str, Tensor]], border: Border) -> None:
         """On another worker, load the edited tensors, and the buffers that changed on the first worker but not here."""
-        tensors = self._tensors()
+        tensors = self._sendable(border)
         changed_locally = self._take_changed_buffers()
         changed_on_first = {name: value for name, value in notice["changed"].items() if name not in changed_locally}
         for name, value in (changed_on_first | notice["edited"]).items():
@@ -75,6 +77,10 @@ class Edits:
         """Return the names of the buffers that have changed since the last call."""
         before, self._at_last_notice = self._at_last_notice, fingerprints(self._buffers())
         return {name for name, fingerprint in self._at_last_notice.items() if fingerprint != before.get(name)}
+
+    def _sendable(self, border: Border) -> dict[str, Tensor]:
+        staying = border.kept_buffers(self._module)
+        return {name: tensor for name, tensor in self._tensors().items() if id(tensor) not in staying}
 
     def _tensors(self) -> dict[str, Tensor]:
         return dict(self._module.named_parameters()) | self._buffers()

@@ -12,7 +12,9 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
+from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.codebooks import Codebook, find_codebooks
+from lightning_decgan.gossip.model.declarations import Declared
 from lightning_decgan.gossip.model.optimizers import Optimizers, held
 from lightning_decgan.gossip.model.vector import FlatVector, describe_tensors
 
@@ -24,6 +26,7 @@ class Layout:
         module: the model.
         optimizers: the optimizers that train the model.
         buffers: `"average"` if the model's floating-point buffers gossip as well.
+        border: decides which of these buffers stay with this worker.
 
     Attributes:
         also: the names of tensors that gossip in any case, because they did in the run that is resumed.
@@ -31,8 +34,8 @@ class Layout:
         codebooks: the codebooks that gossip, by the names of their rows.
     """
 
-    def __init__(self, module: Module, optimizers: Optimizers, buffers: str) -> None:
-        self._module, self._optimizers, self._buffers = module, optimizers, buffers
+    def __init__(self, module: Module, optimizers: Optimizers, buffers: str, border: Border) -> None:
+        self._module, self._optimizers, self._buffers, self._border = module, optimizers, buffers, border
         self.also: Collection[str] = ()
         self.with_codebooks = True
         self.codebooks: dict[str, Codebook] = {}
@@ -74,6 +77,8 @@ class Layout:
             # Pruning masks are left out, because the average of different masks would prune less.
             masks = {f"{name.removesuffix('_orig')}_mask" for name, _ in module.named_parameters()}
             left_out = masks | caches(module).difference(self.also)
+            staying = self._border.kept_buffers(module)
+            left_out |= {name for name, buffer in module.named_buffers() if id(buffer) in staying}
             named |= {name: buffer for name, buffer in module.named_buffers() if name not in left_out}
         self._follow_codebooks(trained)
         in_rows = {tensor for codebook in self.codebooks.values() for tensor in codebook.tensors}
@@ -105,6 +110,8 @@ class Layout:
         """
         known = {codebook.layer: codebook for codebook in self.codebooks.values()}
         found = find_codebooks(self._module, trained) if self.with_codebooks else {}
+        declared = self._border.declarations.of
+        found = {path: entry for path, entry in found.items() if declared(f"{path}.{entry[1]}") is not Declared.OWN}
         self.codebooks = {
             f"{path} (codebook)": known.pop(layer) if layer in known else Codebook(layer, codes)
             for path, (layer, codes) in found.items()

@@ -14,15 +14,15 @@ from contextlib import suppress
 import numpy as np
 import torch
 
+from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.layout import caches
+from lightning_decgan.gossip.model.names import OF_THE_MACHINE
 from lightning_decgan.gossip.model.vector import describe_tensors
 from lightning_decgan.peers.averages import copy_from_first
 from lightning_decgan.peers.collectives import Collectives
 
 _MOST_DIFFERENCES = 5  # an error message lists at most this many differences of a kind
 _LIBRARIES = (sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages())
-# The methods that may differ between machines, because they set paths and batch sizes.
-_OF_THE_MACHINE = re.compile(r"__\w+__|\w+_dataloader|prepare_data|setup")
 
 
 def draw_own_random_numbers(worker: int, steps: int = 0) -> None:
@@ -37,9 +37,9 @@ def draw_own_random_numbers(worker: int, steps: int = 0) -> None:
         random.seed(seed)
 
 
-def describe_module(module: torch.nn.Module, with_buffers: bool = True) -> list[str]:
-    """Return a line for each parameter, and for each buffer that is saved."""
-    unsaved = caches(module)
+def describe_module(module: torch.nn.Module, with_buffers: bool = True, left_out: Collection[str] = ()) -> list[str]:
+    """Return a line for each parameter, and for each buffer that is saved and not `left_out`."""
+    unsaved = caches(module).union(left_out)
     buffers = [(name, buffer) for name, buffer in module.named_buffers() if name not in unsaved and with_buffers]
     return [*describe_tensors(module.named_parameters(), "parameter"), *describe_tensors(buffers, "buffer")]
 
@@ -57,9 +57,13 @@ def compare_workers(collectives: Collectives, description: Sequence[str]) -> Non
         raise RuntimeError(explain_differences({f"worker {worker}": lines for worker, lines in descriptions.items()}))
 
 
-def start_from_first(collectives: Collectives, module: torch.nn.Module, kept: Collection[int] = ()) -> None:
+def start_from_first(
+    collectives: Collectives, module: torch.nn.Module, border: Border, kept: Collection[int] = ()
+) -> None:
     """Copy the first worker's parameters and matching buffers into a module, except tensors whose id is in `kept`."""
-    buffers = {name: buffer for name, buffer in module.named_buffers() if buffer.layout == torch.strided}
+    staying = border.kept_buffers(module)
+    dense = ((name, buffer) for name, buffer in module.named_buffers() if buffer.layout == torch.strided)
+    buffers = {name: buffer for name, buffer in dense if id(buffer) not in staying}
     lines = dict(zip(buffers, describe_tensors(buffers.items(), "buffer"), strict=True))
     reports = collectives.gather_values("a comparison of buffers", lines).values()
     fitting = [buffer for name, buffer in buffers.items() if all(report.get(name) == lines[name] for report in reports)]
@@ -106,7 +110,7 @@ def digest_code(module: torch.nn.Module) -> dict[str, str]:
     digests = {}
     for cls in {cls for layer in module.modules() for cls in type(layer).__mro__}:
         for name, method in vars(cls).items():
-            if not inspect.isfunction(method) or _OF_THE_MACHINE.fullmatch(name):
+            if not inspect.isfunction(method) or OF_THE_MACHINE.fullmatch(name):
                 continue
             with suppress(OSError, TypeError):  # it has no source file
                 is_installed = inspect.getfile(inspect.unwrap(method)).startswith(_LIBRARIES)

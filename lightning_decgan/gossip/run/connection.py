@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from lightning_decgan.gossip.model.codebooks import keep_default_local
 from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.peers import meeting
 from lightning_decgan.peers.backend import make_default_group
@@ -40,7 +41,9 @@ def connect(
     else:
         peers = meeting.stay_connected(lambda: meeting.meet(find_place(), *settings.waits, check_workers))
     sites = Sites(peers, settings)
-    peers.collectives.is_between_sites = lambda: settings.data == "own" or sites.are_several
+    sites.publish_setting()
+    SiteMetrics.follow(peers, settings)
+    peers.collectives.is_between_sites = lambda: sites.has_own_data or sites.are_several
     make_default_group(peers)  # each time, as the user's code may have destroyed it
     keep_default_local()
     return peers

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch.nn import Module
 from torch.optim import Optimizer
 
+from lightning_decgan.gossip.model.border import Border, completed
 from lightning_decgan.gossip.model.optimizer_state import load_state
 from lightning_decgan.gossip.run import connection
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules, set_rates
 from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.run.site_metrics import SiteMetrics
+from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.place import Place
 
@@ -41,6 +44,13 @@ class PlainLoop:
     def __init__(self, module: Module, optimizers: Sequence[Optimizer], schedulers: Sequence[Any]) -> None:
         self._module, self._optimizers, self.schedulers = module, [*optimizers], [*schedulers]
         self.steps = 0
+        self._border: Border | None = None
+
+    def guard(self, sites: Sites) -> None:
+        """Check the user's declarations, and from now on keep out of copies what may not be sent."""
+        self._border = sites.border(self._module)
+        self._border.declarations.check()
+        SiteMetrics.declare(self._border.is_shared_metric)
 
     def modules(self) -> list[Module]:
         """Return the model, as a list of one module."""
@@ -64,6 +74,16 @@ class PlainLoop:
         move_schedules(self.schedulers, self._optimizers, record)
 
     def copy(self) -> dict[str, Any]:
+        """Return the part of `state_dict` that a joining worker may get."""
+        state = self.state_dict()
+        return state | {"state_dict": self._border.select(state["state_dict"])} if self._border else state
+
+    def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
+        """Load what `copy` has returned, and keep this worker's own values for the rest."""
+        weights = self._border.between_sites(False).select(copy["state_dict"]) if self._border else copy["state_dict"]
+        self.load_state_dict(copy | {"state_dict": completed(weights, self._module.state_dict())}, is_new)
+
+    def state_dict(self) -> dict[str, Any]:
         """Return the state of the module, optimizers and schedulers, and the step count."""
         return {
             "state_dict": self._module.state_dict(),
@@ -72,8 +92,8 @@ class PlainLoop:
             "steps": self.steps,
         }
 
-    def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
-        """Load what `copy` has returned."""
+    def load_state_dict(self, copy: Mapping[str, Any], is_new: bool = True) -> None:
+        """Load what `state_dict` has returned; the step count and the schedulers only if this worker `is_new`."""
         rates = self.batch_record().rates
         self._module.load_state_dict(copy["state_dict"])
         for optimizer, state in zip(self._optimizers, copy["optimizers"], strict=True):

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import Any, Literal
 
 from lightning_decgan.checks import check_choice, check_integer, check_number
 from lightning_decgan.gossip.compression import Auto, BFloat16, Exact, build_compression
+from lightning_decgan.gossip.model.declarations import Declared, check_names
 from lightning_decgan.gossip.model.lr_scale import Setting
 from lightning_decgan.gossip.outer import OuterNesterov
 from lightning_decgan.gossip.run.mode import Mode
@@ -42,12 +43,26 @@ class Settings:
     lr_scale: Setting = None
     data: Literal["own", "shared"] | None = None
     site_weight: float = 1.0
+    shared_attributes: Sequence[str] = ()
+    own_attributes: Sequence[str] = ()
 
     def __post_init__(self) -> None:
-        self.override(run_options())
+        options = run_options()
+        for name in (kind.value for kind in Declared):
+            setattr(self, name, check_names(name, getattr(self, name)) + check_names(name, options.get(name, ())))
+        if both := sorted({*self.shared_attributes} & {*self.own_attributes}):
+            raise ValueError(f"a name must be in shared_attributes or in own_attributes, found {both[0]!r} in both")
+        self.named_in_log: set[str] = set()  # what the log has named as staying at this site
+        self.data = options.get("data", self.data)
+        self.override(options)
 
     def override(self, options: Mapping[str, Any]) -> None:
-        """Override the script's settings with the options of `decgan run`, and validate all settings."""
+        """Override the script's settings with the options of `decgan run`, and validate all settings.
+
+        The options may come from another machine, so they never undo `data="own"`.
+        """
+        if self.data == "own":
+            options = {**options, "data": "own"}
         vars(self).update({name: options[name] for name in RUN_OPTIONS if name in options})
         self.site_weight = check_number("site_weight", run_options().get("site_weight", self.site_weight), "(0, inf)")
         check_choice("data", self.data, (None, "own", "shared"))
@@ -125,7 +140,9 @@ class Settings:
 
     def describe(self) -> list[str]:
         """Return one line for each setting that must be the same on all workers, except for the topology."""
-        may_differ = "topology|timeout|min_workers|max_mbit|site_weight"
+        may_differ = "topology|timeout|min_workers|max_mbit|site_weight|_attributes"
+        if self.mode.is_open:  # each machine publishes this with the description of its data
+            may_differ += "|data"
         names = [field.name for field in fields(self) if not re.search(may_differ, field.name)]
         # The repr of a user's object may contain its memory address.
         return [re.sub(r" at 0x\w+", "", f"{name}: {getattr(self, name)}") for name in names]

@@ -1,18 +1,27 @@
 """Groups workers into sites. The workers of a site have the same data and shard it; most runs are a single site.
 
 Each worker publishes its number of samples and hashes of a few of them. Every worker derives the same sites from these,
-without a collective. Between sites no DataModule's state is sent and nothing is unpickled, and every sample has the
-same weight (`pace.py`).
+without a collective. Between sites only what `gossip/model/border.py` lists is sent and nothing is unpickled, and every
+sample has the same weight (`pace.py`). A machine with `data="own"` publishes no hashes, and is a site of its own
+whatever the others say.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+import os
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from pathlib import Path
+from typing import Any, NamedTuple
 
+from torch.nn import Module
+
+from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model.border import Border
+from lightning_decgan.gossip.model.declarations import Declarations, Declared
 from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.invitation import STARTED_HERE, is_open_run
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.members import Row
 from lightning_decgan.peers.transfer import is_over
@@ -30,6 +39,7 @@ class Data(NamedTuple):
         batches: the length of an epoch, as it was reported to the worker's program.
         weight: a factor on the weight of each of the worker's samples.
         session: the number of the training that this describes, as a script may train several times.
+        setting: the worker's setting `data`.
     """
 
     samples: int = 0
@@ -38,6 +48,7 @@ class Data(NamedTuple):
     batches: int = 0
     weight: float = 1.0
     session: int = -1
+    setting: str | None = None
 
 
 class Site(NamedTuple):
@@ -59,21 +70,26 @@ def _machine(row: Row) -> tuple[str, str]:
     return row.endpoint.machine, command_id
 
 
+def _proof(row: Row) -> Path:
+    return Path(os.environ["DECGAN_INVITATIONS"]).with_name(STARTED_HERE.format(name=int(row.name)))
+
+
 def _have_same_data(one: Row, other: Row, setting: str | None) -> bool:
-    if setting == "shared":
-        return True
     one_data, other_data = data_of(one), data_of(other)
+    settings = {setting, one_data.setting, other_data.setting}
+    if "shared" in settings and "own" not in settings:
+        return True
     if one_data.samples and other_data.samples and one_data.samples != other_data.samples:
         return False
     if _machine(one) == _machine(other):  # scripts that draw random data expect to share it, as under DDP
         return True
     # It is enough that half of the digests match, because machines may decode an image slightly differently.
     matches = [left == right for left, right in zip(one_data.digests, other_data.digests, strict=False)]
-    return setting != "own" and 2 * sum(matches) >= len(matches)
+    return "own" not in settings and 2 * sum(matches) >= len(matches)
 
 
 def find_sites(rows: Iterable[Row], setting: str | None = None) -> list[Site]:
-    """Group workers into sites, ordered by their lowest worker number; `setting` is the strategy's `data` argument."""
+    """Group workers into sites, ordered by their lowest worker number; `setting` is a `data` that all of them have."""
     groups: list[list[Row]] = []
     # Workers whose data is not known come last, because they match any site and must not merge two sites into one.
     for row in sorted(rows, key=lambda row: (not data_of(row).samples, row.number)):
@@ -101,11 +117,66 @@ class Sites:
 
     def __init__(self, peers: Peers, settings: Settings) -> None:
         self._mesh, self._world, self._settings = peers.mesh, peers.world, settings
+        self._collectives = peers.collectives
         self._last_logged = ""
 
     def publish(self, data: Data) -> None:
         """Tell all workers what data this one has."""
-        self._mesh.tell(data=[*data._replace(weight=self._settings.site_weight, session=self._mesh.session)])
+        settings, session = self._settings, self._mesh.session
+        self._mesh.tell(data=[*data._replace(weight=settings.site_weight, session=session, setting=settings.data)])
+
+    def publish_setting(self) -> None:
+        """Tell all workers this one's setting `data`, which they need before it has a loader."""
+        if self._needs_proof:
+            _proof(self._mesh.members.own).touch()
+        if (data := data_of(self._mesh.members.own)).setting != self._settings.data:
+            self._mesh.tell(data=[*data._replace(setting=self._settings.data, digests=())])
+
+    @property
+    def _needs_proof(self) -> bool:
+        return self._settings.data == "own" and is_open_run()
+
+    def is_of_this_machine(self, row: Row) -> bool:
+        """Whether the command that has started this worker has started that one, whatever it says of itself."""
+        return _proof(row).exists() if self._needs_proof else _machine(row) == _machine(self._mesh.members.own)
+
+    @property
+    def may_see_samples(self) -> list[int]:
+        """The workers of this site. With `data="own"` their own word is not enough for that."""
+        rows = self._rows(self.own.workers)
+        return [row.number for row in rows if self._settings.data != "own" or self.is_of_this_machine(row)]
+
+    def border(self, module: Module, callbacks: Mapping[str, Any] | None = None) -> Border:
+        """Return the object that decides what this worker may send of a model and its callbacks."""
+        given = {kind: getattr(self._settings, kind.value) for kind in Declared}
+        declarations = Declarations(module, callbacks or {}, given)
+        return Border(declarations, lambda: self.is_private, self._settings.named_in_log)
+
+    def describe_module(self, module: Module, with_buffers: bool = True) -> list[str]:
+        """Return the lines by which workers compare a model, without the buffers that may stay at a site."""
+        border = self.border(module)
+        # A site may join at any time, and it must find the same lines.
+        may_have_sites = self._settings.mode.is_open or self._settings.data == "own"
+        left_out = [
+            name
+            for name, buffer in module.named_buffers()
+            if border.declarations.of(name) is Declared.OWN or (may_have_sites and not border.is_listed(name, buffer))
+        ]
+        return sameness.describe_module(module, with_buffers, left_out)
+
+    def start_alike(self, module: Module) -> None:
+        """Check that all workers have the same model, and give it the first one's weights. All must call this."""
+        sameness.compare_workers(self._collectives, self.describe_module(module))
+        sameness.start_from_first(self._collectives, module, self.border(module))
+
+    def from_first_of_machine(self, what: str, value: Any) -> Any:
+        """Return the JSON value of this machine's first worker. Its workers must call this; no other is sent it."""
+        with self._mesh.changed:  # lost workers count, so that all name the same group
+            rows = [self._mesh.members.own, *self._mesh.members.rows.values()]
+        elsewhere = {row.number for row in self._rows(self._world.workers) if not self.is_of_this_machine(row)}
+        here = {row.number for row in rows if self.is_of_this_machine(row)} - elsewhere
+        group = sorted(here.intersection(self._world.workers) | {self._mesh.worker})
+        return next(iter(self._collectives.gather_values(what, value, group).values()), value)
 
     def wait_for_all(self) -> dict[int, Data]:
         """Wait until every worker has published its data description for this training, and return them by worker."""
@@ -122,7 +193,12 @@ class Sites:
 
     def among(self, workers: Iterable[int]) -> list[Site]:
         """Return the sites that the given workers form."""
-        return find_sites(self._rows(workers), self._settings.data)
+        return find_sites(self._rows(workers), self._common_setting)
+
+    @property
+    def _common_setting(self) -> str | None:
+        """The setting `data` if all workers must have the same. Under `decgan run` each publishes its own."""
+        return None if self._settings.mode.is_open else self._settings.data
 
     def _rows(self, workers: Iterable[int]) -> list[Row]:
         """Return the latest membership rows of the given workers, leaving out workers that have gone."""
@@ -138,10 +214,20 @@ class Sites:
         return not self._settings.mode.has_rounds and len(self.among(self._world.workers)) > 1
 
     @property
+    def has_own_data(self) -> bool:
+        """Whether this worker or another has said `data="own"`, counting workers that are still joining."""
+        if self._settings.data == "own" or not self._settings.mode.is_open:
+            return self._settings.data == "own"
+        with self._mesh.changed:
+            return any(data_of(row).setting == "own" for row in self._mesh.members.living)
+
+    @property
     def is_private(self) -> bool:
         """Whether what this worker sends may reach another site, counting workers that are still joining."""
-        if self._settings.mode.has_rounds or self._settings.data is not None:
-            return self._settings.data == "own"
+        if self.has_own_data:
+            return True
+        if self._settings.mode.has_rounds or self._settings.data == "shared":
+            return False
         with self._mesh.changed:
             return len(find_sites([self._mesh.members.own, *self._mesh.members.living])) > 1
 
@@ -167,12 +253,21 @@ class Sites:
         """Log on each machine whether the machines have the same data, if that has changed."""
         rows = {row.number: row for row in self._rows(self._world.workers)}
         own_row = rows[self._mesh.worker]
-        sites = find_sites(rows.values(), self._settings.data)
-        if len(sites) > 1:
-            text = self._explain_sites(sites, rows)
-        elif self._settings.data is None and self.is_on_several_machines and data_of(own_row).digests:
-            text = f"the machines have the same {sites[0].samples:,} samples, and share them out"
-        else:
+        sites = find_sites(rows.values(), self._common_setting)
+        own_site = next([rows[worker] for worker in site.workers] for site in sites if own_row.number in site.workers)
+        texts = [self._explain_sites(sites, rows)] if len(sites) > 1 else []
+        published = [*map(data_of, own_site)]
+        is_guessed = all(data.setting is None and data.session >= 0 for data in published)
+        if is_guessed and len({*map(_machine, own_site)}) > 1:
+            if not all(data.digests for data in published):
+                flag = "--data {}" if self._settings.mode.is_open else "data='{}'"
+                texts.append(
+                    "the machines' data cannot be compared, so it is treated as shared, and samples may be sent. If"
+                    f" each has data of its own, say {flag.format('own')}; if not, {flag.format('shared')}"
+                )
+            elif not texts:
+                texts.append(f"the machines have the same {sites[0].samples:,} samples, and share them out")
+        if not (text := "\n".join(texts)):
             return
         on_this_machine = (number for number, row in rows.items() if _machine(row) == _machine(own_row))
         is_first_on_machine = own_row.number == min(on_this_machine)
@@ -196,5 +291,7 @@ class Sites:
                 f"the workers have different data ({listing}). As under DDP, each trains on one part in {len(rows)} of"
                 " its own in an epoch. To go through all of it, say DecentralizedGossipStrategy(data='own')"
             )
-        advice = ". If it is meant to be the same data, say --data shared" if self._settings.data is None else ""
+        advice = ". If it is meant to be the same data, say --data shared; if it is confidential, --data own"
+        if self.has_own_data:
+            advice = "" if self._settings.data == "own" else ". Another machine has asked for this by --data own"
         return f"each site trains on data of its own, which stays there: {listing}{advice}"

@@ -1,0 +1,323 @@
+"""The list of what may leave a site. All code that sends a program's state to other workers asks this module.
+
+1. Parameters, and the state of optimizers and their schedulers.
+2. The buffers of torch's own layers, codebooks, and moving averages of parameters.
+3. Single numbers, flags and words of the program's code, under names that are written in that code.
+4. The states of metrics that are reduced by sum, mean, minimum or maximum.
+5. What the user declares shared (`declarations.py`), or passes to a collective.
+
+Everything else stays, and the log names it once. Where all workers have the same data, everything may be sent except
+what the user declares each worker's own.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+import traceback
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import cache, cached_property
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module, ModuleList, Parameter, Sequential
+from torch.nn.parameter import is_lazy
+
+from lightning_decgan.gossip.model.declarations import Declarations, Declared
+from lightning_decgan.gossip.model.names import children, methods, strings_in, words_of
+
+_log = logging.getLogger("lightning_decgan")
+
+STAYS = "<stays at its site>"
+"""Stands for a value that is not sent. As a key, it marks a dictionary from which entries were removed."""
+
+_OF_CODEBOOKS = ("cluster_size", "embed_avg", "embed", "weight")
+_REDUCTIONS = ("dim_zero_sum", "dim_zero_mean", "dim_zero_min", "dim_zero_max")
+_AVERAGE = re.compile(r"(?<![a-z])(ema|shadow|avg|average)(?![a-z])|[._]")  # what is ignored in the name of an average
+_MOST_ENTRIES = 10_000  # a larger dictionary within a state dict is sent whole or not at all
+_MOST_NAMES = 12  # in one line of the log
+
+
+class Border:
+    """Decides which parts of one model's state this worker may send.
+
+    Args:
+        declarations: the model, its callbacks, and what the user has declared for them.
+        is_private: returns whether what this worker sends may reach another site.
+        logged: the names that the log has listed so far. It is updated in place.
+    """
+
+    def __init__(self, declarations: Declarations, is_private: Callable[[], bool], logged: set[str]) -> None:
+        self.declarations, self.is_private, self._logged = declarations, is_private, logged
+
+    @classmethod
+    def without_sites(cls, module: Module) -> Border:
+        """Return the border of a model that has no settings, and whose workers all have the same data."""
+        return cls(Declarations(module, {}, {}), lambda: False, set())
+
+    def between_sites(self, is_private: bool) -> Border:
+        """Return a border that applies the list always or never, whichever workers there are."""
+        return Border(self.declarations, lambda: is_private, self._logged)
+
+    # ---- names ----
+
+    @cached_property
+    def _words(self) -> frozenset[str]:
+        owners = (*self.declarations.module.modules(), *self.declarations.callbacks.values())
+        classes: set[type] = {*map(type, owners)}
+        return frozenset(["", "_extra_state"]).union(self.declarations.callbacks, *map(words_of, classes))
+
+    def known_part(self, path: str) -> str:
+        """Return a path up to its first part that may come from data, such as a file name that is a key."""
+        parts = path.split(".")
+        along = self.declarations.along(parts)
+        for index, (part, owner, value) in enumerate(zip(parts, along, along[1:], strict=False)):
+            has_parameters = isinstance(value, Module) and next(value.parameters(), None) is not None
+            is_numbered = isinstance(owner, Sequential | ModuleList) and part.isdigit()
+            is_of_the_model = has_parameters or is_numbered or isinstance(value, Parameter)
+            kind: type = type(owner)
+            if not (is_of_the_model or part in self._words or part in words_of(kind)):
+                return ".".join(parts[:index])
+        return path
+
+    def name_in_log(self, paths: Iterable[str]) -> None:
+        """Tell the user what stays at this site, unless it is declared or has been named before."""
+        names = set()
+        for path in {*paths} - self._logged:
+            known = self.known_part(path)
+            is_key = isinstance(self.declarations.along(known.split("."))[-1], dict)
+            if self.declarations.of(path) is None:
+                names.add(known if is_key else path)
+        new = sorted(names - self._logged)
+        self._logged.update(new)
+        if len(new) > _MOST_NAMES:  # the blocks of a network often have the same buffers
+            new = sorted({re.sub(r"\d+", "*", name) for name in new})
+        if new:
+            _log.warning(
+                "these stay at this site, so each worker has its own: %s. If one must be the same everywhere and holds"
+                " no data, say --shared-attribute NAME (or shared_attributes=[NAME]) on every machine",
+                ", ".join(new),
+            )
+
+    # ---- single values ----
+
+    def allows(self, path: str, value: Any) -> bool:
+        """Whether the attribute or buffer at `path` may be sent with this value."""
+        if (declared := self.declarations.of(path)) is not None:
+            return declared is Declared.SHARED
+        return not self.is_private() or self.is_listed(path, value)
+
+    def is_listed(self, path: str, value: Any) -> bool:
+        """Whether a value is of a kind that may leave without a declaration."""
+        *_, name = parts = path.split(".")
+        *_, owner, present = self.declarations.along(parts)
+        if isinstance(present, Parameter):
+            return True
+        is_buffer = isinstance(owner, Module) and name in owner._buffers
+        if is_buffer and (_is_of_torch(owner, name) or _is_of_codebook(owner, name) or self._is_average(name, value)):
+            return True
+        if name in children(owner).get("_reductions", ()):
+            return _is_reduced(owner, name) and self.known_part(path) == path
+        is_word = isinstance(value, str) and value in self._words
+        return (is_word or is_single_number(value)) and self.known_part(path) == path
+
+    @cached_property
+    def _parameters_by_shape(self) -> dict[torch.Size, list[str]]:
+        names = defaultdict(list)
+        for name, parameter in self.declarations.module.named_parameters(remove_duplicate=False):
+            if not is_lazy(parameter):
+                names[parameter.shape].append(name)
+        return names
+
+    def _is_average(self, name: str, value: Any) -> bool:
+        """Whether a tensor has the shape of a parameter and is named after it, as in `weight_ema`."""
+        stem = _AVERAGE.sub("", name)
+        candidates = self._parameters_by_shape.get(value.shape, ()) if isinstance(value, Tensor) else ()
+        return any(stem == _AVERAGE.sub("", ending) for candidate in candidates for ending in _endings(candidate))
+
+    # ---- buffers ----
+
+    def kept_buffers(self, *modules: Module) -> set[int]:
+        """Return the ids of the buffers that stay with this worker, in the model or in averaged copies of it."""
+        kept = set[int]()
+        is_private = self.is_private()
+        for module in modules:
+            declarations = Declarations(module, self.declarations.callbacks, self.declarations.given)
+            border = Border(declarations, lambda: is_private, self._logged)
+            buffers = {name: buffer for name, buffer in module.named_buffers() if not border.allows(name, buffer)}
+            kept.update(map(id, buffers.values()))
+            if module is self.declarations.module:
+                self.name_in_log(buffers)
+        return kept
+
+    # ---- state dicts ----
+
+    def select(self, state: Mapping[Any, Any], path: str = "", trusted: Collection[str] = ()) -> Any:
+        """Return the part of a state dict that may be sent. The receiver fills in the rest with `completed`.
+
+        Args:
+            state: the state dict of the model or of a callback, or entries of a checkpoint.
+            path: the path of the object that has this state.
+            trusted: the keys of entries that hold only the training framework's own counters.
+        """
+        staying: list[str] = []
+        selected = self.between_sites(self.is_private())._select(state, path, staying, trusted)
+        self.name_in_log(staying)
+        return selected
+
+    def _select(self, state: Mapping[Any, Any], path: str, staying: list[str], trusted: Collection[str] = ()) -> Any:
+        selected: Any = OrderedDict()
+        for key, value in state.items():
+            sent = value if key in trusted else self._select_entry(path, key, value, staying)
+            selected.update({STAYS: True} if sent is STAYS else {key: sent})
+        if not self.is_private() and all(selected.get(key, STAYS) is value for key, value in state.items()):
+            return state
+        if not hasattr(state, "_metadata"):
+            return dict(selected)
+        # Here torch keeps the version of each layer, by its path.
+        selected._metadata = {name: entry for name, entry in state._metadata.items() if self.known_part(name) == name}
+        return selected
+
+    def _select_entry(self, parent: str, key: Any, value: Any, staying: list[str]) -> Any:
+        path = f"{parent}.{key}".removeprefix(".")
+        declared = self.declarations.of(path)
+        if declared is None and (name := self._name_in_model(str(key), value)):
+            path, declared = name, self.declarations.of(name)
+        is_free = declared is not None or not self.is_private()
+        is_known = not is_free and self.known_part(path) == path
+        if is_known and self._is_of_the_training(value):
+            return value
+        if isinstance(value, dict) and 0 < len(value) <= _MOST_ENTRIES and (is_free or is_known):
+            selected = self._select(value, path, staying)
+            return STAYS if [*selected] == [STAYS] else selected
+        if self.allows(path, value):
+            return without_rest_of_storage(value) if self.is_private() else value
+        is_named_by_data = parent and self.known_part(path) != path and not is_free
+        staying.append(parent if is_named_by_data else path)
+        return STAYS
+
+    @cached_property
+    def _tensors_by_ending(self) -> dict[tuple[str, torch.Size], str]:
+        module = self.declarations.module
+        named = [*module.named_parameters(remove_duplicate=False), *module.named_buffers(remove_duplicate=False)]
+        # Pruning renames a weight to `weight_orig`, and checkpoints may have it under its former name.
+        endings = {
+            (ending, tensor.shape): name
+            for name, tensor in named
+            for ending in (*_endings(name), re.sub(r"_orig_mod\.|_orig$", "", name))
+        }
+        return endings | {(name, tensor.shape): name for name, tensor in named}
+
+    def _name_in_model(self, key: str, value: Any) -> str:
+        """Return the name of the model's tensor that an entry is a copy of, as in a callback's average; else ""."""
+        if not isinstance(value, Tensor):
+            return ""
+        for ending in _endings(key):
+            if name := self._tensors_by_ending.get((ending, value.shape)):
+                return name
+            prefix, _, _ = ending.partition(".")  # a wrapper or a hook may have added it
+            if prefix not in ("module", "model", "_orig_mod") and f"{prefix}." not in self._words:
+                break
+        return ""
+
+    def _is_of_the_training(self, value: Any) -> bool:
+        """Whether a value is the state of an optimizer, or a list with an average of each parameter."""
+        if isinstance(value, Mapping):
+            return value.keys() == {"state", "param_groups"}
+        if not isinstance(value, list) or len(value) <= 1 or not all(isinstance(item, Tensor) for item in value):
+            return False
+        parameters = [*self.declarations.module.parameters()]
+        trained = [parameter for parameter in parameters if parameter.requires_grad]
+        return any([item.shape for item in value] == [each.shape for each in them] for them in (parameters, trained))
+
+    # ---- metrics ----
+
+    def is_shared_metric(self, metric: Module) -> bool:
+        """Whether the user has declared a metric of the module or of a callback shared."""
+        holders: list[tuple[str, Any]] = [("", self.declarations.module)]
+        for name, callback in self.declarations.callbacks.items():
+            holders += [(f"{name}.{key}", value) for key, value in children(callback).items()]
+        layers = (item for path, held in holders if isinstance(held, Module) for item in held.named_modules(None, path))
+        return any(layer is metric and self.declarations.of(path) is Declared.SHARED for path, layer in layers)
+
+
+def has_gathered_states(metric: Any) -> bool:
+    """Whether torchmetrics would give every worker the others' states of this metric, and not only their reduction."""
+    return not all(_is_reduced(metric, name) for name in metric._reductions)
+
+
+def is_single_number(value: Any) -> bool:
+    """Whether a value is one number, a flag or None."""
+    return value.numel() == 1 if isinstance(value, Tensor) else value is None or isinstance(value, int | float)
+
+
+def without_rest_of_storage(value: Any) -> Any:
+    """Copy a tensor that is a view, because `torch.save` would write the whole batch of which it is one number."""
+    is_dense = isinstance(value, Tensor) and value.layout == torch.strided
+    return value.detach().clone() if is_dense and value.untyped_storage().nbytes() > value.nbytes else value
+
+
+def token_for(name: str) -> str:
+    """Return what workers send in place of a text that they only need to match, such as a logged value's name."""
+    return hashlib.sha256(name.encode(errors="replace")).hexdigest()[:16]
+
+
+def describe_error(error: BaseException, is_private: bool) -> str:
+    """Return what other workers are told of an error. Its text and traceback may quote samples and paths."""
+    if is_private:
+        return f"{type(error).__name__} (the details stay at its site: see the terminal there)"
+    return "".join(traceback.format_exception(error))
+
+
+def is_incomplete(state: Any) -> bool:
+    """Whether `Border.select` has removed anything from this state."""
+    return isinstance(state, dict) and (STAYS in state or any(map(is_incomplete, state.values())))
+
+
+def completed(received: Any, own: Any) -> Any:
+    """Fill in, in place, what `Border.select` has removed from a state dict, from this worker's `own`.
+
+    Example:
+        >>> completed({"count": 7, STAYS: True}, {"count": 0, "images": []})
+        {'count': 7, 'images': []}
+    """
+    if isinstance(received, dict):
+        own = own if isinstance(own, Mapping) else {}
+        for key, value in received.items():
+            completed(value, own.get(key))
+        if received.pop(STAYS, False):
+            received.update({key: value for key, value in own.items() if key not in received})
+    return received
+
+
+def _endings(path: str) -> list[str]:
+    parts = path.split(".")
+    return [".".join(parts[start:]) for start in range(len(parts))]
+
+
+def _is_of_torch(layer: Module, name: str) -> bool:
+    """Whether torch has registered this buffer. The user's code may have added others to one of torch's layers."""
+    stem, _, suffix = name.rpartition("_")
+    if suffix in ("mask", "u", "v") and f"{stem}_orig" in layer._parameters:  # of pruning and of `spectral_norm`
+        return True
+    kind: type = type(layer)
+    return name in _registered_by_torch(kind)
+
+
+@cache
+def _registered_by_torch(kind: type) -> frozenset[str]:
+    classes = (cls for cls in kind.__mro__ if cls.__module__.startswith("torch.") and cls is not Module)
+    codes = (method.__code__ for cls in classes for _, method in methods(cls))
+    return frozenset(name for code in codes if "register_buffer" in code.co_names for name in strings_in(code))
+
+
+def _is_of_codebook(layer: Module, name: str) -> bool:
+    return name in _OF_CODEBOOKS and children(layer).keys() >= {"cluster_size", "embed_avg"}
+
+
+def _is_reduced(metric: Any, name: str) -> bool:
+    is_tensor = isinstance(metric._defaults[name], Tensor)
+    return is_tensor and getattr(metric._reductions[name], "__name__", "") in _REDUCTIONS
