@@ -80,8 +80,9 @@ class Node:
         schedulers: the learning rate schedulers. Your loop steps them; the node does so for the steps that it skips.
         **settings: arguments of `DecentralizedGossipStrategy`: `pace`, `topology`, `compression`, `gossip_every`,
             `outer`, `rounds`, `overlap`, `max_delay`, `buffers`, `seed`, `timeout`, `world_timeout`, `on_failure`,
-            `min_workers`, `max_mbit`, `lr_scale`, `data`, `site_weight`. A node does not see your data: with
-            `data="own"` all machines have equal weight, unless each passes its number of samples as `site_weight`.
+            `min_workers`, `max_mbit`, `lr_scale`, `data`, `site_weight`, `shared_attributes`, `own_attributes`. A node
+            does not see your data: with `data="own"` all machines have equal weight, unless each passes its number of
+            samples as `site_weight`.
 
     Raises:
         ValueError, TypeError: a setting is not valid.
@@ -110,8 +111,9 @@ class Node:
         self._loop = plain_loop.PlainLoop(module, optimizers, schedulers)
         peers = plain_loop.connect(checked_settings)
         peers.begin_session()
-        sameness.compare_workers(peers.collectives, sameness.describe_module(module))
-        sameness.start_from_first(peers.collectives, module)
+        sites = Sites(peers, checked_settings)
+        self._loop.guard(sites)
+        sites.start_alike(module)
         self._set_up(self._loop, peers, checked_settings)
         self.sites.publish(Data())
         self._has_joined = peers.world.is_outside
@@ -133,17 +135,19 @@ class Node:
         module = training.modules()[0]
         self.events = EventLog(mesh.worker)
         self.sites = Sites(peers, settings)
+        self.border = self.sites.border(module)
         self.drift = Drift(self.events)
         self.roster = Roster(mesh, self.events, self.sites.among)
         self.clock = Clock(mesh, is_shared=False)
-        self.consensus = Consensus(training.modules)
+        self.consensus = Consensus(training.modules, self.border.kept_buffers)
         self.pacing = Pacing(peers, self.clock, self.roster)
         self._is_progress_read = False  # a hand-written loop can skip steps only if it reads `progress`
         self.topology = settings.make_topology(1 if settings.mode.is_open else mesh.place.workers)
         scale = LearningRateScale(settings.lr_scale, should_log=lambda: peers.world.is_first)
         self.optimizers = Optimizers(module, training.optimizers, scale)
         self.interrupt: Callable[[], None] = lambda: None  # called during long waits; may raise
-        self._layout = Layout(module, self.optimizers, settings.buffers)
+        fixed_border = self.border.between_sites(settings.data == "own")  # the layout must not change when a site joins
+        self._layout = Layout(module, self.optimizers, settings.buffers, fixed_border)
         self._open_run = OpenRun.of_this_process()  # None unless `decgan run` has started this process
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
         self._copy_server = CopyServer(mesh)
@@ -165,7 +169,7 @@ class Node:
                 check_fits(vector, training.optimizers())
                 has_fragments = uses_fragments(self._compression, settings.rounds, settings.outer)
                 check_fits_device(vector, training.optimizers(), has_fragments)
-            lines = [*sameness.describe_module(module), *(f"gossips {name}" for name in vector.names)]
+            lines = [*self.sites.describe_module(module), *(f"gossips {name}" for name in vector.names)]
             lines += [f"topology: {self.topology.describe()}", *settings.describe(), *training.describe()]
             lines += [f"optimizer {type(optimizer).__name__}" for optimizer in training.optimizers()]
             sameness.compare_workers(collectives, lines)
@@ -248,7 +252,12 @@ class Node:
         The result holds only tensors and plain values. The tensors are not copied, so further training changes them.
         """
         gossip = self.gossiper.state_dict() if self.settings.mode.has_rounds else None
-        return {**self._loop.copy(), "worker": self.peers.mesh.worker, "workers": self.world_size, "gossip": gossip}
+        return {
+            **self._loop.state_dict(),
+            "worker": self.peers.mesh.worker,
+            "workers": self.world_size,
+            "gossip": gossip,
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from the `state_dict` of any worker; all workers must call this before the first step.
@@ -257,7 +266,7 @@ class Node:
         """
         if self._has_joined:
             return
-        self._loop.take_over(dict(state), is_new=True)
+        self._loop.load_state_dict(state)
         # The gossip is resumed only if every worker has got its own state, from a run of the same size.
         worker = self.peers.mesh.worker
         is_own_state = state["gossip"] and (state["worker"], state["workers"]) == (worker, self.world_size)

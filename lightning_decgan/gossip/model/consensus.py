@@ -32,6 +32,7 @@ class Consensus:
 
     Args:
         modules: returns the model, followed by the moving averages of it that callbacks swap in.
+        kept_buffers: gets these modules, and returns the ids of the buffers that must not be sent.
 
     Attributes:
         distance: `sqrt(mean_i |x_i - x_mean|^2)` over parameters when the average was last taken, or `None`.
@@ -41,8 +42,10 @@ class Consensus:
         is_applied: whether the model holds the average now.
     """
 
-    def __init__(self, modules: Callable[[], list[Module]]) -> None:
-        self._modules = modules
+    def __init__(
+        self, modules: Callable[[], list[Module]], kept_buffers: Callable[..., Collection[int]] = lambda *_: ()
+    ) -> None:
+        self._modules, self._kept_buffers = modules, kept_buffers
         self.distance: float | None = None
         self.relative_distance: float | None = None
         self.trained: set[int] = set()
@@ -125,16 +128,20 @@ class Consensus:
         A large frozen network that is the same on all workers need not be sent. A buffer whose shape differs between
         workers cannot be averaged. `is_even` says whether this worker has the full mass and has skipped no step.
         """
-        untrained = {name: tensor for name, tensor in tensors.items() if not self._is_trained(tensor)}
+        kept = self._kept_buffers(*self._modules())
+        untrained = {name: each for name, each in tensors.items() if id(each) in kept or not self._is_trained(each)}
         own_summaries: dict[str, list[Any]] = {
             name: [[*tensor.shape], str(tensor.dtype), sum_of_bits(tensor)] for name, tensor in untrained.items()
         }
         has_only_parameters = all(isinstance(tensor, Parameter) for tensor in tensors.values())
         if not collectives.is_by_moment and has_only_parameters and not untrained:
             return {}, True
-        reports = collectives.gather_values("a comparison of buffers", [own_summaries, is_even]).values()
+        # All workers leave out a buffer that one of them does not list.
+        listed = {name: summary for name, summary in own_summaries.items() if id(tensors[name]) not in kept}
+        reports = collectives.gather_values("a comparison of buffers", [listed, is_even]).values()
         summaries_by_worker, is_even_by_worker = zip(*reports, strict=True)
-        is_large = sum(tensor.nbytes for tensor in untrained.values()) > WORTH_ASKING_BYTES
+        common = (tensor for name, tensor in untrained.items() if all(name in each for each in summaries_by_worker))
+        is_large = sum(tensor.nbytes for tensor in common) > WORTH_ASKING_BYTES
         left_out = {}
         for name, own_summary in own_summaries.items():
             shape, dtype, checksum = own_summary
