@@ -28,6 +28,7 @@ from lightning_decgan.invitation import (
     CONNECTED,
     JOINS,
     JOINS_AGAIN,
+    MACHINE_OPTIONS,
     MOST_WORKERS,
     OVER,
     RUN_OPTIONS,
@@ -92,9 +93,17 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument(
         "--site-weight", type=number(positive=True), metavar="X", help="what a sample of this machine's own data counts"
     )
+    for kind, text in (("shared", "that may leave this site"), ("own", "that each worker keeps for itself")):
+        parser.add_argument(
+            f"--{kind}-attribute",
+            dest=f"{kind}_attributes",
+            action="append",
+            metavar="NAME",
+            help=f"a buffer or attribute {text}; may be repeated",
+        )
     parser.epilog = (
         "--pace, --max-mbit, --min-workers, --data and --site-weight override the script. A machine that joins takes"
-        " all but the last from the run."
+        " all but the last from the run, and never gives up --data own."
     )
     parser.add_argument("-m", "--module", action="store_true", help="SCRIPT is a module, as for python -m")
     parser.add_argument("script", metavar="SCRIPT", help="a Python file, or train: what decgan train does")
@@ -122,7 +131,7 @@ def main(argv: Sequence[str]) -> int:
             text += f"\n{advice}"
     print(text, flush=True)
     os.environ.setdefault("OMP_NUM_THREADS", str(max(usable_cores() // workers, 1)))
-    options = {name: value for name in (*RUN_OPTIONS, "site_weight") if (value := getattr(arguments, name))}
+    options = {name: value for name in (*RUN_OPTIONS, *MACHINE_OPTIONS) if (value := getattr(arguments, name))}
     variables = {"DECGAN_OPTIONS": json.dumps(options), "DECGAN_BEGAN": str(time.time())}
     if not arguments.workers:  # a script that lists its GPUs may need fewer
         variables["DECGAN_WORKER_PER_GPU"] = "1"

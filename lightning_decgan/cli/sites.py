@@ -40,6 +40,8 @@ class SharedClasses(Callback):
         uses_labels: False makes the whole site one class, also if its images have labels.
     """
 
+    shared_attributes = (TABLE_KEY,)
+
     def __init__(self, uses_labels: bool) -> None:
         super().__init__()
         self._uses_labels = uses_labels
@@ -100,7 +102,9 @@ class SharedClasses(Callback):
     def _own_claim(self, trainer: Any) -> Claim:
         data = trainer.datamodule
         classes = names_of_classes(data) if self._uses_labels else ()
-        keys = [*self._earlier_keys, _digest(data.fingerprint())]
+        has_own_data = getattr(getattr(trainer.strategy, "settings", None), "data", None) == "own"
+        identity = [socket.gethostname(), data._place_key()] if has_own_data else data.fingerprint()
+        keys = [*self._earlier_keys, _digest(identity)]
         return Claim(socket.gethostname(), keys, len(data.train_dataset), classes, data.groups or 1)
 
     def _ask_first(self, mesh: Any) -> ClassTable:

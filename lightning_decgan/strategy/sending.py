@@ -16,7 +16,7 @@ import numpy as np
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.link import Lane
 from lightning_decgan.peers.objects import pack, unpack
-from lightning_decgan.strategy.own_data import without_data
+from lightning_decgan.strategy import crossing
 from lightning_decgan.strategy.run import Run
 
 _INDEX_BYTES = 1 << 16  # a checkpoint is a zip file, and this many bytes at its end hold the checksums of its parts
@@ -51,9 +51,10 @@ def at_hand(path: str, run: Run, only_first: bool = False) -> Iterator[str]:
     lacking = [worker for worker in readers if checksums[worker] != newest]
     source = next(worker for worker, checksum in checksums.items() if checksum == newest)
     if source == run.worker and lacking:
-        body = _read_for_others(path, run)
+        is_private = run.sites.is_private
+        body = _read_for_others(path, run) if is_private else np.fromfile(path, np.uint8)
         for worker in lacking:
-            run.peers.mesh.send(worker, "file", None, body, Lane.BULK)
+            run.peers.mesh.send(worker, "file", is_private, body, Lane.BULK)
     if run.worker not in lacking:
         yield path
         return
@@ -61,12 +62,15 @@ def at_hand(path: str, run: Run, only_first: bool = False) -> Iterator[str]:
     mesh.wait(lambda: mesh.inbox["file"] or source not in mesh.view.workers, lambda: [source], f"to send {path}")
     if not mesh.inbox["file"]:
         raise WorkerLost(f"worker {source} was lost while it sent {path}")
-    body = mesh.inbox["file"].popleft().body
+    message = mesh.inbox["file"].popleft()
+    body = message.body
     if not len(body):  # see `_read_for_others`
         raise StaysAtSite(
             f"{os.path.basename(path)} stays on the machine of worker {source}: it holds Python objects, such as"
             " hyperparameters that are no plain values, and sites with data of their own unpickle nothing"
         )
+    if message.head or run.settings.data == "own":  # it comes from another site
+        body = pack(crossing.from_other(unpack(body), run))
     with tempfile.TemporaryDirectory() as folder:  # a copy at `path` would be out of date next time
         file = os.path.join(folder, "copy.ckpt")
         body.tofile(file)
@@ -74,16 +78,10 @@ def at_hand(path: str, run: Run, only_first: bool = False) -> Iterator[str]:
 
 
 def _read_for_others(path: str, run: Run) -> np.ndarray:
-    """Return the bytes of a checkpoint to send.
-
-    If other sites may receive them, the DataModule's state is removed, and the result is empty if the checkpoint holds
-    pickled objects.
-    """
+    """Return the bytes of a checkpoint for other sites; none if it holds pickled objects."""
     content = np.fromfile(path, np.uint8)
-    if not run.sites.is_private:
-        return content
     try:
-        return pack(without_data(unpack(content), run.trainer.datamodule))
+        return pack(crossing.for_others(unpack(content), run))
     except pickle.UnpicklingError:
         return content[:0]
 
