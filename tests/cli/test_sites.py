@@ -1,6 +1,7 @@
 """`decgan run train FOLDER` on machines with pictures of their own: options, classes, samples, and what is sent."""
 
 import asyncio
+import hashlib
 import json
 import os
 import subprocess
@@ -120,6 +121,13 @@ def test_a_machine_takes_the_runs_options_and_keeps_its_own(folders, in_run, tmp
     assert ("fidelity" in config.callbacks, data.name, data.class_names) == (True, "images", ("ants", "cats"))
     config.steps = 70
     assert config.model.lr_scheduler.total_iters == 70, "so that it can be resumed for longer"
+
+
+def test_a_run_cannot_undo_own_data_or_declare_what_a_machine_shares(folders, in_run):
+    offer = offer_of(f"data={folders / 'annas_photos'}", "strategy.data=shared")
+    offer.options["strategy"]["shared_attributes"] = ["*"]
+    config = join(offer, f"data={folders / 'bens_photos'}", "strategy.data=own")
+    assert (config.strategy.data, config.strategy.get("shared_attributes")) == ("own", None)
 
 
 def test_a_single_class_that_the_run_knows_is_kept(folders, in_run):
@@ -268,6 +276,10 @@ class Listener(Callback):
             self.secrets["groups"] = data.state_dict()["_centers"][0, :4]
         secrets = {name: values.numpy().tobytes() for name, values in self.secrets.items()}
         secrets |= {"the folder": data.root.name.encode(), "a file": Path(data.load().paths[0]).name.encode()}
+        if trainer.strategy.settings.data == "own":
+            secrets["a hash"] = hashlib.sha256(repr(data.fingerprint()).encode()).hexdigest()[:12].encode()
+            secrets["a hash of names"] = str(data.partition_digest()).encode()
+            secrets["the run folder"] = os.getcwd().encode()
         found = {
             "leaks": [name for name, secret in secrets.items() if secret in self.sent],
             "secrets": [*secrets],
@@ -307,11 +319,13 @@ def train_together(tmp_path, first, second, *words):
 @pytest.mark.slow
 def test_friends_with_other_classes_train_one_gan_and_send_nothing_of_their_pictures(decgan, folders, tmp_path):
     data = [folders / "annas_photos", folders / "bens_photos"]
-    anna, ben = train_together(tmp_path, *data, "callbacks=default", "callbacks.fidelity.features.epochs=1")
+    words = "callbacks=default", "callbacks.fidelity.features.epochs=1", "strategy.data=own"
+    anna, ben = train_together(tmp_path, *data, *words)
     for (output, run, heard), root in zip((anna, ben), data, strict=True):
         assert (heard["leaks"], heard["hears heads"], "features" in heard["secrets"]) == ([], True, True)
         assert f"checkpoint: {run / 'checkpoints' / 'last.ckpt'}" in output
         assert f"samples:    {run / 'samples' / 'step-000060-consensus.png'}" in output
+        assert "stay at this site" not in output, "the package declares its own state"
         assert "other images are held back" not in output
         assert (run / "samples" / "real.png").is_file()
         assert load_trained(run).config["data"]["root"] == str(root)

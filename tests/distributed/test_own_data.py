@@ -1,6 +1,5 @@
-"""Sites with data of their own: all of it is trained on, every sample counts alike, and none leaves its site."""
+"""Sites with data of their own: all of it is trained on, and every sample counts alike."""
 
-import asyncio
 import logging
 import math
 import os
@@ -8,14 +7,14 @@ import time
 from collections import Counter
 from fractions import Fraction
 
-import harness
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch import LightningDataModule, LightningModule
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch import LightningModule
 from torch import nn
 from torch.utils.data import DataLoader
+from torchmetrics import CatMetric, MetricCollection
+from torchmetrics.classification import BinaryAccuracy, BinaryAUROC
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.gossip.run import pace
@@ -92,6 +91,41 @@ def fit_at_two_sites():
     return {"seen": model.seen, "validated": trainer.callback_metrics["site"].item()}
 
 
+def score_at_two_sites():
+    """Two workers are one site, in which only their data together has both classes."""
+    rank, lines = int(os.environ["RANK"]), Lines()
+    scores, labels = [([0.9, 0.4], [1, 1]), ([0.5, 0.1], [0, 0]), ([0.2, 0.3], [1, 0])][rank]
+    model = Mean(0.0)
+    model.declared = BinaryAUROC()
+    metrics = MetricCollection({"area": BinaryAUROC(), "accuracy": BinaryAccuracy()})
+    strategy = DecentralizedGossipStrategy(data="own", pace="equal", shared_attributes=["declared"])
+    make_trainer(strategy, 3, max_steps=1, limit_val_batches=0).fit(model, loader(0, (16, 8)[rank // 2]))
+    later, listed = BinaryAUROC(), CatMetric()
+    for metric in (metrics, later, model.declared):
+        metric(torch.tensor(scores), torch.tensor(labels))
+    listed.update(torch.tensor(labels))
+    values = metrics.compute() | {
+        "later": later.compute(),
+        "again": later.compute(),
+        "declared": model.declared.compute(),
+    }
+    return {name: float(value) for name, value in values.items()}, listed.compute().tolist(), lines.text
+
+
+@pytest.fixture(scope="module")
+def of_three():
+    return run_cases(3, {"fit": (fit_at_two_sites,), "scores": (score_at_two_sites,)})
+
+
+def test_gathered_states_stay_in_their_site_and_the_values_meet(of_three):
+    by_site = (4 * 3 / 4 + 2 * 0) / 6
+    for values, _, log in of_three["scores"]:
+        expected = {"area": by_site, "later": by_site, "again": by_site, "accuracy": 4 / 6, "declared": 6 / 9}
+        assert values == pytest.approx(expected)
+        assert log.count("BinaryAUROC keeps states") == 1
+    assert [listed for _, listed, _ in of_three["scores"]] == [[1, 1, 0, 0], [1, 1, 0, 0], [1, 0]]
+
+
 def case(*arguments, **settings):
     return fit, arguments, settings
 
@@ -135,12 +169,12 @@ def test_each_site_goes_through_all_of_its_data_and_every_sample_counts_alike(fo
     assert "has 240 samples and counts 75%" in found[name][0]["log"]
 
 
-def test_the_workers_of_one_site_share_its_data():
+def test_the_workers_of_one_site_share_its_data(of_three):
     def passes(workers, count):
         seen = Counter(place for its in workers for place in its["seen"])
         return min(seen[place] for place in range(count)), max(seen.values())
 
-    *lab, laptop = run_cases(3, {"": (fit_at_two_sites,)})[""]
+    *lab, laptop = of_three["fit"]
     assert passes(lab, 160) == (2, 2)
     assert passes([laptop], 40) == (4, 4)
     assert [its["validated"] for its in (*lab, laptop)] == [pytest.approx(0.2)] * 3
@@ -175,86 +209,3 @@ def test_nothing_from_another_site_is_unpickled(found):
     for plain, error in found["object"]:
         assert plain == [{"rank": 0}]
         assert "needs unpickling" in error
-
-
-# ---- all that a site sends ----
-
-
-def secret(site, place):
-    return torch.rand(16, generator=torch.Generator().manual_seed(1000 * site + place)), f"patient_{site}_{place}.png"
-
-
-class Records(LightningDataModule):
-    def __init__(self, site, folder):
-        super().__init__()
-        self.save_hyperparameters(logger=False)
-        self.samples = [secret(site, place) for place in range(64)]
-
-    def train_dataloader(self):
-        return DataLoader(self.samples, 4, shuffle=True)
-
-    val_dataloader = train_dataloader
-
-    def state_dict(self):
-        return {"hardest": self.samples[0]}
-
-
-class Remembers(LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.layer, self.last_file, self.phase = nn.Linear(16, 1), "", "first"
-        self.workers = []
-
-    def training_step(self, batch, batch_idx):
-        time.sleep(0.02)
-        self.last_file = batch[1][0]
-        self.phase = "second" if self.global_step == 0 else self.phase
-        self.workers.append(self.trainer.world_size)
-        if self.workers.count(2) > 50:  # some epochs together
-            self.trainer.should_stop = True
-        return self.layer(batch[0]).square().mean()
-
-    def validation_step(self, batch, batch_idx):
-        self.log("loss", self.layer(batch[0]).square().mean(), sync_dist=True, batch_size=4)
-
-    def configure_optimizers(self):
-        return torch.optim.Adam(self.parameters())
-
-
-def train_and_listen(folder, data):
-    """Which of this site's samples and names are in the bytes that it has given to its connections, before TLS."""
-    site, sent, write, lines = harness.own_number(), bytearray(), asyncio.StreamWriter.write, Lines()
-
-    def listen(writer, piece):
-        sent.extend(bytes(piece))
-        write(writer, piece)
-
-    asyncio.StreamWriter.write = listen
-    (folder / str(site)).mkdir()
-    os.chdir(folder / str(site))
-    while site and not (folder / "0" / "checkpoints").exists():  # the second joins a run that goes on
-        time.sleep(0.1)
-    model, records = Remembers(), Records(site, f"folder_of_site_{site}")
-    saver = ModelCheckpoint("checkpoints", monitor="loss")
-    strategy = DecentralizedGossipStrategy(data=data)
-    trainer = make_trainer(strategy, 1, max_epochs=-1, callbacks=[saver], enable_checkpointing=True)
-    trainer.fit(model, records)
-    trainer.validate(model, records, ckpt_path="best", verbose=False)
-    leaks = [
-        f"sample {place}" for place, (values, _) in enumerate(records.samples) if values[:4].numpy().tobytes() in sent
-    ]
-    leaks += [text for text in (f"patient_{site}", f"folder_of_site_{site}") if text.encode() in sent]
-    return {"leaks": leaks, "bytes": len(sent), "phase": model.phase, "log": lines.text}
-
-
-@pytest.mark.parametrize("data", ["own", None])
-def test_all_that_a_site_sends_has_no_sample_and_no_name(tmp_path, data):
-    for its in harness.run_workers(2, train_and_listen, tmp_path, data, is_open=True, seconds=300).values():
-        assert (its["leaks"], its["phase"]) == ([], "second")
-        assert its["bytes"] > 10_000
-        assert "each site trains on data of its own" in its["log"]
-
-
-def test_the_listener_finds_what_machines_with_shared_data_do_send(tmp_path):
-    first, _ = harness.run_workers(2, train_and_listen, tmp_path, "shared", is_open=True, seconds=300).values()
-    assert first["leaks"] == ["sample 0", "patient_0", "folder_of_site_0"]

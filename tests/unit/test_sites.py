@@ -66,6 +66,19 @@ def test_samples_of_any_kind_are_told_apart(wrap):
     assert digest_sample(wrap(one)) == digest_sample(wrap(one.copy())) != digest_sample(wrap(other))
 
 
+def open_folder(_):
+    assert torch.utils.data.get_worker_info().dataset.folder
+
+
+def test_a_loaders_process_finds_the_users_own_data_set():
+    assert data(Pictures(0), num_workers=1, worker_init_fn=open_folder).digests == data(Pictures(0)).digests
+
+
+def test_a_machine_that_says_own_is_a_site_whatever_the_others_say():
+    shared, own = Data(10, setting="shared"), Data(10, setting="own")
+    assert groups(("a", shared), ("b", own), ("c", shared), ("d", Data())) == [[0, 2, 3], [1]]
+
+
 def test_reading_samples_leaves_the_random_numbers_alone():
     pictures, before = Pictures(0), (torch.get_rng_state().tolist(), random.getstate())
     assert len(data(pictures).digests) == 8
