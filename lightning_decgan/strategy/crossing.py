@@ -99,6 +99,7 @@ def _take_out_data(entries: dict[str, Any], run: Run, border: Border) -> dict[st
     """Remove the hyperparameters and the state of the DataModule and its loaders; return what is sent instead."""
     replacements = entries.pop(FOR_OTHER_SITES, {})
     sent = {key: value for key, value in replacements.items() if value is not None}
+    sent |= {STAYS: True} if len(sent) < len(replacements) else {}
     datamodule = type(run.trainer.datamodule).__qualname__  # Lightning saves its state under the name of its class
     for key in [*entries]:
         if key in (datamodule, MANIFEST_KEY, *replacements) or str(key).startswith("datamodule_"):

@@ -21,7 +21,7 @@ from lightning_decgan.strategy.resume import drawing_from
 from lightning_decgan.strategy.samplers import batch_size_of, give_share, sampler_of
 
 FOR_OTHER_SITES = "for_other_sites"
-"""The checkpoint key for entries that replace the usual ones when it goes to another site; None drops an entry."""
+"""The checkpoint key for entries that replace the usual ones when it goes to another site; None keeps one here."""
 
 _COMPARED_SAMPLES = 8
 _DEPTH = 4  # how far into containers and objects the numbers of a sample are looked for

@@ -247,6 +247,8 @@ def test_a_generator_for_other_programs_has_the_same_classes(decgan, checkpoint,
 class Listener(Callback):
     """Writes down what this worker has sent of its site, before TLS, and the classes that it has trained."""
 
+    own_attributes = ("sent", "secrets", "slots")
+
     def __init__(self):
         self.sent, self.secrets, self.slots, write = bytearray(), {}, set(), asyncio.StreamWriter.write
 

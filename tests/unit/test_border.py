@@ -53,6 +53,14 @@ def test_of_the_buffers_only_those_of_unknown_kind_stay():
     assert kept(model, shared_attributes=["*.queue", "1"], own_attributes=["1.embed"]) == ["1.embed"]
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_the_weights_of_a_scripted_network_leave():
+    model = nn.Sequential(torch.jit.script(nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))))
+    (border := border_of(model)).declarations.check()
+    assert border.select(model.state_dict()).keys() >= dict(model.named_parameters()).keys()
+    assert kept(model, data="shared") == []
+
+
 def test_what_is_declared_own_stays_also_where_data_is_shared():
     sender, receiver = Block(), Block()
     border = border_of(sender, "shared", own_attributes=["self.mask"])

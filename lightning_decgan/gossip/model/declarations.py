@@ -157,7 +157,7 @@ def _users_words(cls: type) -> Iterator[str]:
 def _keys_in_checkpoints(callback: Any) -> Iterator[str]:
     """Yield the strings that a callback's `on_save_checkpoint` uses."""
     for cls in type(callback).__mro__:
-        if inspect.isfunction(hook := vars(cls).get("on_save_checkpoint")):
+        if inspect.isfunction(hook := inspect.unwrap(vars(cls).get("on_save_checkpoint", bool))):
             yield from strings_in(hook.__code__)
             yield from _global_strings(hook)
 

@@ -20,7 +20,8 @@ def children(owner: Any) -> Mapping[Any, Any]:
     if isinstance(owner, dict):
         return owner
     if isinstance(owner, Module):
-        return vars(owner) | owner._parameters | owner._buffers | owner._modules
+        # In a TorchScript module these three are no real dictionaries.
+        return vars(owner) | dict([*owner._parameters.items(), *owner._buffers.items(), *owner._modules.items()])
     return getattr(owner, "__dict__", {})
 
 

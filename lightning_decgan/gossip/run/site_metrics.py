@@ -69,7 +69,7 @@ class SiteMetrics:
             original(group)
             return
         # The workers vote, because they may learn of a change in the sites at different times.
-        own_site, is_shared = self._sites.may_see_samples, self.is_shared(metric)
+        own_site, is_shared = self._sites.may_see_samples, not self._sites.is_private or self.is_shared(metric)
         votes = self._collectives.gather_values(f"{name}.compute()", [own_site, is_shared])
         votes[self._worker()] = [own_site, is_shared]
         if self._collectives.is_alone or all(shares or {*site} >= votes.keys() for site, shares in votes.values()):
