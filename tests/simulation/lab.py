@@ -99,7 +99,7 @@ class Lab:
     def run(self, program, machine=None, join=None):
         """Start a worker as `decgan run` does, by default on a new machine. It begins a run, or joins at `join`."""
         machine = machine or self.network.add()
-        file = self.folder / str(len(self.workers)) / "invitations"
+        file = Path(str(len(self.workers)), "invitations")
         file.parent.mkdir()
         file.write_text(str(invitation.Invitation((join or machine).address, PORT, "the-key-of-this-test")))
         settings = {"INVITATIONS": str(file), "WAIT": "120", "ADDRESS": machine.address, "MAY_BEGIN": "1"}
@@ -201,6 +201,7 @@ class Lab:
             id(futures.wait): kernel.wait,
             id(place.machine_name): address,
             id(invitation.is_here): lambda host: host in ("127.0.0.1", address()),
+            id(open_run.digest_script): str,
             id(open_run.end_after): lambda *_: None,
             id(mesh._read_cpu_seconds): lambda row: 0.0,
         }

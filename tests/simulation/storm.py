@@ -43,7 +43,7 @@ class Storm:
         is_large = self.draw.random() < 0.15  # messages then carry rounded numbers, and a copy takes seconds
         self._program = {"size": 16_384 if is_large else 8, "epoch_samples": has_trainer * self.draw.choice([30, 1000])}
         self._mbit = 0.5 if is_large else 20.0
-        self.climbers, self.calm_from = [], 0.0
+        self.climbers, self.calm_until, self.calm_from = [], math.inf, 0.0
         self._halves = defaultdict(list)
         self._watch_swaps()
 
@@ -76,6 +76,7 @@ class Storm:
         side = draw.sample(living, {"split": draw.randrange(1, len(living)), "dead path": 2}.get(what, 1))
         climber, machines = side[0], [each.machine for each in side]
         lab.note(f"** {what}: {[each.worker.name for each in side]}, {seconds:.1f} s")
+        self.calm_until = min(self.calm_until, lab.kernel.now)
         self.calm_from = max(self.calm_from, lab.kernel.now + seconds)
         match what:
             case "sleep":
@@ -136,12 +137,14 @@ class Storm:
 
     def _check_progress(self, climber):
         name = climber.worker.name
-        for before, after in itertools.pairwise(climber.batches):
+        shared = max((batch.height for batch in climber.batches if batch.time < self.calm_until), default=0.0)
+        for before, after in itertools.pairwise(batch for batch in climber.batches if not batch.is_stale):
             if after.height < before.height - LAG_STEPS:
                 fall = f"{name} fell from {before.height:.0f} to {after.height:.0f} at {after.time:.1f} s"
                 assert climber.worker.said("are dropped"), f"{fall} in silence"
-                # Several slower workers may have trained more than a faster one, though in fewer steps.
-                assert max(batch.workers for batch in climber.batches) > 2, f"{fall}, for one that had trained less"
+                # A step of N workers is worth up to √N steps of one, so slower workers may prevail together.
+                worth = (after.height - shared) * math.sqrt(len(self.climbers) - 1)
+                assert worth > before.height - shared - LAG_STEPS, f"{fall}, for one that had trained less"
 
     def _check_end(self, finished):
         for climber in finished:

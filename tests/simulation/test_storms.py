@@ -20,6 +20,11 @@ def test_a_run_outlives_a_hard_storm(seed):
     simulate(storm, seed, seed=seed)
 
 
+@pytest.mark.parametrize("seed", [1, pytest.param(3, marks=pytest.mark.slow)], ids=["plain loop", "Trainer"])
+def test_a_seed_replays_exactly(seed):
+    assert simulate(storm, seed, seed=seed) == simulate(storm, seed, seed=seed) != simulate(storm, seed, seed=seed + 1)
+
+
 def storm_in_which_the_oldest_worker_wins(lab, seed):
     Trained.exceeds = lambda self, other: False
     storm(lab, seed)
