@@ -247,6 +247,8 @@ class Node:
     def average(self) -> None:
         """Give the module the exact mean of all workers; all must call this at the same `progress`."""
         self.take_average()
+        # On a thin line the mean reaches some workers much later. They would not get it from one that has exited.
+        self.peers.collectives.gather_values("the end of an average", None)
         self.consensus.apply()
         self.consensus.forget()
         for parameter, master_weight in self.optimizers.copies.items():
