@@ -684,8 +684,8 @@ class Node:
         self.roster.note_changes(self.steps)
         if steps_apart > 0 and (age is not None or self.freshness.is_stale):
             detail = (
-                f"the steps that this worker has trained apart from the others are dropped ({steps_apart}), as the"
-                f" others have trained as much or more. It goes on with their weights, at step {self.clock.furthest.steps}"
+                f"what this worker has trained while it was disconnected (steps: {steps_apart}) is discarded, as the"
+                f" others have trained as much or more. It takes their weights of step {self.clock.furthest.steps}"
             )
             self.events.add("dropped", step_before, None, detail)
         self.roster.is_new = True

@@ -206,7 +206,7 @@ class Members:
     Attributes:
         trained: how much training this worker's weights hold. Its row follows this with each tick, but stands still
             while two partitions meet, so that both compare the same two numbers.
-        shared_steps: how many steps this worker had trained when it parted from those to which it last gave way.
+        shared_steps: the steps that this worker had trained when it lost contact with the partition that it rejoins.
 
     Example:
         >>> first = Members(Row(name=7, number=0, state=State.ACTIVE, run="a"), timeout=2.0)

@@ -141,7 +141,7 @@ class Storm:
         for before, after in itertools.pairwise(batch for batch in climber.batches if not batch.is_stale):
             if after.height < before.height - LAG_STEPS:
                 fall = f"{name} fell from {before.height:.0f} to {after.height:.0f} at {after.time:.1f} s"
-                assert climber.worker.said("are dropped"), f"{fall} in silence"
+                assert climber.worker.said("dropped"), f"{fall} in silence"
                 # A step of N workers is worth up to √N steps of one, so slower workers may prevail together.
                 worth = (after.height - shared) * math.sqrt(len(self.climbers) - 1)
                 assert worth > before.height - shared - LAG_STEPS, f"{fall}, for one that had trained less"
@@ -149,7 +149,7 @@ class Storm:
     def _check_end(self, finished):
         for climber in finished:
             name, last = climber.worker.name, climber.batches[-1:]
-            is_told = any(climber.worker.said(words) for words in ("set_back", "lost all others", "are dropped"))
+            is_told = any(climber.worker.said(words) for words in ("set_back", "lost all others", "dropped"))
             assert not last or climber.height > last[0].height - LAG_STEPS, f"the last mean has set {name} back"
             # While a worker is silent and not yet evicted, the others' steps are scaled as if it still took part.
             is_whole = not last or climber.height > 0.85 * climber.node.steps - LAG_STEPS

@@ -36,7 +36,7 @@ def test_the_part_that_has_trained_more_goes_on_and_the_other_says_what_it_drops
     lab.network.cut([climbers[number].machine for number in winners], 30)
     lab.finish()
     for number, climber in enumerate(climbers):
-        dropped = [int(re.search(r"dropped \((\d+)", line)[1]) for line in climber.worker.said("dropped")]
+        dropped = [int(re.search(r"steps: (\d+)", line)[1]) for line in climber.worker.said("dropped")]
         apart = sum(began < batch.time < began + 31 for batch in climber.batches)
         assert dropped == ([] if number in winners else [pytest.approx(apart, abs=4)])
         assert climber.height == climbers[0].height > 100
@@ -119,3 +119,14 @@ def test_a_machine_with_a_thin_uplink_stays_until_all_have_the_last_mean(lab):
     first.machine.mbit = 0.05
     lab.finish()
     assert first.module.weight.equal(friend.module.weight)
+
+
+@simulated
+def test_two_workers_that_have_napped_together_do_not_take_each_others_weights_for_fresh(lab):
+    *sleepers, awake = together(lab, 0.5, 0.5, 0.5, steps=50)
+    lab.network.cut([awake.machine], 8.5)
+    for sleeper in sleepers:
+        sleeper.worker.freeze(8)
+    lab.finish()
+    assert awake.height > 47
+    assert all(sleeper.worker.said("Their weights replace its own") for sleeper in sleepers)

@@ -73,8 +73,8 @@ class OwnPaceExchange(Exchange):
         self._plans = 0  # the calls of `plan` so far; they count as the rounds of the links
         self._freshness = freshness or Freshness()
         self._head = Head(self._version, 0.0, 0.0)  # what the headers of the planned swaps have in common
-        # What the exchange in flight has found out for `freshness`:
-        self._amount_increment = 0.0
+        # What the exchanges have found out for `freshness`:
+        self._amount_increment = self._accepted_gap = 0.0
         self._least_fresh_amount = -math.inf
         self._replaced = defaultdict[int, float](float)  # the `Link.passes` since the weights are stale, by neighbour
 
@@ -98,6 +98,7 @@ class OwnPaceExchange(Exchange):
         super().add_increments()
         own = self._freshness
         own.amount += self._amount_increment
+        own.gap = self._accepted_gap
         has_caught_up = any(passes >= 1 for passes in self._replaced.values())
         own.is_stale = (own.is_stale and not has_caught_up) or own.amount < self._least_fresh_amount
         if has_caught_up or not own.is_stale:
@@ -204,7 +205,9 @@ class OwnPaceExchange(Exchange):
 
     @override
     def _swap(self, number: int, tally: _Tally, tamper: Tamper | None) -> GossipReport:
-        self._amount_increment, self._least_fresh_amount = 0.0, -math.inf
+        self._amount_increment = 0.0
+        if not self._head.is_stale:  # a stale worker must not take the weights of an equally old neighbour for fresh
+            self._least_fresh_amount = -math.inf
         norm = self._check(self.snapshot, tally.step, tamper) if self._planned else 0.0
         for neighbor, stake in self._planned.items():
             link = self._link(neighbor, self._plans)
@@ -245,6 +248,7 @@ class OwnPaceExchange(Exchange):
         passes_before = link.passes
         if not self._add(link, arrived, self.snapshot, weight, tally):
             return
+        self._accepted_gap = link.gap
         if own.is_stale:
             self._replaced[link.neighbor] += link.passes - passes_before
         if not own.is_stale or self._replaced[link.neighbor] >= 1:

@@ -12,6 +12,7 @@ replaced them (`exchange/own_pace.py`). The same number decides which of two par
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 
@@ -19,6 +20,8 @@ from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.peers.members import TICK_SECONDS, Row, State, Trained
 from lightning_decgan.peers.mesh import Mesh
+
+_log = logging.getLogger("lightning_decgan")
 
 STALE_MASS = 1e-7
 """Scales the mass of a stale worker. It is not 0, because all workers of a mean may be stale."""
@@ -33,13 +36,14 @@ class Freshness:
         amount: the number that the module's docstring describes.
         per_step: what a step of the run adds to it at present.
         tolerance: by how much it may differ from that of another worker, if both train and gossip as usual.
+        gap: by how much it differed from the neighbour's in the last swap. On a thin line that may be much more.
         steps: the steps that this worker has trained itself.
         is_stale: whether gossip has yet to replace this worker's weights.
     """
 
     def __init__(self) -> None:
         self.amount, self.per_step, self.tolerance = 0.0, 1.0, math.inf
-        self.steps, self.is_stale = 0, False
+        self.gap, self.steps, self.is_stale = 0.0, 0, False
 
     def count_step(self, factor: float) -> None:
         """Count a step that this worker has trained, with this factor on its learning rates for its pace."""
@@ -65,6 +69,12 @@ class FreshnessWatch:
 
     def follow(self, step: int) -> None:
         """Publish this worker's training, and now and then compare it with the others'. Call this after each batch."""
+        if self._own.is_stale and not self._mesh.members.trained.is_stale:
+            _log.warning(
+                "worker %d has missed steps of the others, as after a sleep or a network failure. Their weights replace"
+                " its own, and with them what it has trained since then",
+                self._mesh.worker,
+            )
         if time.perf_counter() - self._last_time > TICK_SECONDS / 2:
             self.compare(step)
         self.publish()
@@ -75,7 +85,7 @@ class FreshnessWatch:
         self._mesh.members.trained = Trained(self._mesh.session, own.amount, own.tolerance, own.steps, own.is_stale)
 
     def compare(self, step: int) -> None:
-        """Let stale weights count again if they are the best that are left, and log what has gone with a worker."""
+        """Clear `is_stale` if no worker has newer weights, and warn if a lost worker had trained further."""
         self._last_time = time.perf_counter()
         own = self._own
         with self._mesh.changed:
@@ -100,7 +110,7 @@ class FreshnessWatch:
         own = self._own
         with self._mesh.changed:
             others = [row.trained for row in self._others()]
-        lags = (other.amount - own.amount > max(own.tolerance, other.tolerance) for other in others)
+        lags = (other.amount - own.amount > max(own.tolerance, other.tolerance) + 2 * own.gap for other in others)
         return not own.is_stale and not any(lags)
 
     def _others(self) -> list[Row]:
