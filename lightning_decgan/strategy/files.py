@@ -111,6 +111,7 @@ class Files:
             "numbers": None if folders else self._folder_inodes(),
             "run": self._run_name,
             "split_suffix": self.split_suffix,
+            "other_side": [machine for _, machine in self._fell_silent.values()],
             "own_suffix": self.own_suffix,
         }
 
@@ -119,7 +120,8 @@ class Files:
         other = self._between_machines(other)
         has_begun_anew_here = self._run_name and not self.own_suffix
         inodes_before = self._folder_inodes() if has_begun_anew_here else []
-        self.folders, self.split_suffix = other["folders"], other["split_suffix"]
+        ends_split = self._run.peers.mesh.members.own.endpoint.machine in other["other_side"]
+        self.folders, self.split_suffix = other["folders"], "" if ends_split else other["split_suffix"]
         self._logs_suffix = None
         self._take_versions(other)
         if other["run"] != self._run_name:

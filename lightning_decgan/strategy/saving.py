@@ -2,8 +2,8 @@
 
 There is one way to save: all workers meet, each writes its shard if there are shards, and then one worker writes the
 file. The writer is the first worker. But if the workers decide not to average their models (`means.py`), the file holds
-the writer's own model, so the writer is then the first worker that does not skip steps. Callbacks may name a file after
-a metric that differs between workers; the first worker's file name is then used.
+the writer's own model, so the writer is then the first worker that does not skip steps and whose weights are not stale.
+Callbacks may name a file after a metric that differs between workers; the first worker's name is then used.
 
 Between sites with data of their own no path or file name is sent. Each worker uses its own, and the workers refer to a
 checkpoint by a random token.
@@ -152,7 +152,7 @@ class Checkpoints:
             node.consensus.restore()
         is_recent = not node or node.consensus.is_recent()
         is_evaluating = bool(node and node.consensus.is_applied)
-        skips = bool(node and node.roster.skips)
+        skips = bool(node and (node.roster.skips or node.freshness.is_stale))
         # The user's next line may read the file on the first worker, so that worker must write it.
         vote = self._evaluations.means.vote(is_needed=is_users_call and skips and world.is_first)
         name = os.path.basename(path)

@@ -22,6 +22,8 @@ def test_a_friends_training_outlives_the_sleep_of_the_first_machine(
     lab.finish()
     assert first.height == friend.height > 96
     assert not friend.worker.said("dropped")
+    if epoch_samples:
+        assert first.module.trainer.strategy.files.place("last.ckpt") == "last.ckpt"
 
 
 @pytest.mark.parametrize(
