@@ -91,6 +91,11 @@ def fit_at_two_sites():
     return {"seen": model.seen, "validated": trainer.callback_metrics["site"].item()}
 
 
+class ByCase(CatMetric):
+    def compute(self):
+        return {"mean": super().compute().mean(), f"case {len('one')}": super().compute()[0]}
+
+
 def score_at_two_sites():
     """Two workers are one site, in which only their data together has both classes."""
     rank, lines = int(os.environ["RANK"]), Lines()
@@ -104,6 +109,8 @@ def score_at_two_sites():
     for metric in (metrics, later, model.declared):
         metric(torch.tensor(scores), torch.tensor(labels))
     listed.update(torch.tensor(labels))
+    (by_case := ByCase()).update(torch.tensor(scores))
+    assert [*map(float, by_case.compute().values())] == pytest.approx([0.4, (0.9, 0.2)[rank // 2]])
     values = metrics.compute() | {
         "later": later.compute(),
         "again": later.compute(),

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.utils._pytree import keystr, tree_flatten_with_path, tree_unflatten
 
 from lightning_decgan.gossip.model.border import has_gathered_states, is_single_number, token_for
+from lightning_decgan.gossip.model.names import words_of
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.peers.meeting import Peers
@@ -106,7 +107,10 @@ def _is_score(metric: Any, value: Any, path: tuple[Any, ...], leaf: Any) -> bool
     if not (leaf.is_floating_point() if isinstance(leaf, Tensor) else isinstance(leaf, float)):
         return False
     if is_single_number(leaf):
-        return len(path) <= 1 and not isinstance(value, list)
+        kind: type = type(metric)
+        is_named_in_code = len(path) == 1 and getattr(path[0], "key", None) in words_of(kind)
+        is_of_torchmetrics = metric.compute.__module__.startswith("torchmetrics.") and not isinstance(value, list)
+        return not path or is_named_in_code or (len(path) == 1 and is_of_torchmetrics)
     sizes = (getattr(metric, name, None) for name in ("num_classes", "num_labels", "num_outputs"))
     return leaf is value and any(leaf.shape == (size,) for size in sizes)
 
