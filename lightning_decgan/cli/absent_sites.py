@@ -68,7 +68,7 @@ class AbsentSites:
                 shutil.copyfile(self._spare, temporary)
         else:
             kept = _save(strategy, self._path(strategy.node.steps))
-            which = "No checkpoint was saved with it, so the present model"
+            which = "No checkpoint was saved while that site took part, so the current model"
         host, _, _ = site
         text = "the site on %s has left, and the GAN will forget the classes that only it has. %s is kept as %s"
         log.warning(text, host, which, kept)

@@ -3,32 +3,51 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 
 from lightning_decgan.files import stamp_of
+from lightning_decgan.gossip.model.border import token_for
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import Participants
 
 _log = logging.getLogger("lightning_decgan")
 
+_saved: dict[str, list[int] | None] = {}  # the paths so far, each with its stamp if this worker has written a copy
+
 
 def save_on_each_machine(peers: Peers, path: str, step: int, write: Callable[[], None]) -> None:
     """Call `write` once on each machine that does not see the first worker's file. All workers must call this.
 
-    All workers must hold the same weights, so that nothing needs to be sent.
+    All workers must hold the same weights, so that nothing needs to be sent. Scripts remove their old files on the
+    first worker only, so the copies of those are removed here.
     """
     open_run = OpenRun.of_this_process()
     if open_run is None or peers.collectives.is_alone:
         return
-    first_stamp, *_ = peers.collectives.gather_values("save_checkpoint", stamp_of(path)).values()
+    gone = [old for old in _saved if not stamp_of(old)]
+    report = stamp_of(path), [*map(_token, gone)]
+    (first_stamp, removed), *_ = peers.collectives.gather_values("save_checkpoint", report).values()
+    for old in gone:
+        del _saved[old]
+    _saved[path] = None
     if open_run.is_first_of_command(peers):
         try:
             if "://" not in path and stamp_of(path) != first_stamp:
                 with peers.world.among(Participants.SOLO):
                     write()
+                for old, stamp in _saved.items():
+                    if _token(old) in removed and stamp_of(old) == stamp:
+                        os.remove(old)
+                _saved[path] = stamp_of(path)
             # Only the script knows how to resume from this file.
             open_run.journal.note_checkpoint(path, step, can_resume=False)
         except OSError as error:  # the script may have a folder that exists only on the first machine
             _log.error("this machine could not save its model: %s", error)
     peers.collectives.gather_values("save_checkpoint", None)  # the script's next line may read the file
+
+
+def _token(path: str) -> str:
+    """Return what identifies a file on all machines, without telling them its folder."""
+    return token_for(os.path.basename(path) if os.path.isabs(path) else path)

@@ -18,6 +18,7 @@ from torch import Tensor
 from lightning_decgan.lightning_api import ModelCheckpoint
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.open_run import OpenRun
+from lightning_decgan.peers.world import LAST
 from lightning_decgan.strategy import patches
 from lightning_decgan.strategy.program import has_hook
 from lightning_decgan.strategy.run import Run
@@ -107,6 +108,8 @@ class OwnModel:
         if self._checkpoints.last_saved is not None:
             path, _ = self._checkpoints.last_saved
             folders.append(os.path.dirname(path) or os.curdir)
+        if self._run.trainer.interrupted and self._run.peers.world.moment[:1] == (LAST,):
+            folders.append(self._run.trainer.default_root_dir)  # the script may have been about to save after `fit`
         return next(iter(folders), None)
 
     def _name(self) -> str:

@@ -34,7 +34,7 @@ from torch.distributed import distributed_c10d as c10d
 from lightning_decgan import invitation
 from lightning_decgan.gossip.run import clock
 from lightning_decgan.peers import backend, dial, meeting, mesh, open_run, place, security, transfer
-from lightning_decgan.strategy import gossip_strategy, launcher  # noqa: F401  # its modules must be there to be changed
+from lightning_decgan.strategy import each_machine, gossip_strategy, launcher  # noqa: F401  # loads what is changed
 from tests.simulation import kernel
 from tests.simulation.network import Network
 
@@ -222,6 +222,7 @@ class Lab:
         separate(meeting, "_of_this_process")
         separate(backend, "_store")
         separate(launcher, "_launches")
+        separate(each_machine, "_saved", dict)
         separate(rank_zero_only, "rank")
         separate(call, "_call_lightning_module_hook")
         separate(torch.distributed, "is_initialized")

@@ -1,10 +1,13 @@
 """No sleep, split or newcomer sets a run back in silence."""
 
 import re
+from functools import partial
 
 import pytest
+import torch
 
 from lightning_decgan.peers import GivenUp, RunEnded
+from lightning_decgan.strategy.each_machine import save_on_each_machine
 from tests.simulation.climbers import Climber, together
 from tests.simulation.runners import simulated
 
@@ -132,3 +135,34 @@ def test_two_workers_that_have_napped_together_do_not_take_each_others_weights_f
     lab.finish()
     assert awake.height > 47
     assert all(sleeper.worker.said("Their weights replace its own") for sleeper in sleepers)
+
+
+@simulated
+def test_an_interrupt_in_the_last_mean_leaves_a_model_though_the_script_has_saved_none_yet(lab):
+    def interrupt():
+        raise KeyboardInterrupt
+
+    first, _ = together(lab, 0.5, 0.5, steps=15, epoch_samples=50)
+    first.node.take_average = interrupt
+    lab.finish()
+    (file,) = lab.folder.glob("last-*.ckpt")
+    assert torch.load(file)["global_step"] == 15
+
+
+@simulated
+def test_a_machine_removes_its_copies_of_the_files_that_the_script_has_removed(lab):
+    def train_and_save(climber):
+        climber.train()
+        peers = climber.node.peers
+        (folder := lab.folder / f"disk {peers.mesh.worker}").mkdir()
+        for name in ("best", "old", "new"):
+            write = partial((folder / name).write_text, str(folder) * (1 + peers.mesh.worker))
+            if peers.world.is_first:
+                (folder / "old").unlink(missing_ok=True)
+                write()
+            save_on_each_machine(peers, str(folder / name), 10, write)
+
+    first = lab.run(partial(train_and_save, Climber(lab, 10)))
+    lab.run(partial(train_and_save, Climber(lab, 10)), join=first.machine)
+    lab.finish()
+    assert sorted(file.name for file in (lab.folder / "disk 1").iterdir()) == ["best", "new"]
