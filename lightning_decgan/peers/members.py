@@ -15,8 +15,8 @@ their own tables.
 
 A worker whose heartbeat does not advance for `timeout` seconds is evicted; the log says "given up". Each worker decides
 that for itself, and lists its `evictions` in its own row. A worker that finds its own name there increments its
-`incarnation` number, which cancels the eviction. Of the two partitions, the one whose weights hold more training goes on.
-If they hold about the same, it is the larger one, and then the one with the oldest worker. The workers of the other
+`incarnation` number, which cancels the eviction. Of the two partitions, the one whose weights hold more training goes
+on. If they hold about the same, it is the larger one, and then the one with the oldest worker. The workers of the other
 partition join the run again; in a run with a fixed number of workers they leave instead.
 """
 

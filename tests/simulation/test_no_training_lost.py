@@ -119,9 +119,9 @@ def test_an_error_is_not_reported_as_a_good_end(lab, epoch_samples):
 
 @simulated
 def test_a_machine_with_a_thin_uplink_stays_until_all_have_the_last_mean(lab):
-    first, friend = together(lab, 0.5, 0.5, steps=15, size=50_000)
+    first, friend = together(lab, 0.5, 0.5, steps=15, size=100_000)
     lab.until(lambda: first.node.steps == 15)
-    first.machine.mbit = 0.05
+    first.machine.mbit = 0.1
     lab.finish()
     assert first.module.weight.equal(friend.module.weight)
 
