@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sized
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, get_worker_info
+from torch.utils.data import DataLoader, Subset, get_worker_info
 
 from lightning_decgan.gossip.run.sites import Data, Sites
 from lightning_decgan.strategy.resume import drawing_from
@@ -70,11 +70,27 @@ def _digest_in_worker(_: Any) -> list[str]:
 
 
 def _digest_rows(samples: Any) -> list[str]:
-    digests = []
-    for row in np.linspace(0, len(samples) - 1, _COMPARED_SAMPLES).astype(int).tolist():
+    """Return the digests of a few samples. One that differs between two readings proves nothing, and has "" instead."""
+    while _is_random_majority(samples):
+        samples = samples.dataset
+
+    def read(row: int) -> str:
         with drawing_from([row]):  # random augmentations are seeded alike on all machines
-            digests.append(digest_sample(samples[row]))
-    return digests
+            return digest_sample(samples[row])
+
+    rows = np.linspace(0, len(samples) - 1, _COMPARED_SAMPLES).astype(int).tolist()
+    digests = [first if (first := read(row)) == read(row) else "" for row in rows]
+    return digests if any(digests) else []
+
+
+def _is_random_majority(samples: Any) -> bool:
+    """Whether this is most of a data set in random order, as `random_split` gives it.
+
+    Two machines' parts then overlap, so they were not meant to divide the data set among sites.
+    """
+    if not isinstance(samples, Subset) or 2 * len(samples) <= len(cast(Sized, samples.dataset)):
+        return False
+    return bool((np.diff(np.asarray(samples.indices)) < 0).sum() > len(samples) / 4)
 
 
 def digest_sample(sample: Any) -> str:

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from torch.utils.data import DataLoader, Dataset, DistributedSampler
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset, random_split
 
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.cli import status
@@ -64,6 +64,27 @@ def test_other_pictures_are_another_site(other):
 def test_samples_of_any_kind_are_told_apart(wrap):
     one, other = (np.random.default_rng(seed).integers(0, 60 * seed, (8, 8), np.uint8) for seed in (1, 4))
     assert digest_sample(wrap(one)) == digest_sample(wrap(one.copy())) != digest_sample(wrap(other))
+
+
+def test_the_same_data_is_recognised_behind_different_random_splits():
+    parts = [random_split(Pictures(seed), [0.9, 0.1])[0] for seed in (0, 0, 1)]
+    assert groups(*zip("abc", map(data, parts), strict=True)) == [[0, 1], [2]]
+
+
+def test_machines_that_divide_a_data_set_on_purpose_are_sites():
+    halves, ranges = random_split(Pictures(0), [0.5, 0.5]), [range(600), range(410, 1010)]
+    for parts in (halves, [Subset(Pictures(0), rows) for rows in ranges]):
+        assert groups(*zip("ab", map(data, parts), strict=True)) == [[0], [1]]
+
+
+def test_an_augmentation_with_a_generator_of_its_own_does_not_make_sites():
+    generator = np.random.default_rng(0)
+
+    class Augmented(Pictures):
+        def __getitem__(self, row):
+            return self.pictures[row] + (row > 200) * torch.tensor(generator.normal(size=(3, 8, 8)))
+
+    assert groups(*zip("abc", (data(Augmented(seed)) for seed in (0, 0, 1)), strict=True)) == [[0, 1], [2]]
 
 
 def open_folder(_):

@@ -84,7 +84,8 @@ def _have_same_data(one: Row, other: Row, setting: str | None) -> bool:
     if _machine(one) == _machine(other):  # scripts that draw random data expect to share it, as under DDP
         return True
     # It is enough that half of the digests match, because machines may decode an image slightly differently.
-    matches = [left == right for left, right in zip(one_data.digests, other_data.digests, strict=False)]
+    pairs = zip(one_data.digests, other_data.digests, strict=False)
+    matches = [left == right for left, right in pairs if left and right]
     return "own" not in settings and 2 * sum(matches) >= len(matches)
 
 
