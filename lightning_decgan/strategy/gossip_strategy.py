@@ -243,12 +243,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def _configure_launcher(self) -> None:
-        # This is the first point at which the number of workers is known, and the last before any process starts.
         if self._layer_sync is not None:
-            raise ValueError(
-                "sync_batchnorm must be False with decentralized gossip, whose workers do not move in step;"
-                " DecentralizedGossipStrategy(buffers='average') averages the running statistics"
-            )
+            self._layer_sync = None
+            start.tell_of_local_batchnorm()
+        # This is the first point at which the number of workers is known, and the last before any process starts.
         assert self.cluster_environment is not None
         if self.is_open:
             workers = 1

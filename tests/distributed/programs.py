@@ -111,6 +111,17 @@ def validation_outputs_are_gathered(folder):
 
 
 @program
+def synchronized_batchnorm_has_the_mean_of_all_batches(folder):
+    class Model(Pull):
+        def on_train_batch_end(self, *_):
+            self.norm(torch.full((4, 1), 2.0 * self.global_rank))
+
+    model = Model()
+    model.norm = nn.BatchNorm1d(1, momentum=1.0)
+    return model.fit("equal", max_steps=3, sync_batchnorm=True).norm.running_mean.item(), 1.0
+
+
+@program
 def collective_in_validation_steps(folder):
     class Model(Validates):
         def on_validation_batch_end(self, outputs, batch, batch_idx):

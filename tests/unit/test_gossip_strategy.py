@@ -100,9 +100,10 @@ def test_a_topology_that_four_workers_cannot_use_is_refused_when_the_trainer_is_
     assert message in str(caught.value)
 
 
-def test_synchronized_batchnorm_is_refused_with_what_to_do_instead() -> None:
-    with pytest.raises(ValueError, match=r"sync_batchnorm must be False.*buffers='average'"):
+def test_synchronized_batchnorm_is_accepted_with_one_warning() -> None:
+    with pytest.warns(UserWarning, match="Each worker normalizes its own batch") as warned:
         make_trainer("decentralized_gossip", sync_batchnorm=True)
+    assert sum("sync_batchnorm" in str(warning.message) for warning in warned) == 1
 
 
 def test_the_topology_is_of_all_workers_of_all_machines() -> None:
