@@ -21,16 +21,22 @@ from lightning_decgan.strategy.run import Run
 
 
 class Logs:
-    """Reduces the values that are logged under one strategy."""
+    """Reduces the values that are logged under one strategy.
+
+    Attributes:
+        share: this worker's samples in a validation with unequal shares; otherwise 0.
+    """
 
     def __init__(self, run: Run) -> None:
-        self._run = run
+        self._run, self.share = run, 0
         self._logged: str | None = None  # the name of the value that is being logged
 
     def log(self, original: Callable[..., None], fx: str, name: str, value: Any, **settings: Any) -> None:
         """Call Lightning's `log` with our own reduce function, unless the user has named a process group."""
         if settings.get("sync_dist_group") is None:
             settings["sync_dist_fn"] = _Sync(self)
+        if self.share and fx == "on_validation_epoch_end" and settings.get("batch_size") is None:
+            settings["batch_size"] = self.share  # Lightning would give every worker's mean the weight 1
         self._logged = name
         try:
             original(fx, name, value, **settings)

@@ -349,5 +349,10 @@ class OwnSteps(Steps):
         # With collectives in its steps, a validation needs equally many batches on all workers.
         is_by_pace = slowest < fastest and False in have_collectives and True not in have_collectives
         shares = samplers.validating_by_pace(loaders if is_by_pace else [], batches, capacities, self._mesh.worker)
-        with changed(evaluations, has_mean=means.is_taken(votes)), shares:
+        is_one_site = len(capacities) == len(reports)  # otherwise not all workers may have a share to weight by
+        with (
+            changed(evaluations, has_mean=means.is_taken(votes)),
+            shares as samples,
+            changed(self._logs, share=samples if is_one_site else 0),
+        ):
             validate()

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 from torch.utils.data import DistributedSampler
 
 from lightning_decgan.strategy import deal
@@ -13,6 +14,7 @@ from lightning_decgan.strategy.deal import Capacity, Share
 
 # Samplers whose `__iter__` comes from these modules can be given a share; one that the user has written cannot.
 _KNOWN = ("torch.", "lightning.", "pytorch_lightning.", __name__)
+_GOLDEN = (5**0.5 - 1) / 2  # its multiples, modulo 1, spread evenly
 
 
 def batch_size_of(loader: Any) -> int | None:
@@ -72,9 +74,17 @@ def give_share(sampler: Any, share: Share | None, keeps_order: bool = False) -> 
         sampler.kept_order = None
 
 
+def _interleaved(share: Share, samples: int) -> Share:
+    """Spread a share evenly over all samples, which may be sorted by class. Shares that were disjoint stay so."""
+    order = np.argsort(np.arange(samples) * _GOLDEN % 1)
+    return [[position, position + 1, 1] for position in sorted(int(order[at % samples]) for at in deal.places(share))]
+
+
 @contextmanager
-def validating_by_pace(loaders: list[Any], batches: list[Any], paces: Mapping[int, Any], own: int) -> Iterator[None]:
+def validating_by_pace(loaders: list[Any], batches: list[Any], paces: Mapping[int, Any], own: int) -> Iterator[int]:
     """Within the block, size each worker's validation share by its pace. Together they see the same data as before.
+
+    The block gets the number of samples that this worker was given, or 0 if its loaders stay as they are.
 
     Args:
         loaders: this worker's validation loaders.
@@ -98,10 +108,10 @@ def validating_by_pace(loaders: list[Any], batches: list[Any], paces: Mapping[in
         if all(shares.values()):  # hooks at the end of a validation expect at least one batch on each worker
             dealt[sampler] = sampler.num_samples
             sampler.num_samples = deal.count(shares[own])
-            give_share(sampler, shares[own])
+            give_share(sampler, _interleaved(shares[own], samples))
             batches[index] = len(loader)
     try:
-        yield
+        yield sum(sampler.num_samples for sampler in dealt)
     finally:
         batches[:] = batches_before
         for sampler, samples in dealt.items():

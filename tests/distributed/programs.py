@@ -122,6 +122,24 @@ def synchronized_batchnorm_has_the_mean_of_all_batches(folder):
 
 
 @program
+def scores_of_a_sorted_validation_set_are_computed_at_the_end(folder):
+    class Model(Validates):
+        def on_validation_epoch_start(self):
+            self.outputs = []
+
+        def on_validation_batch_end(self, outputs, batch, batch_idx):
+            self.outputs += batch.tolist()
+
+        def on_validation_epoch_end(self):
+            self.log("mean", sum(self.outputs) / len(self.outputs), sync_dist=True)
+            self.log("classes", float(len({sample // 15 for sample in self.outputs})), sync_dist=True)
+            self.log("count", float(len(self.outputs)), sync_dist=True, reduce_fx="sum")
+
+    logged = Model().fit(max_epochs=1).trainer.callback_metrics
+    return [logged[name].item() for name in ("mean", "classes", "count")], pytest.approx([29.5, 4, 60])
+
+
+@program
 def collective_in_validation_steps(folder):
     class Model(Validates):
         def on_validation_batch_end(self, outputs, batch, batch_idx):
