@@ -304,6 +304,9 @@ class Members:
         if "state" in fields:
             fields["trained"] = self.trained
         self.own = replace(before, heartbeat=before.heartbeat + 1, **fields)
+        if self.own.since and not before.since and not before.incarnation:
+            # A newcomer takes the side of the partition that it joins, against the workers that are lost there.
+            self.lost = {name: loss._replace(own_since=self.own.since) for name, loss in self.lost.items()}
         if before.standing != self.own.standing:
             self._view = None
         return [(row.name, [(self.own, 0.0)]) for row in self.living]
