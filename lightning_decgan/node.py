@@ -491,11 +491,14 @@ class Node:
             if not self._freshness_watch.counts_in_mean():
                 mass, has_skipped = mass * STALE_MASS, True
         self.consensus.gossiped = {*map(id, self._layout.tensors().values())}
+        world = self.peers.world
         self.consensus.take(self.peers.collectives, mass, has_skipped, self._origin_for_average())
         correct_means(self._layout.codebooks.values(), self.consensus.means, self.peers.collectives)
+        if world.moment == (LAST, LAST, 0) and (world.is_outside or {*world.workers} - {*world.present()}):
+            _log.warning("workers were disconnected during the last mean, so their final weights may differ")
         if not has_rounds:
             swaps.open(has_rounds)
-        if self.peers.world.is_first:
+        if world.is_first:
             distances = self.consensus.distances()
             not_gossiped = distances.keys() - {*self.gossiper.vector.names, *self._layout.names_of_codebooks()}
             self.drift.see_average(self.steps, self.consensus.relative_distance or 0.0, distances, not_gossiped)

@@ -158,7 +158,7 @@ class Storm:
             names = f"{one.worker.name} and {other.worker.name}"
             had_time = min(one.batches[-1].time, other.batches[-1].time) > self.calm_from + HEALING_SECONDS
             could_meet = had_time and self.climbers[0] in finished
-            is_told = one.worker.said("worker_lost") + other.worker.said("worker_lost")
+            is_told = any(each.worker.said(words) for each in (one, other) for words in ("worker_lost", "may differ"))
             if could_meet or not is_told:
                 assert torch.equal(one.module.weight, other.module.weight), f"{names} end with different weights"
                 assert one.node.steps == other.node.steps, f"{names} end at different steps"
