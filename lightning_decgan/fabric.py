@@ -39,10 +39,11 @@ from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.objects import warn_of_old_torch
 from lightning_decgan.peers.open_run import OpenRun, refuse
-from lightning_decgan.strategy import own_data, start
-from lightning_decgan.strategy.checkpoint import WholeFiles
-from lightning_decgan.strategy.devices import own_device
-from lightning_decgan.strategy.each_machine import save_on_each_machine
+from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
+from lightning_decgan.strategy.checkpoints.format import WholeFiles
+from lightning_decgan.strategy.data import own_data
+from lightning_decgan.strategy.startup import start
+from lightning_decgan.strategy.startup.devices import own_device
 
 if TYPE_CHECKING or PACKAGE == "lightning.pytorch":
     from lightning.fabric.strategies import DDPStrategy, Strategy

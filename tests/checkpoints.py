@@ -11,7 +11,7 @@ from lightning.pytorch import Trainer
 from lightning_decgan.cli.build import make
 from lightning_decgan.cli.checkpoint import EmbedConfig
 from lightning_decgan.cli.config import compose
-from lightning_decgan.strategy.checkpoint import MANIFEST_KEY, make_manifest, shard_entry, write_shard
+from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, make_manifest, shard_entry, write_shard
 
 
 def tiny_checkpoint(folder: Path, *overrides: str) -> Path:

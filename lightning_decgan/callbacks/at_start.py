@@ -11,7 +11,7 @@ from lightning_decgan.gossip.model.sameness import draw_own_random_numbers
 from lightning_decgan.lightning_api import Callback, LightningModule, Trainer, TrainerFn
 from lightning_decgan.malloc import keep_freed_memory
 from lightning_decgan.strategy import DecentralizedGossipStrategy
-from lightning_decgan.strategy.resume import draw_alike, get_random_state, go_on_from
+from lightning_decgan.strategy.data.resume import draw_alike, get_random_state, go_on_from
 
 
 class KeepMemory(Callback):

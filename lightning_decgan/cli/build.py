@@ -256,7 +256,7 @@ def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
     if config.ckpt_path is not None and getattr(model, "strict_loading", True):
         from lightning_decgan.cli.checkpoint import CLASSES_KEY, version_advice
         from lightning_decgan.data.base import names_of_classes
-        from lightning_decgan.strategy.checkpoint import CheckpointError, lacks_shards, verify
+        from lightning_decgan.strategy.checkpoints.format import CheckpointError, lacks_shards, verify
 
         content = torch.load(config.ckpt_path, map_location="cpu", weights_only=True, mmap=True)
         older = version_advice(content)

@@ -21,7 +21,7 @@ from lightning_decgan.peers.dispatcher import Message
 from lightning_decgan.peers.open_run import refuse
 from lightning_decgan.peers.transfer import check_not_over
 from lightning_decgan.peers.world import Participants
-from lightning_decgan.strategy.own_data import FOR_OTHER_SITES
+from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 
 log = logging.getLogger(__name__)
 

@@ -163,7 +163,7 @@ def train(
     from lightning_decgan.cli.stopping import SaveAndStop, stops_on_signals
     from lightning_decgan.data import ImageDataModule
     from lightning_decgan.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
-    from lightning_decgan.strategy.launcher import let_parametrized_layers_travel
+    from lightning_decgan.strategy.launchers import let_parametrized_layers_travel
 
     # The next run of a sweep must not inherit this run's port or seed through the environment.
     with restored_environment(), _environment():

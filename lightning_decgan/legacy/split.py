@@ -79,7 +79,7 @@ def save(trainer: Any, checkpoint: dict[str, Any]) -> None:
     checkpoint[MERGES_KEY] = True
     strategy = getattr(trainer, "strategy", None)
     if getattr(strategy, "is_open", False) or getattr(strategy, "may_have_sites", False):  # each site has its reader
-        from lightning_decgan.strategy.own_data import FOR_OTHER_SITES
+        from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 
         checkpoint.setdefault(FOR_OTHER_SITES, {}).update({KEY: None, MERGES_KEY: None})
 

@@ -11,8 +11,8 @@ from lightning_decgan.gossip import GossipReport, GossipTotals
 from lightning_decgan.legacy import restore
 from lightning_decgan.legacy.codecs import AnyCompression
 from lightning_decgan.legacy.restore import Function
+from lightning_decgan.strategy.fit_state import Stage
 from lightning_decgan.strategy.gossip_strategy import DecentralizedGossipStrategy as Strategy
-from lightning_decgan.strategy.run import Stage
 from lightning_decgan.topology import MemberTopology, PowerTopology, Topology, build_topology
 
 _ORDER = (

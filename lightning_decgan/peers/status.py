@@ -29,7 +29,7 @@ class Status(TypedDict, total=False):
     #: Whether some member has no secret key.
     is_public: bool
 
-    # ---- what the worker trains: node.py, gossip/run/sites.py, strategy/loaders.py ----
+    # ---- what the worker trains: node.py, gossip/run/sites.py, strategy/elastic/loaders.py ----
     #: A hash of the model's description and the settings.
     work: str
     #: The fields of `gossip.run.sites.Data`, which describe the worker's training data.

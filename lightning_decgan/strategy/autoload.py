@@ -111,7 +111,7 @@ def _take_over(connector: ModuleType) -> None:
         call = signature(construct).bind(*args, **kwargs)
         call.apply_defaults()
         make = partial(_make_strategy, package, "fabric" in connector.__name__)
-        import_module("lightning_decgan.strategy.takeover").take_over(call.arguments, make)
+        import_module("lightning_decgan.strategy.startup.takeover").take_over(call.arguments, make)
         construct(*call.args, **call.kwargs)
 
     cls.__init__ = construct_with_gossip

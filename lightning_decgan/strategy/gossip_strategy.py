@@ -1,7 +1,7 @@
 """`DecentralizedGossipStrategy`, which turns Lightning's hooks into calls of a `Node`.
 
 There is one method per phase, in the order of a run. Ranks, devices and collectives are in the base class
-(`worker.py`), the training loop is in `steps.py`, and checkpoints are in `saving.py`.
+(`base_strategy.py`), the training loop is in `steps.py`, and checkpoints are in `saving.py`.
 """
 
 from __future__ import annotations
@@ -48,21 +48,23 @@ from lightning_decgan.peers.backend import BACKEND
 from lightning_decgan.peers.objects import warn_of_old_torch
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import LAST, Participants
-from lightning_decgan.strategy import like_ddp, patches, resume, start
-from lightning_decgan.strategy.adapter import TrainerAdapter
-from lightning_decgan.strategy.checkpoint import WholeFiles
-from lightning_decgan.strategy.equal_pace import EqualSteps
-from lightning_decgan.strategy.evaluation import Evaluations
-from lightning_decgan.strategy.files import Files
-from lightning_decgan.strategy.launcher import ScriptLauncher, SpawnLauncher
-from lightning_decgan.strategy.logs import Logs
-from lightning_decgan.strategy.monitoring import Monitoring
-from lightning_decgan.strategy.own_pace import OwnSteps
-from lightning_decgan.strategy.questions import Questions
-from lightning_decgan.strategy.run import Run, Stage
-from lightning_decgan.strategy.saving import Checkpoints
-from lightning_decgan.strategy.steps import Steps
-from lightning_decgan.strategy.worker import WorkerStrategy
+from lightning_decgan.strategy import like_ddp, patches
+from lightning_decgan.strategy.base_strategy import WorkerStrategy
+from lightning_decgan.strategy.checkpoints.format import WholeFiles
+from lightning_decgan.strategy.checkpoints.saving import Checkpoints
+from lightning_decgan.strategy.data import resume
+from lightning_decgan.strategy.elastic.own_pace import OwnSteps
+from lightning_decgan.strategy.evaluation.setup import Evaluations
+from lightning_decgan.strategy.fit_state import Run, Stage
+from lightning_decgan.strategy.introspection.questions import Questions
+from lightning_decgan.strategy.launchers import ScriptLauncher, SpawnLauncher
+from lightning_decgan.strategy.loop.equal_pace import EqualSteps
+from lightning_decgan.strategy.loop.node_adapter import TrainerAdapter
+from lightning_decgan.strategy.loop.steps import Steps
+from lightning_decgan.strategy.outputs.gossip_stats import Monitoring
+from lightning_decgan.strategy.outputs.metric_sync import Logs
+from lightning_decgan.strategy.outputs.paths_and_loggers import Files
+from lightning_decgan.strategy.startup import start
 from lightning_decgan.temporary import changed
 
 if TYPE_CHECKING:

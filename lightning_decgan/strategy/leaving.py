@@ -12,7 +12,7 @@ import time
 from types import FrameType
 
 from lightning_decgan.lightning_api import SIGTERMException
-from lightning_decgan.strategy.run import Run
+from lightning_decgan.strategy.fit_state import Run
 
 _REPEAT_SECONDS = 1.0
 _LONG_WAIT_SECONDS = 3.0  # a shorter wait may be a part of a batch, which is better finished

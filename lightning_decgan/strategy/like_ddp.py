@@ -21,8 +21,8 @@ from lightning_decgan.peers.collectives import Share
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.objects import Objects
 from lightning_decgan.peers.world import Participants
+from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.leaving import Leaving
-from lightning_decgan.strategy.run import Run
 
 
 class Unwrapped:

@@ -14,7 +14,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, FSDPStrategy
 
 from lightning_decgan.peers.open_run import OpenRun
-from lightning_decgan.strategy import devices, takeover
+from lightning_decgan.strategy.startup import devices, takeover
 from tests.distributed.test_joining import Lab, lab  # noqa: F401
 
 SCRIPT = str(Path(__file__).with_name("unchanged_script.py"))

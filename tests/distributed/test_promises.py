@@ -217,7 +217,8 @@ def fit_until(seconds: float, folder: str) -> tuple[int, int]:
         patch.setattr(Collectives, "gather", count)
         # A second for each batch, however busy this machine is: they compare their true clocks after every fifth.
         patch.setattr(
-            "lightning_decgan.strategy.time_limits.time", SimpleNamespace(perf_counter=lambda: trainer.global_step)
+            "lightning_decgan.strategy.loop.timed_callbacks.time",
+            SimpleNamespace(perf_counter=lambda: trainer.global_step),
         )
         trainer.fit(Averaged(), DataLoader(torch.ones(100_000, 200), batch_size=1))
     return trainer.global_step, len(set(calls))

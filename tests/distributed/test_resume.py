@@ -21,8 +21,8 @@ from lightning_decgan import OuterNesterov, PowerGossip, Sparse
 from lightning_decgan.data import DigitsDataModule
 from lightning_decgan.optim import OptimisticAdam
 from lightning_decgan.strategy import DecentralizedGossipStrategy
-from lightning_decgan.strategy.checkpoint import MANIFEST_KEY, CheckpointError
-from lightning_decgan.strategy.run import Run
+from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, CheckpointError
+from lightning_decgan.strategy.fit_state import Run
 from tests.distributed import users_modules as users
 from tests.distributed.models import UsersGAN, make_trainer
 from tests.distributed.workers import Outcomes, run_cases, run_workers

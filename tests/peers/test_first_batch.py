@@ -12,7 +12,7 @@ from lightning_decgan.peers.dispatcher import Message
 from lightning_decgan.peers.members import Members, Row, State
 from lightning_decgan.peers.mesh import Mesh
 from lightning_decgan.peers.objects import pack
-from lightning_decgan.strategy import welcome
+from lightning_decgan.strategy.elastic import welcome
 
 
 class Newcomer:

@@ -17,7 +17,7 @@ from lightning_decgan.peers.mesh import Mesh
 from lightning_decgan.peers.place import Place
 from lightning_decgan.peers.script import digest_script, warn_of_other_script
 from lightning_decgan.peers.security import Key
-from lightning_decgan.strategy.progress import TrainerDetails
+from lightning_decgan.strategy.outputs.progress import TrainerDetails
 from tests.peers.processes import KEY
 
 

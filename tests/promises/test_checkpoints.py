@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from lightning_decgan import DecentralizedGossipStrategy
-from lightning_decgan.strategy.checkpoint import MANIFEST_KEY, CheckpointError, lacks_shards, open_shard, verify
+from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, CheckpointError, lacks_shards, open_shard, verify
 from tests.distributed.workers import run_cases
 from tests.promises.write_files import CHECKPOINTS, LAST_STEP, Regression, fit
 

@@ -35,7 +35,9 @@ from lightning_decgan import invitation
 from lightning_decgan.gossip.model import sameness
 from lightning_decgan.gossip.run import clock
 from lightning_decgan.peers import backend, dial, meeting, mesh, open_run, place, security, transfer
-from lightning_decgan.strategy import each_machine, gossip_strategy, launcher  # noqa: F401  # loads what is changed
+from lightning_decgan.strategy import gossip_strategy  # noqa: F401  # loads what is changed
+from lightning_decgan.strategy import launchers as launcher  # loads what is changed
+from lightning_decgan.strategy.checkpoints import each_machine  # loads what is changed
 from tests.simulation import kernel
 from tests.simulation.network import Network
 

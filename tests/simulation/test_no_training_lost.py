@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from lightning_decgan.peers import GivenUp, RunEnded
-from lightning_decgan.strategy.each_machine import save_on_each_machine
+from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
 from tests.simulation.climbers import Climber, together
 from tests.simulation.runners import simulated
 

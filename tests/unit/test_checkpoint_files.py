@@ -15,7 +15,7 @@ import pytest
 import torch
 from fsspec.implementations.memory import MemoryFileSystem
 
-from lightning_decgan.strategy.checkpoint import (
+from lightning_decgan.strategy.checkpoints.format import (
     MANIFEST_KEY,
     CheckpointError,
     WholeFiles,
@@ -28,8 +28,8 @@ from lightning_decgan.strategy.checkpoint import (
     verify,
     write_shard,
 )
-from lightning_decgan.strategy.files import Files
-from lightning_decgan.strategy.saving import Checkpoints
+from lightning_decgan.strategy.checkpoints.saving import Checkpoints
+from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 
 
 def alone(value: Any) -> list[Any]:

@@ -6,9 +6,9 @@ import random
 import pytest
 from torch.utils.data import DataLoader, DistributedSampler
 
-from lightning_decgan.strategy import deal
-from lightning_decgan.strategy.deal import Capacity
-from lightning_decgan.strategy.samplers import give_share, sampler_of, validating_by_pace
+from lightning_decgan.strategy.data import deal
+from lightning_decgan.strategy.data.deal import Capacity
+from lightning_decgan.strategy.data.samplers import give_share, sampler_of, validating_by_pace
 
 
 @pytest.mark.parametrize("seed", range(50))

@@ -30,8 +30,8 @@ from lightning_decgan import OuterNesterov
 from lightning_decgan.peers.meeting import alone
 from lightning_decgan.peers.members import SILENT, Row, View
 from lightning_decgan.strategy import DecentralizedGossipStrategy
-from lightning_decgan.strategy.checkpoint import CheckpointError
-from lightning_decgan.strategy.files import Files
+from lightning_decgan.strategy.checkpoints.format import CheckpointError
+from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.topology import Complete, Ring, rebuild
 
 

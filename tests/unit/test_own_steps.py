@@ -6,10 +6,10 @@ from unittest.mock import MagicMock
 import pytest
 from torch.utils.data import DataLoader, DistributedSampler
 
-from lightning_decgan.strategy import own_pace
-from lightning_decgan.strategy.epochs import Epochs, Plan
-from lightning_decgan.strategy.own_pace import OwnSteps
-from lightning_decgan.strategy.run import Stage
+from lightning_decgan.strategy.elastic import own_pace
+from lightning_decgan.strategy.elastic.epochs import Epochs, Plan
+from lightning_decgan.strategy.elastic.own_pace import OwnSteps
+from lightning_decgan.strategy.fit_state import Stage
 
 
 @pytest.fixture

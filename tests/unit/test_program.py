@@ -9,7 +9,7 @@ from lightning.pytorch import Callback, LightningModule
 from torch import nn
 from torchmetrics import MeanMetric
 
-from lightning_decgan.strategy.program import ProgramState
+from lightning_decgan.strategy.introspection.program import ProgramState
 
 
 class Schedule:

@@ -1,0 +1,290 @@
+"""Tells Lightning about one worker: its rank, its device, and how it takes part in collectives."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import ExitStack
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+from typing_extensions import override
+
+from lightning_decgan.checks import check_integer
+from lightning_decgan.gossip.model.border import STAYS, describe_error, is_single_number, without_rest_of_storage
+from lightning_decgan.lightning_api import (
+    DDPStrategy,
+    LightningModule,
+)
+from lightning_decgan.node import Node
+from lightning_decgan.peers import PeerError, WorkerLost, meeting
+from lightning_decgan.peers.meeting import Peers
+from lightning_decgan.peers.open_run import OpenRun
+from lightning_decgan.peers.world import Participants
+from lightning_decgan.strategy import like_ddp
+from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.introspection.questions import is_library
+from lightning_decgan.strategy.startup import start
+from lightning_decgan.strategy.startup.devices import own_device
+
+_T = TypeVar("_T")
+# In these hooks, scripts usually compute how many steps the training will have.
+_PLANNING_HOOKS = ("setup", "configure_optimizers", "on_fit_start", "on_train_start")
+
+
+class WorkerStrategy(DDPStrategy):
+    """The base of `DecentralizedGossipStrategy`, which knows who this worker is and nothing of the training.
+
+    Ranks come from the workers that are present, so they change when others come or go.
+
+    Args:
+        run: the state that all parts of the strategy share.
+        workers_per_device: how many workers share each device of the Trainer.
+        *plugins, **options: the arguments of `DDPStrategy`.
+
+    Attributes:
+        run_name: tells this run from others on this machine. The launcher sets it.
+        launches: how many times this script has launched several workers. The launcher sets it.
+    """
+
+    def __init__(self, run: Run, workers_per_device: int, *plugins: Any, **options: Any) -> None:
+        self.run, self.settings = run, run.settings
+        self.workers_per_device = check_integer("workers_per_device", workers_per_device, 1)
+        self.run_name = ""
+        self.launches = 0
+        self._until_setup = ExitStack()  # holds what is undone when the data has been prepared
+        super().__init__(*plugins, **options)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return super().__getstate__() | {"_until_setup": ExitStack()}
+
+    @override
+    def connect(self, model: LightningModule) -> None:
+        super().connect(model)
+        self.run.module = model
+
+    # ---- this worker ----
+
+    @property
+    def worker(self) -> int:
+        """This worker's ID. It stays the same when other workers are lost, whereas `global_rank` may decrease."""
+        return self.global_rank if self._peers is None else self._peers.mesh.worker
+
+    @property
+    def lost_workers(self) -> tuple[int, ...]:
+        """The IDs of the workers that were lost in the last `fit`."""
+        return self.node.roster.lost if self.node else ()
+
+    @property
+    def module(self) -> Any:
+        """The LightningModule."""
+        return self.lightning_module
+
+    @property
+    def trainer(self) -> Any:
+        """The Trainer that this strategy belongs to."""
+        return self.module.trainer
+
+    @property
+    def node(self) -> Node | None:
+        """The `Node` of the current or last `fit`; None before the first."""
+        return self.run.node
+
+    @property
+    def peers(self) -> Peers:
+        """The connections to the other workers. They exist only once `is_connected` is true."""
+        return self.run.peers
+
+    @property
+    def _peers(self) -> Peers | None:
+        return self.run.connection
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether this worker has connected to the others."""
+        return self._peers is not None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether other workers can join this run, which is so if `decgan run` started it."""
+        return self.settings.mode.is_open
+
+    @property
+    def is_outside(self) -> bool:
+        """Whether this worker is joining a run and does not take part in it yet."""
+        return self.run.is_outside
+
+    @property
+    def has_sites(self) -> bool:
+        """Whether the workers train as several sites, each with data of its own."""
+        return self.run.stage is not None and self.node is not None and self.node.roster.has_sites
+
+    @property
+    def may_have_sites(self) -> bool:
+        """Whether the workers have different data sets, or may have because they have not compared them yet.
+
+        If so, callbacks must not send other workers anything that reveals samples, such as the features for an FID.
+        """
+        if self._peers is None:
+            return False
+        has_compared = self.run.reported_length is not None
+        will_compare = not has_compared and self.settings.data is None and not self.settings.mode.has_rounds
+        return self.run.sites.is_private or (will_compare and self.run.sites.is_on_several_machines)
+
+    @property
+    def is_fitting(self) -> bool:
+        """Whether the Trainer runs `fit`."""
+        return self.run.is_fitting
+
+    @property
+    def silence_timeout(self) -> timedelta:
+        """How long a worker may stay silent before the others go on without it."""
+        silence_seconds, _ = self.settings.waits
+        return timedelta(seconds=silence_seconds)
+
+    # ---- ranks and devices ----
+
+    @property
+    @override
+    def global_rank(self) -> int:
+        return super().global_rank if self._peers is None else self._peers.world.rank
+
+    @property
+    @override
+    def world_size(self) -> int:
+        if self._is_planning():  # code that computes its number of steps from this expects epochs of a fixed length
+            self.run.questions.note_length()
+        return super().world_size if self._peers is None else self._peers.world.size
+
+    def _is_planning(self) -> bool:
+        """Whether a hook is running that may compute the number of training steps, as `max_steps` is not set."""
+        hook = getattr(self.run.module, "_current_fx_name", None)
+        return hook in _PLANNING_HOOKS and self.is_fitting and self.trainer.max_steps == -1
+
+    @property
+    @override
+    def is_global_zero(self) -> bool:
+        if self._peers is None:
+            return super().is_global_zero
+        # `watched` may wrap the rank in an int that records comparisons with 0. That reveals the steps in which the
+        # user's code checks for rank 0, which the first worker must not skip.
+        world = self._peers.world
+        return world.watched(0 if world.is_first else 1) == 0
+
+    @property
+    @override
+    def distributed_sampler_kwargs(self) -> dict[str, Any]:
+        if self.is_outside and not self.trainer.training:
+            return {"num_replicas": 1, "rank": 0}
+        if self._peers is None or self.settings.mode.has_rounds:
+            return {"num_replicas": self.world_size, "rank": self.global_rank}
+        if not self.trainer.training:  # each site validates on its own data
+            rank_in_site, site_size = self.run.sites.place
+            return {"rank": rank_in_site, "num_replicas": site_size}
+        # A joining worker's script must compute the same epoch length as the workers that began the run, so it is told
+        # their number. `epochs.py` assigns the actual samples.
+        mesh = self._peers.mesh
+        founders = max(status.get("began_with", 1) for status in mesh.statuses(mesh.view.rows).values())
+        return {"num_replicas": founders, "rank": int(self.global_rank) % founders}
+
+    @property
+    @override
+    def parallel_devices(self) -> list[torch.device] | None:
+        """The device of each worker on this machine; under `decgan run`, only one, as each has its own Trainer."""
+        return self._parallel_devices
+
+    @parallel_devices.setter
+    def parallel_devices(self, devices: list[torch.device] | None) -> None:
+        if devices:
+            per_worker = [device for device in devices for _ in range(self.workers_per_device)]
+            devices = per_worker[:1] if self.is_open else per_worker
+        self._parallel_devices = devices
+
+    @property
+    @override
+    def root_device(self) -> torch.device:
+        """This worker's own device."""
+        assert self.parallel_devices
+        if self.is_open:
+            return own_device(self.parallel_devices[0])
+        # The list may hold a single CPU for several workers that Ray Train has started.
+        return self.parallel_devices[self.local_rank % len(self.parallel_devices)]
+
+    @override
+    def set_world_ranks(self) -> None:
+        if OpenRun.of_this_process() and not isinstance(self.cluster_environment, start.OpenEnvironment):
+            self.cluster_environment = start.OpenEnvironment()
+            self._start_method = "popen"
+        if self._peers is None and not self.is_open:
+            super().set_world_ranks()
+        elif self._peers is not None:
+            self.run.tell_rank()
+
+    # ---- what all workers do together, also after a loss ----
+
+    def gather_values(self, value: Any, what: str = "gather_values") -> list[Any]:
+        """Gather a JSON-serializable value from every worker, in rank order. All workers must call this."""
+        return self.run.gather_values(value, what)
+
+    @override
+    def broadcast(self, obj: _T, src: int = 0) -> _T:
+        if self._peers is None or self._peers.collectives.is_alone:
+            return obj
+        # Lightning and this package broadcast the folders of checkpoints and logs, and no other text.
+        if isinstance(obj, str | os.PathLike | None) and is_library(sys._getframe(1).f_globals.get("__name__", "")):
+            return self._broadcast_path(obj, src)
+        # All workers send their objects, in case that the source is lost. Between sites only the source may.
+        may_send = is_single_number(obj) or not self.run.sites.is_private
+        for _ in self._peers.world.workers:
+            is_source = self._peers.world.workers.index(self.worker) == src
+            received = self._broadcast(obj if is_source else without_rest_of_storage(obj) if may_send else STAYS, src)
+            if not (isinstance(received, str) and received == STAYS):
+                return received
+        raise WorkerLost(f"the worker of rank {src} was lost before its broadcast")
+
+    def _broadcast(self, own: Any, source: int) -> Any:
+        received = like_ddp.broadcast(self.peers, own, source)
+        self.run.follow_members()
+        return received
+
+    def _broadcast_path(self, path: Any, source: int) -> Any:
+        """Return the source's path; with `data="own"`, that of the first worker on this machine."""
+        has_own_folders = self.settings.data == "own"
+        received = self._broadcast(STAYS if has_own_folders else path, source)
+        if has_own_folders:
+            first = self.run.sites.from_first_of_machine("broadcast of a folder", path and os.fspath(path))
+            return Path(first) if isinstance(path, Path) else first
+        return path if received == STAYS else received
+
+    @override
+    def reduce(self, tensor: Any, group: Any | None = None, reduce_op: Any = "mean") -> Any:
+        if self._peers is None or group is not None or not isinstance(tensor, Tensor):
+            return super().reduce(tensor, group, reduce_op)
+        like_ddp.reduce(self.run, tensor, reduce_op)
+        return tensor
+
+    @override
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        decisions = self.gather_values(bool(decision), "reduce_boolean_decision")
+        return False not in decisions if all else True in decisions
+
+    def fail(self, error: BaseException) -> None:
+        """Handle an error on this worker. If it comes from the worker's own code, make the other workers fail too.
+
+        A signal, or an error that another worker caused, is not passed on. Under `decgan run` this worker only
+        disconnects, and the others continue.
+        """
+        self._until_setup.close()
+        if self._peers is None:
+            return
+        is_own_error = isinstance(error, Exception) and not isinstance(error, PeerError)
+        self._peers.swaps.close()  # this process may wait for the others to exit while they wait for its next message
+        if is_own_error and self.is_open:  # the script may catch the error, and the others would keep waiting
+            self._peers.world.participants = Participants.ECHO
+            self._peers.mesh.error_name = type(error).__name__
+            meeting.disconnect()
+        elif is_own_error and self.world_size > 1:  # a single worker may still save a checkpoint
+            self._peers.mesh.fail(describe_error(error, self.run.sites.is_private))

@@ -1,0 +1,1 @@
+"""The checkpoint format, and how workers save, send and load checkpoints."""

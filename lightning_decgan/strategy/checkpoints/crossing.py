@@ -1,0 +1,134 @@
+"""Takes a Lightning checkpoint apart for the list in `gossip/model/border.py`, and completes it where it arrives.
+
+The receiver puts its own hyperparameters, buffers and other state in the place of what has stayed at the sender's site.
+So hooks find all their entries, and a file that was sent loads like any other.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from lightning_decgan.gossip.model.border import STAYS, Border, completed, is_incomplete
+from lightning_decgan.gossip.model.declarations import Declared
+from lightning_decgan.gossip.model.names import methods, strings_in
+from lightning_decgan.lightning_api import PACKAGE, ModelCheckpoint
+from lightning_decgan.peers.world import Participants
+from lightning_decgan.strategy import patches
+from lightning_decgan.strategy.checkpoints import site_paths
+from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, with_plain_settings
+from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
+from lightning_decgan.strategy.fit_state import Run
+
+_log = logging.getLogger("lightning_decgan")
+
+HYPERPARAMETER_KEYS = ("hyper_parameters", "hparams_name", "hparams_type")
+"""The keys under which Lightning saves a module's hyperparameters."""
+
+# These entries hold the Trainer's counters, and the state of optimizers and schedulers.
+_OF_THE_TRAINER = (
+    *("epoch", "global_step", "pytorch-lightning_version", "loops"),
+    *("optimizer_states", "lr_schedulers", patches.REST_KEY),
+)
+_BY_NAME = "callbacks_by_name"  # replaces "callbacks" between sites, as a `state_key` may quote a callback's arguments
+
+
+def for_others(checkpoint: Mapping[str, Any], run: Run) -> dict[str, Any]:
+    """Return the part of a checkpoint that other workers may get."""
+    return _select(checkpoint, run, run.border.between_sites(run.sites.is_private))
+
+
+def from_other(checkpoint: dict[str, Any], run: Run) -> dict[str, Any]:
+    """Return the result of another worker's `for_others`, completed with this worker's own state and paths."""
+    callbacks = run.border.declarations.callbacks
+    if _BY_NAME in checkpoint:
+        named = checkpoint.pop(_BY_NAME).items()
+        checkpoint["callbacks"] = {callbacks[name].state_key: state for name, state in named if name in callbacks}
+    checkpoint = _select(checkpoint, run, run.border.between_sites(False))  # the sender may have other declarations
+    states = checkpoint.get("callbacks", {})
+    for callback in callbacks.values():
+        if callback.state_key in states:
+            states[callback.state_key] = callback_state_from_other(callback, states[callback.state_key], run)
+    if is_incomplete(checkpoint):
+        with run.peers.world.among(Participants.SOLO):  # hooks that save a checkpoint may have collectives
+            completed(checkpoint, _own_entries(run))
+    return checkpoint
+
+
+def callback_state_for_others(callback: Any, state: Any, run: Run, border: Border) -> Any:
+    """Return the part of a callback's state that other workers may get."""
+    if not isinstance(state, Mapping):
+        return {STAYS: True} if border.is_private() else state
+    if isinstance(callback, ModelCheckpoint) and border.is_private():
+        state = site_paths.public_state(run, state)
+    name = next(name for name, known in border.declarations.callbacks.items() if known is callback)
+    return border.select(state, name, _keys_of_lightning(callback))
+
+
+def callback_state_from_other(callback: Any, state: Any, run: Run) -> Any:
+    """Return the state of another worker's callback, completed with this worker's own state and paths."""
+    if isinstance(callback, ModelCheckpoint):
+        state = site_paths.own_state(run, state, callback)
+    if not is_incomplete(state):
+        return state
+    try:
+        with run.peers.world.among(Participants.SOLO):
+            own = callback.state_dict()
+    except Exception as error:  # it may need a batch first
+        _log.warning("%s keeps its own state, which it cannot save yet: %r", type(callback).__name__, error)
+        return {}
+    return completed(state, own) if own and isinstance(own, Mapping) else {}
+
+
+def _select(checkpoint: Mapping[str, Any], run: Run, border: Border) -> dict[str, Any]:
+    entries = dict(checkpoint)
+    is_private = border.is_private()
+    sent = {"state_dict": border.select(entries.pop("state_dict"))} if "state_dict" in entries else {}
+    if (states := entries.pop("callbacks", None)) is not None:
+        selected = sent[_BY_NAME if is_private else "callbacks"] = {} if is_private else {**states}
+        for name, callback in border.declarations.callbacks.items():
+            if (key := callback.state_key) in states:
+                selected[name if is_private else key] = callback_state_for_others(callback, states[key], run, border)
+    if is_private:
+        sent |= _take_out_data(entries, run, border)
+    trusted = (*_OF_THE_TRAINER, type(run.trainer.precision_plugin).__qualname__)
+    return {**border.select(entries, trusted=trusted), **sent}
+
+
+def _take_out_data(entries: dict[str, Any], run: Run, border: Border) -> dict[str, Any]:
+    """Remove the hyperparameters and the state of the DataModule and its loaders; return what is sent instead."""
+    replacements = entries.pop(FOR_OTHER_SITES, {})
+    sent = {key: value for key, value in replacements.items() if value is not None}
+    sent |= {STAYS: True} if len(sent) < len(replacements) else {}
+    datamodule = type(run.trainer.datamodule).__qualname__  # Lightning saves its state under the name of its class
+    for key in [*entries]:
+        if key in (datamodule, MANIFEST_KEY, *replacements) or str(key).startswith("datamodule_"):
+            del entries[key]
+    if hyperparameters := {key: entries.pop(key) for key in HYPERPARAMETER_KEYS if key in entries}:
+        sent |= hyperparameters if border.declarations.of("hparams") is Declared.SHARED else {STAYS: True}
+        border.name_in_log(["hparams"])
+    if "loops" in entries:
+        entries["loops"] = {name: {**loop, "state_dict": {}} for name, loop in entries["loops"].items()}
+    return sent
+
+
+def _keys_of_lightning(callback: Any) -> set[str]:
+    """Return the keys that Lightning's own code writes into a callback's state, except for a copy of the model."""
+    classes = (cls for cls in type(callback).__mro__ if cls.__module__.startswith(f"{PACKAGE}."))
+    codes = (method.__code__ for cls in classes for name, method in methods(cls) if name == "state_dict")
+    return {key for code in codes for key in strings_in(code)} - {"average_model_state"}
+
+
+def _own_entries(run: Run) -> dict[str, Any]:
+    """Return this worker's own checkpoint, without the entries that never stay at a site."""
+    try:
+        entries = with_plain_settings(patches.dump_checkpoint(run.trainer))
+    except Exception as error:  # a hook may need a batch first
+        _log.warning(
+            "a checkpoint lacks the entries that have stayed at another site, and this worker cannot save its own yet"
+            " (%r). If on_load_checkpoint needs one, name it by --shared-attribute on every machine",
+            error,
+        )
+        return {"state_dict": run.module.state_dict()}
+    return {key: value for key, value in entries.items() if key not in (*_OF_THE_TRAINER, "callbacks")}

@@ -1,0 +1,50 @@
+"""Remembers the checkpoints with pickled objects that this script wrote, so that Lightning before 2.6 can load them.
+
+In those versions `test(ckpt_path="best")` works under DDP, but has no argument by which a user could allow unpickling.
+A file is identified by its SHA-256, not by its name, so a file that has changed since is refused like any other.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Collection
+
+from fsspec.core import url_to_fs
+
+from lightning_decgan.lightning_api import Trainer, takes
+from lightning_decgan.peers.meeting import Peers
+from lightning_decgan.strategy.checkpoints.format import unsafe_objects
+
+_READ_BYTES = 1 << 20
+_IS_NEEDED = not takes(Trainer.fit, "weights_only")
+
+digests: set[str] = set()
+"""The SHA-256 digests of such files that this process has written."""
+
+
+def remember(path: str | os.PathLike) -> None:
+    """Record a file that this process has just written."""
+    if _IS_NEEDED and unsafe_objects(path):
+        digests.add(_digest(path))
+
+
+def of_all_workers(peers: Peers) -> set[str]:
+    """Return the digests of all workers if their objects may be unpickled, else this worker's. All must call this."""
+    if not _IS_NEEDED or not peers.collectives.may_unpickle():
+        return digests
+    return digests.union(*peers.collectives.gather_values("load_checkpoint", sorted(digests)).values())
+
+
+def is_among(path: str | os.PathLike, written: Collection[str]) -> bool:
+    """Whether a file holds pickled objects and its digest is in `written`."""
+    return bool(written and unsafe_objects(path)) and _digest(path) in written
+
+
+def _digest(path: str | os.PathLike) -> str:
+    fs, file = url_to_fs(os.fspath(path))
+    with fs.open(file, "rb") as content:
+        total = hashlib.sha256()
+        while piece := content.read(_READ_BYTES):
+            total.update(piece)
+    return total.hexdigest()

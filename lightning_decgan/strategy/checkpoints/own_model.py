@@ -1,0 +1,125 @@
+"""Leaves a checkpoint on each machine of `decgan run` when the training ends there, or when the machine leaves.
+
+Only one machine writes the script's checkpoints. Sending one may take minutes, so each machine writes its own model,
+with its own hyperparameters and state.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from lightning_decgan.lightning_api import ModelCheckpoint
+from lightning_decgan.peers import RunEnded
+from lightning_decgan.peers.open_run import OpenRun
+from lightning_decgan.peers.world import LAST
+from lightning_decgan.strategy import patches
+from lightning_decgan.strategy.checkpoints.saving import Checkpoints
+from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.introspection.program import has_hook
+
+_log = logging.getLogger("lightning_decgan")
+
+
+class OwnModel:
+    """Saves this machine's last model of one `fit`. Under other launchers than `decgan run` it does nothing.
+
+    Attributes:
+        path: where to save it, if each worker has a folder of its own. By default one worker of the machine saves it
+            beside the script's checkpoints, and none if the script saves no checkpoints.
+        has_trained: whether this worker has trained a batch.
+    """
+
+    def __init__(self, run: Run, checkpoints: Checkpoints) -> None:
+        self._run, self._checkpoints = run, checkpoints
+        self._open_run = OpenRun.of_this_process()
+        self.path: str | None = None
+        self.has_trained = False
+        self._before_validation: dict[Tensor, Tensor] = {}
+
+    @contextmanager
+    def validating(self) -> Iterator[None]:
+        """Keep a copy of the trained weights during a validation whose hooks may swap in others, such as an EMA."""
+        trainer = self._run.trainer
+        modules = patches.averaged_modules(trainer)
+        may_swap = len(modules) > 1 or has_hook(trainer, "on_validation_start", "on_validation_epoch_start")
+        if self._open_run and may_swap and (self.path or self._folder()):
+            trained = (weight for module in modules for weight in module.parameters() if weight.requires_grad)
+            self._before_validation = {weight: weight.detach().to("cpu", copy=True) for weight in trained}
+        yield
+        self._before_validation = {}  # after an exception, `save_on_leaving` needs the copy
+
+    def save_at_end(self) -> None:
+        """Save the final model, unless the run's last checkpoint is on this machine."""
+        if self._open_run is None:
+            return
+        is_first = self._run.peers.world.is_first
+        if self.path is not None:
+            if not is_first and self._run.trainer.checkpoint_callbacks:
+                self._checkpoints.save_alone(self.path)
+        elif self._checkpoints.last_saved is not None:
+            _, step = self._checkpoints.last_saved
+            self._save_unless_there(step)
+        elif not is_first and any(saver.best_model_path for saver in self._savers()):
+            self._save_unless_there(0)  # all checkpoints were written before this worker joined
+
+    def save_on_leaving(self, error: BaseException) -> None:
+        """Save this worker's model if it leaves in good order. After an error its state cannot be trusted."""
+        node = self._run.node
+        is_signal = isinstance(error, SystemExit) and self._run.trainer.received_sigterm
+        is_leaving = is_signal or isinstance(error, KeyboardInterrupt | RunEnded)
+        if self._open_run is None or node is None or not (is_leaving and self.has_trained):
+            return
+        if self._before_validation:
+            node.consensus.restore()
+            node.consensus.forget()
+            with torch.no_grad():
+                for weight, values in self._before_validation.items():
+                    weight.copy_(values)
+        self._save_unless_there(node.steps)
+
+    def _save_unless_there(self, step: int) -> None:
+        """Save a checkpoint, unless this machine has one of `step` or later."""
+        assert self._open_run is not None
+        try:
+            if self.path is not None:
+                self._checkpoints.save_alone(self.path)
+            elif folder := self._folder():
+                with self._open_run.try_lock("saving") as is_free:  # otherwise another worker is saving just now
+                    newest = self._open_run.journal.checkpoints()[:1]
+                    if is_free and not any(saved.step >= step for saved in newest):
+                        self._checkpoints.save_alone(os.path.join(folder, self._name()))
+        except Exception as error:  # the script has not asked for this file, and must go on without it
+            _log.error("this machine could not save its model: %s: %s", type(error).__name__, error)
+
+    def _savers(self) -> list[ModelCheckpoint]:
+        callbacks = self._run.trainer.checkpoint_callbacks
+        return [each for each in callbacks if isinstance(each, ModelCheckpoint) and (each.save_top_k or each.save_last)]
+
+    def _folder(self) -> str | None:
+        """Return the folder of the script's checkpoints, or None if it saves none."""
+        folders = [str(saver.dirpath) for saver in self._savers() if saver.dirpath]
+        if self._checkpoints.last_saved is not None:
+            path, _ = self._checkpoints.last_saved
+            folders.append(os.path.dirname(path) or os.curdir)
+        if self._run.trainer.interrupted and self._run.peers.world.moment[:1] == (LAST,):
+            folders.append(self._run.trainer.default_root_dir)  # the script may have been about to save after `fit`
+        return next(iter(folders), None)
+
+    def _name(self) -> str:
+        """Return a file name that no other machine or training uses, and that `ckpt_path="last"` finds.
+
+        The weights of an evicted worker may be older than the run's checkpoints, so "last" must not find those.
+        """
+        assert self._open_run is not None
+        journal = self._open_run.journal
+        training = journal.training()
+        token = hashlib.sha256(repr((journal.folder, training and training.number)).encode()).hexdigest()[:6]
+        saver = next(iter(self._savers()), ModelCheckpoint)
+        return f"{'apart' if self._run.is_outside else saver.CHECKPOINT_NAME_LAST}-{token}{saver.FILE_EXTENSION}"

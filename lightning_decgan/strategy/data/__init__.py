@@ -1,0 +1,1 @@
+"""Which samples a worker reads, and where in them a resumed run continues."""

@@ -1,0 +1,190 @@
+"""Manages one worker's training loaders when workers have their own pace and may come and go.
+
+If a `DistributedSampler` splits the data, the worker is given a share of the samples (`epochs.py`). Loaders that the
+user's code splits by rank are recreated when the ranks change, and a worker that gets through only a part of such a
+loader continues from there in the next epoch. A worker that must train after its data has ended reuses samples.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_leaves
+
+from lightning_decgan.lightning_api import MisconfigurationException, extract_batch_size
+from lightning_decgan.node import Node
+from lightning_decgan.peers.averages import digest
+from lightning_decgan.peers.world import Participants
+from lightning_decgan.strategy import patches
+from lightning_decgan.strategy.data import deal
+from lightning_decgan.strategy.data.deal import Share
+from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
+from lightning_decgan.strategy.fit_state import Run
+
+_COMPARED_BATCHES = 64  # for this many batches, a worker checks whether another began with the same batch
+_COMPARED_TENSORS = 4  # how many tensors of a batch are compared
+GOLDEN = 0.618
+"""The golden ratio's fractional part. Any number of its multiples, modulo 1, spread evenly between 0 and 1."""
+
+
+class Loaders:
+    """The training loaders of one `fit`.
+
+    Attributes:
+        length: the number of batches in an epoch, as Lightning has counted them.
+        batch_size: the batch size of the first loader; 0 if it is not known.
+        drops_last: whether the first loader leaves out samples that do not fill a batch.
+        is_limited: whether `limit_train_batches` ends an epoch before the data does.
+        samplers: the samplers of all loaders if every one can be given a share; otherwise empty.
+        samples: the number of samples in the last batch.
+    """
+
+    def __init__(self, run: Run, node: Node) -> None:
+        self._run, self._node = run, node
+        self._trainer, self._world = run.trainer, node.peers.world
+        self.length = math.inf
+        self.batch_size = 0
+        self.samples = 1.0
+        self.drops_last = self.is_limited = False
+        self.samplers: list[Any] = []
+        self._fetcher = None
+        self._made_for = self._rank_and_size()  # the rank and the world size for which the loaders were made
+        self._share: Share = []  # the share of the first sampler
+        self._taken = 0  # batches fetched since the last share was given
+        self._fetched = 0  # batches fetched from the current loaders
+
+    def close(self) -> None:
+        """Restore the samplers' original behaviour."""
+        for sampler in self.samplers:
+            give_share(sampler, None)
+
+    def follow(self) -> None:
+        """Inspect the loaders if they are new. Call this before anything overwrites their length in the Trainer."""
+        if self._fetcher is not patches.fetcher(self._trainer):
+            if self._fetcher is not None:  # the first loaders were made earlier, for the ranks of that time
+                self._made_for = self._rank_and_size()
+            self._inspect_loaders()
+
+    def follow_ranks(self) -> None:
+        """Recreate loaders that the user's code splits by rank, if the ranks have changed."""
+        if not self.samplers and self._made_for != self._rank_and_size():
+            self._make_anew()
+
+    # ---- shares ----
+
+    def take(self, shares: Sequence[Share], keeps_order: bool = False) -> None:
+        """Give each sampler its share and restart the iteration. See `give_share` for `keeps_order`."""
+        for sampler, share in zip(self.samplers, shares, strict=True):
+            give_share(sampler, share, keeps_order)
+        self._share, self._taken = shares[0], 0
+        self._run.data_order.is_dealt = True
+        patches.fetch_anew(self._trainer, is_endless=True)
+
+    @property
+    def rest(self) -> Share:
+        """The part of its share that this worker has not drawn yet."""
+        _, rest = deal.cut(self._share, self._taken * self.batch_size)
+        return rest
+
+    # ---- batches ----
+
+    def fetch(self) -> tuple[Any, bool]:
+        """Return the next batch, and whether it is the loaders' last."""
+        self.follow_ranks()
+        fetcher = patches.fetcher(self._trainer)
+        if (fetched := next(fetcher, None)) is None:
+            self._begin_again()
+            fetched = next(fetcher)
+        self._fetched += 1
+        self._taken += 1
+        if isinstance(fetched, tuple):  # otherwise the user's code fetches the batches itself
+            batch, *_ = fetched
+            self.samples = self.batch_size or _count_samples(batch)
+            self._compare_first_batches(batch)
+        return fetched, fetcher.done
+
+    def end_epoch(self, trained: int) -> None:
+        """Let the next epoch continue the loaders' iteration, if `trained` batches have not exhausted them.
+
+        This applies only to loaders that cannot be given a share.
+        """
+        has_rest = not self.samplers and not patches.fetcher(self._trainer).done and trained < self.length
+        self._run.data_order.goes_on = has_rest
+
+    def _begin_again(self) -> None:
+        """Restart the loaders after their data has ended. A sampler begins at another sample on each worker."""
+        self._run.data_order.goes_on = False
+        for sampler in self.samplers:
+            size = len(sampler.dataset)
+            start = int(GOLDEN * size * (self._node.peers.mesh.worker + 1)) + self._fetched * self.batch_size
+            give_share(sampler, [[start, start + max(size, self.batch_size), 1]], keeps_order=bool(sampler.kept_order))
+        patches.fetch_anew(self._trainer, is_endless=bool(self.samplers))
+
+    def _rank_and_size(self) -> tuple[int, int]:
+        return int(self._world.rank), self._world.size
+
+    def _inspect_loaders(self) -> None:
+        trainer = self._trainer
+        loaders = tree_leaves(trainer.train_dataloader)
+        self._fetcher = patches.fetcher(trainer)
+        self.length = trainer.fit_loop.max_batches
+        self._fetched = 0
+        self._share = []
+        self.batch_size = batch_size_of(loaders[0]) or 0
+        samplers = [*map(sampler_of, loaders)]
+        self.samplers = samplers if None not in samplers else []
+        self.drops_last = bool(self.samplers) and loaders[0].batch_sampler.drop_last
+        self.is_limited = bool(self.samplers) and self.length < len(loaders[0])
+        self._node.roster.expect(self.batch_size * trainer.accumulate_grad_batches)
+
+    def _make_anew(self) -> None:
+        """Recreate the loaders for the current ranks, keeping the epoch's length and its validation interval."""
+        self._made_for = self._rank_and_size()
+        self._run.data_order.goes_on = False
+        length, interval = self._trainer.fit_loop.max_batches, self._trainer.val_check_batch
+        # With fewer batches than before, Lightning may refuse `val_check_interval`, but only after it has created the
+        # loaders.
+        ignored_errors = [ValueError] if math.isfinite(length) else []
+        with self._world.among(Participants.ECHO), suppress(*ignored_errors):
+            patches.remake_training_loaders(self._trainer)
+        self._inspect_loaders()
+        self._trainer.fit_loop.max_batches, self._trainer.val_check_batch = length, interval
+        if self._run.is_split_in_setup:
+            self._say(
+                "the workers have changed, but setup() has read the rank and the world size only once. If it splits the"
+                " data by them, some is now used twice or not at all: split it in train_dataloader() or in __iter__"
+            )
+        elif math.isinf(length):
+            self._say("the workers have changed, so the stream begins again, to be split by the new ranks: shuffle it")
+
+    def _compare_first_batches(self, batch: Any) -> None:
+        """Warn if another worker began with the same batch: then the data is not split, or is split by an old rank."""
+        mesh = self._node.peers.mesh
+        if self.samplers or self._fetched > _COMPARED_BATCHES or self._run.sites.is_private:
+            return
+        if self._fetched == 1:
+            tensors = [leaf for leaf in tree_leaves(batch) if isinstance(leaf, torch.Tensor) and not leaf.is_sparse]
+            mesh.tell(first_batch="".join(map(digest, tensors[:_COMPARED_TENSORS])))
+        digests = {worker: status.get("first_batch") for worker, status in mesh.statuses(self._world.workers).items()}
+        own_digest = digests.pop(mesh.worker, None)
+        if twins := [worker for worker, theirs in digests.items() if theirs and theirs == own_digest]:
+            self._say(
+                f"this worker and worker {twins[0]} have begun with the same batch. Split the data by"
+                " torch.distributed.get_rank() and get_world_size(), read in train_dataloader() or in __iter__"
+            )
+
+    def _say(self, text: str) -> None:
+        """Log `text` as an event, unless it has been logged before."""
+        if all(event.detail != text for event in self._node.events.events):
+            self._node.events.add("data", self._node.steps, None, text)
+
+
+def _count_samples(batch: Any) -> int:
+    with warnings.catch_warnings(action="ignore"), suppress(MisconfigurationException):
+        return extract_batch_size(batch)
+    return 1

@@ -1,0 +1,360 @@
+"""The training loop for workers that each have their own pace.
+
+Every worker runs every hook of every epoch and validation. Only a worker that is clearly slower skips anything
+(`gossip/run/pacing.py`), and it skips only training batches. To skip, it moves its counters forward to another worker's
+batch record, which holds the counters after a batch (`gossip/run/clock.py`). It also adopts the values that the user's
+code has changed in those batches (`program.py`), and then trains the next batch.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+from typing_extensions import override
+
+from lightning_decgan.gossip.run.clock import BatchRecord
+from lightning_decgan.peers import RunEnded
+from lightning_decgan.peers.world import Participants
+from lightning_decgan.strategy import patches
+from lightning_decgan.strategy.data import samplers
+from lightning_decgan.strategy.elastic.epochs import Epochs
+from lightning_decgan.strategy.elastic.loaders import Loaders
+from lightning_decgan.strategy.elastic.skipping import Skipping
+from lightning_decgan.strategy.elastic.welcome import Welcomes
+from lightning_decgan.strategy.evaluation import means
+from lightning_decgan.strategy.fit_state import Stage
+from lightning_decgan.strategy.introspection.questions import WatchedRank
+from lightning_decgan.strategy.loop.steps import NotTrained, Steps
+from lightning_decgan.temporary import changed
+
+
+class OwnSteps(Steps):
+    """The training loop of one `fit` where workers may skip batches, join and leave. `Steps` describes the methods."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._loaders = Loaders(self._run, self._node)
+        self._epochs = Epochs(self._run, self._node, self._loaders)
+        self._skipping = Skipping(self._run, self._node, self._adapter, self._epochs, self._evaluations.means)
+        self._welcomes = Welcomes(self._node, self._describe)
+        self._welcome: dict[str, Any] | None = None  # kept until this joining worker reaches the epoch that it names
+        self._until_first_batch = ExitStack()  # holds what is undone before a joining worker's first batch
+        self._stream_has_ended = False  # whether this worker's stream has ended in this epoch
+        self._skips_log = False  # whether a step at which Lightning logs was skipped
+
+    @override
+    def close(self) -> None:
+        super().close()
+        self._until_first_batch.close()
+        self._loaders.close()
+
+    @override
+    def begin_training(self) -> None:
+        self._loaders.follow()
+        if (rest := self._checkpoints.rest_of_epoch) is not None:
+            self._epochs.load_state_dict(rest)
+        super().begin_training()
+
+    @override
+    def rest_of_epoch(self) -> dict[str, Any] | None:
+        return self._epochs.state_dict()
+
+    @override
+    def _finish_training(self) -> None:
+        if self._world.is_outside:
+            raise RunEnded("the training has ended before this worker could take part")
+        last_records = self._run.gather_values(self._adapter.batch_record(), "the last step")
+        self._adapter.move_to(max(map(BatchRecord._make, last_records)))
+        self._checkpoints.bring_to_first()
+
+    # ---- a batch ----
+
+    @override
+    def _advance(self, train: Callable[[], None]) -> None:
+        trainer = self._trainer
+        batches_before = self._batches.total.ready
+        watched = partial(WatchedRank, report=self._run.questions.note_first)
+        logs_now = {"log_every_n_steps": 1} if self._skips_log else {}
+        try:
+            with changed(self._world, watched=watched), changed(trainer, **logs_now):
+                train()
+        except NotTrained:
+            self.follow_stop()
+            return
+        finally:
+            self._run.tell_rank()
+        # If no batch was counted, Lightning has only returned to a validation that it is resuming.
+        if self._batches.total.ready > batches_before:
+            self._skips_log &= patches.is_accumulating(trainer)
+            self._epochs.batches_trained += 1
+            self.follow_stop()  # this comes first, so that a worker that skips to this batch knows of the stop
+            is_urgent = self._batches.is_last_batch or patches.is_ending(trainer)
+            self._node.end_batch(self._loaders.samples, self._skipping.end_batch(), is_urgent)
+
+    @override
+    def _before_batch(self) -> None:
+        """Return if this worker should train the next batch; otherwise skip ahead and raise `NotTrained`."""
+        self._loaders.follow()
+        while True:
+            self._node.between_batches()
+            self._follow_welcome()
+            batches = self._batches.current.ready
+            # The position that matches collectives across workers. The -1 sorts it before the batch itself.
+            before_next_batch = self._trainer.current_epoch, batches + 1, -1
+            if self._world.moment != before_next_batch:
+                self._world.enter(before_next_batch)
+                self._run.follow_members()
+                self._welcomes.greet()
+            self._leave_if_epoch_has_ended()
+            if self._has_other_epochs():
+                self._mesh.join_again("it has trained apart from the others, in epochs of another length")
+                continue
+            self._epochs.meet_if_due(batches)
+            was_furthest = self._node.clock.furthest.position <= self._position
+            if records := self._skipping.choose():
+                self._skip(records)
+                raise NotTrained
+            if not self._wait_for_others(was_furthest) and not self._welcomes.is_due:
+                self._skipping.begin_batch()
+                return
+
+    def _leave_if_epoch_has_ended(self) -> None:
+        """Skip to the end of the epoch, and raise `NotTrained`, if another worker has ended it here or earlier.
+
+        That can happen when `training_step` fetches batches itself, for example.
+        """
+        epoch, batches = self._position
+        end = self._node.clock.end
+        if end.epoch == epoch and end.batch <= batches and self._epochs.plan.epoch == epoch:
+            self._adapter.move_to(end)
+            raise NotTrained
+
+    def _has_other_epochs(self) -> bool:
+        """Whether the worker that is furthest has had other epochs, so that this one must join the run again.
+
+        Each side of a partition plans its own epochs. When the sides meet again, a worker that has joined one of them
+        in the meantime was never evicted by the other, and so would go on with the epochs of its side.
+        """
+        is_settled = not self._world.is_outside and not self._welcomes.is_due
+        records = self._node.clock.furthest, self._node.clock.end
+        return self._run.settings.mode.is_open and is_settled and any(map(self._epochs.contradicts, records))
+
+    def _wait_for_others(self, was_furthest: bool) -> bool:
+        """Wait if this worker may not begin the next batch yet; return whether it must check the records again."""
+        node, position = self._node, self._position
+        epoch, _ = position
+
+        def has_news() -> bool:
+            # Another idle worker may have got the record first, and may already wait in a collective after the batch.
+            is_in_batch = not node.peers.collectives.awaited.keys().isdisjoint(self._workers_to_follow())
+            is_awaited = is_in_batch or self._epochs.is_called or self._early_ends.is_told(epoch)
+            return is_awaited or node.clock.furthest.position > position or self._welcomes.is_due
+
+        if not (was_furthest and self._workers_to_follow()):
+            node.wait_for_stragglers(or_until=self._has_other_epochs)
+            return False
+        node.wait(lambda: has_news() or not self._workers_to_follow(), self._workers_to_follow, "to train on")
+        return node.clock.furthest.position > position or self._epochs.is_called
+
+    def _workers_to_follow(self) -> list[int]:
+        """Return the workers whose record of the next batch this worker must wait for.
+
+        It needs that record if it has no data left, or if it must learn whether the batch is a stream's last.
+        """
+        if math.isinf(self._epochs.plan.length) and self._node.roster.skips:
+            return self._workers_that_do_not_skip()
+        if self._skipping.is_within_step:
+            return []
+        _, batches = self._position
+        return self._epochs.workers_with_samples(batches)
+
+    @override
+    def _fetch(self) -> tuple[Any, bool]:
+        fetched, has_run_out = self._loaders.fetch()
+        length = self._epochs.plan.length
+        batch = self._batches.current.ready + 1
+        if math.isfinite(length):
+            return fetched, batch >= length
+        return fetched, self._is_end_of_streams(batch, has_run_out)
+
+    def _is_end_of_streams(self, batch: int, has_run_out: bool) -> bool:
+        """Whether `batch` ends an epoch of streams: all workers that do not skip have reached the end of theirs."""
+        epoch = self._trainer.current_epoch
+        others = self._workers_that_do_not_skip  # a function, because workers may be lost during the wait
+        self._stream_has_ended |= has_run_out
+        if self._node.roster.skips and others():
+            record = self._node.clock.at((epoch, batch))
+            return record.is_last if record else all(self._stream_ends.have_ended(epoch, batch, others()))
+        if has_run_out or not self._stream_has_ended or not self._stream_ends.has_noted(epoch):
+            self._stream_ends.note(epoch, batch, self._stream_has_ended)
+        return self._stream_has_ended and not self._stream_ends.goes_on(batch, others)
+
+    def _workers_that_do_not_skip(self) -> list[int]:
+        statuses = self._mesh.statuses(self._world.present())
+        not_skipping = [worker for worker, status in statuses.items() if not status.get("skips")]
+        return [worker for worker in not_skipping if worker != self._mesh.worker]
+
+    @override
+    def _follow_others(self, batch: int) -> None:
+        node = self._node
+        position = self._trainer.current_epoch, batch
+
+        def others() -> list[int]:
+            return [worker for worker in self._world.present() if worker != self._mesh.worker]
+
+        def is_done_waiting() -> bool:
+            return bool(node.clock.at(position) or node.peers.collectives.awaited or not others())
+
+        self._mesh.wait(is_done_waiting, others, "to train on")
+        self._skip([node.clock.at(position) or self._adapter.batch_record()])
+
+    def _skip(self, records: list[BatchRecord]) -> None:
+        """Count the batches of these records as done, and adopt the values that the user's code changed in them."""
+        trainer, last = self._trainer, records[-1]
+        log_every = trainer.log_every_n_steps or math.inf
+        _, _, logging_steps_before = patches.read_counts(trainer)
+        _, _, logging_steps_after = last.counts
+        self._skips_log |= logging_steps_before // log_every < (logging_steps_after + 1) // log_every
+        values = {path: value for record in records for path, value in json.loads(record.values or "{}").items()}
+        if values:
+            self._adapter.program.take_over(values)
+        self._adapter.move_to(last)
+        moment = (*last.position, 0)
+        if self._world.moment != moment:
+            self._world.enter(moment)
+        self._node.pacing.note_progress(last.steps)
+
+    @property
+    def _position(self) -> tuple[int, int]:
+        """The current epoch, and how many of its batches are done."""
+        return self._trainer.current_epoch, self._batches.current.ready
+
+    # ---- epochs ----
+
+    @override
+    def _enter_epoch(self) -> None:
+        if self._welcomes.is_due or self._welcome:
+            self._go_to_epoch_of_welcome()
+        self._stream_has_ended = False
+        self._skipping.note_hooks()
+        super()._enter_epoch()
+        self._run.follow_members()
+        self._welcomes.greet()
+
+    @override
+    def end_epoch(self, original: Callable[[], None]) -> None:
+        if self._welcome is None:
+            self._loaders.end_epoch(self._epochs.batches_trained)
+            super().end_epoch(original)
+        else:  # This worker has just joined, and the run has already left this epoch.
+            patches.forget_logged_values(self._trainer)
+            self._enter_epoch()
+
+    # ---- newcomers ----
+
+    def _describe(self) -> dict[str, Any]:
+        """Return what a joining worker needs at its first batch: counters, the epoch's plan and the user's attributes.
+
+        This message is called a welcome, and `welcome.py` sends it.
+        """
+        is_before_hooks = self._is_at_epoch_start
+        record = self._adapter.batch_record()
+        return {
+            "record": [*record._replace(batch=0 if is_before_hooks else record.batch, is_last=False)],
+            "is_before_hooks": is_before_hooks,
+            "loaded_in": patches.loaded_in(self._trainer),
+            "next_check": self._time_limits.next_check,
+            "epochs": self._epochs.describe(),
+            "program": self._adapter.describe_program(),
+        }
+
+    def _wait_for_welcome(self) -> dict[str, Any]:
+        """Wait for this worker's welcome. If all others have gone meanwhile, make one from the furthest record."""
+        if (welcome := self._welcomes.wait()) is not None:
+            return welcome
+        own_record = self._adapter.batch_record()
+        furthest = self._node.clock.furthest
+        record = furthest if furthest.position > own_record.position else own_record
+        if record.is_last:
+            record = record._replace(epoch=record.epoch + 1, batch=0, is_last=False)
+        since = self._mesh.members.own.since
+        self._mesh.update(since=min(since, (self._mesh.session, record.epoch, 0)))
+        self._welcomes.forget()
+        return self._describe() | {"record": [*record], "is_before_hooks": False, "epochs": None}
+
+    def _go_to_epoch_of_welcome(self) -> None:
+        """Move a joining worker to the epoch that its welcome names, before Lightning runs the epoch's start hooks."""
+        trainer, first_missed = self._trainer, self._adapter.first_missed_epoch
+        welcome = self._welcome = self._welcome or self._wait_for_welcome()
+        record = BatchRecord(*welcome["record"])
+        self._adapter.take_over_program(welcome["program"], range(first_missed, record.epoch))
+        with self._world.among(Participants.ECHO):
+            patches.load_as_in_epoch(trainer, welcome["loaded_in"])
+        patches.set_epoch(trainer, record.epoch)
+        self._adapter.move_to(record)
+        if welcome["is_before_hooks"]:
+            self._take_welcome(welcome)
+        else:
+            self._until_first_batch.enter_context(self._adapter.ignoring_known_parameters())
+
+    def _follow_welcome(self) -> None:
+        """Before a batch, move a worker that has joined to the position that the others' welcome names."""
+        if self._welcomes.is_due:  # the others had evicted this worker, and it has joined again
+            self._welcome = self._wait_for_welcome()
+            record = BatchRecord(*self._welcome["record"])
+            if self._welcome["is_before_hooks"] or record.epoch != self._trainer.current_epoch:
+                raise StopIteration  # end this epoch; `_enter_epoch` then goes to the welcome's
+        if self._welcome is not None:
+            self._take_welcome(self._welcome)
+
+    def _take_welcome(self, welcome: dict[str, Any]) -> None:
+        """Load the counters, the user's state and the epoch's plan from a welcome."""
+        record = BatchRecord(*welcome["record"])
+        self._welcome = None
+        self._until_first_batch.close()
+        self._loaders.follow()
+        self._adapter.take_over_program(welcome["program"])
+        self._adapter.move_to(record)
+        self._epochs.take_over(welcome["epochs"], record.batch)
+        self._skipping.begin_as_newcomer(welcome["program"])
+        self._time_limits.next_check = welcome["next_check"]
+        self._time_limits.begin_timing()
+
+    # ---- validations ----
+
+    @override
+    def _run_validation(self, validate: Callable[[], None]) -> None:
+        """Run a validation, once the workers have agreed whether to average their models and how to split its data."""
+        if self._run.stage is not Stage.TRAINING:
+            validate()
+            return
+        evaluations, roster = self._evaluations, self._node.roster
+        loaders, batches = patches.loaders_and_batches(patches.validation_loop(self._trainer))
+        # A loader that cannot be given a share has None in place of its batch size.
+        own_sizes = [samplers.sampler_of(loader) and samplers.batch_size_of(loader) for loader in loaders]
+        report = [evaluations.means.vote(), evaluations.has_collectives, roster.pace_of(self._mesh.worker), own_sizes]
+        reports = self._node.peers.collectives.gather_values("a validation", report)
+        reports.setdefault(self._mesh.worker, report)  # the others may have evicted this worker, and met without it
+        self._run.follow_members()
+        self._skipping.note_hooks()
+        votes, have_collectives, _, _ = zip(*reports.values(), strict=True)
+        site = self._run.sites.own.workers  # the workers with which this worker shares its data
+        capacities = {worker: (pace, sizes) for worker, (_, _, pace, sizes) in reports.items() if worker in site}
+        paces = [pace for pace, _ in capacities.values()]
+        slowest, fastest = min(paces), max(paces)
+        capacities = {worker: (pace / fastest, sizes) for worker, (pace, sizes) in capacities.items()}
+        # With collectives in its steps, a validation needs equally many batches on all workers.
+        is_by_pace = slowest < fastest and False in have_collectives and True not in have_collectives
+        shares = samplers.validating_by_pace(loaders if is_by_pace else [], batches, capacities, self._mesh.worker)
+        is_one_site = len(capacities) == len(reports)  # otherwise not all workers may have a share to weight by
+        with (
+            changed(evaluations, has_mean=means.is_taken(votes)),
+            shares as samples,
+            changed(self._logs, share=samples if is_one_site else 0),
+        ):
+            validate()

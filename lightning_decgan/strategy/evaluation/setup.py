@@ -1,0 +1,133 @@
+"""Decides which model and which data an evaluation uses, and which random numbers it draws."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from lightning_decgan.gossip.model import sameness
+from lightning_decgan.lightning_api import MisconfigurationException
+from lightning_decgan.peers.world import Participants
+from lightning_decgan.strategy import patches
+from lightning_decgan.strategy.data import resume
+from lightning_decgan.strategy.evaluation.means import Means
+from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.temporary import changed
+
+
+class Evaluations:
+    """Prepares each validation, test and prediction of one strategy, and cleans up after it.
+
+    Attributes:
+        model: the strategy's argument `evaluate`: `"consensus"` evaluates the average of all workers' models, and
+            `"local"` each worker's own.
+        means: casts this worker's vote on whether to average all workers' models.
+        has_mean: whether the workers average their models for the current validation.
+        has_collectives: whether the user's code calls collectives in validation steps; None until that is known.
+        validates_as: the rank and the world size for which the validation loaders were made.
+        scripts_state: the random state from before a call of the Trainer's `fit`, `validate`, `test` or `predict`. The
+            script continues from it when that call returns.
+        last_state: the training's random state at the end of the last `fit`.
+    """
+
+    def __init__(self, run: Run, model: str) -> None:
+        self._run = run
+        self.model = model
+        self.means = Means(run)
+        self.has_mean = True
+        self.has_collectives: bool | None = None
+        self.validates_as: tuple[int, int] | None = None
+        self.scripts_state: dict[str, Any] = {}
+        self.last_state: dict[str, Any] = {}
+        self._state_before_validation: dict[str, Any] = {}
+        self._calls_before_batches = 0
+
+    def begin_fit(self) -> None:
+        """Save the script's random state and forget the last `fit`'s validations, at the start of a `fit`."""
+        self.scripts_state = resume.get_random_state()
+        self.last_state = {}
+        self.validates_as = self.has_collectives = None
+
+    @property
+    def state_of_training(self) -> dict[str, Any]:
+        """The random state from which a resumed run should continue; empty if that is the current state."""
+        return self._state_before_validation if self._run.stage and self._run.trainer.validating else self.last_state
+
+    def prepare_validation(self) -> None:
+        """Save the random state and update the loaders, when a validation is due after this batch."""
+        assert self._run.node is not None
+        self._state_before_validation = resume.get_random_state()  # restored after the validation
+        if self._run.settings.mode.has_rounds:
+            # An exchange from an earlier step may still be in flight. Apply it now, before hooks swap in other weights.
+            self._run.node.gossiper.settle()
+        self._follow_ranks()
+
+    def begin(self) -> None:
+        """Prepare the model, the loaders and the random numbers at the start of a validation, test or prediction."""
+        run = self._run
+        if run.stage is None:
+            # From the same random numbers all workers would generate the same images.
+            self.scripts_state = resume.get_random_state()
+            sameness.draw_own_random_numbers(run.trainer.global_rank)
+            return
+        # In the sanity check all workers still have the same model.
+        if self.has_mean and not (run.trainer.sanity_checking and self.model == "consensus"):
+            self.apply_mean()
+        if self._follow_ranks():  # a worker was lost after this worker had taken its share of the data
+            patches.validation_loop(run.trainer).reset()
+
+    def see_batch(self, is_first: bool) -> None:
+        """Record the number of collectives so far, if this is the first batch of a validation in `fit`."""
+        if is_first:
+            self._calls_before_batches = self._run.peers.collectives.count
+
+    def see_last_batch(self) -> None:
+        """Record whether the batches of a validation in `fit` have called a collective, after the last of them."""
+        if not self._run.is_outside:
+            has_called = self._run.peers.collectives.count > self._calls_before_batches
+            self.has_collectives = bool(self.has_collectives) or has_called
+
+    def end(self) -> None:
+        """Restore this worker's own weights and the random state after an evaluation."""
+        run = self._run
+        if run.stage is None or run.node is None:
+            before, self.scripts_state = self.scripts_state, {}
+            if before:
+                resume.go_on_from(before)  # all workers must agree on the script's next draws, such as a data split
+            return
+        run.node.consensus.restore()
+        if not run.trainer.sanity_checking:
+            resume.set_random_state(self._state_before_validation)
+
+    def apply_mean(self) -> None:
+        """Give the model the average of all workers, unless evaluation is local. All workers must call this."""
+        run, node = self._run, self._run.node
+        if node is None or node.peers.collectives.is_alone:
+            return
+        if self.model == "local" and node.settings.mode.has_rounds and node.gossiper.may_be_late:
+            node.gossiper.settle()
+            run.gather_values(None, "barrier")  # after the barrier, all workers continue with the same exchange
+        elif self.model == "consensus" and not node.consensus.is_applied:
+            node.take_average()
+            node.consensus.apply()
+        run.follow_members()
+
+    def _follow_ranks(self) -> bool:
+        """Create the validation loaders for the current workers; return whether outdated ones were replaced."""
+        trainer, world = self._run.trainer, self._run.peers.world
+        rank_and_size = (0, 1) if world.is_outside else self._run.sites.place
+        is_outdated = self.validates_as not in (None, rank_and_size)
+        if not is_outdated and self._run.settings.mode.has_rounds:
+            return False
+        loop = patches.validation_loop(trainer)
+        # The other workers may not be creating loaders at this point, so collectives must stay local.
+        with world.among(Participants.ECHO), changed(trainer.state, stage=trainer.state.stage):
+            trainer.validating = True
+            try:
+                patches.make_loaders(loop, anew=is_outdated)
+            except MisconfigurationException as error:
+                if " < 1. " not in str(error):
+                    raise
+                # With more workers, the requested fraction of the data may be less than one batch.
+                with changed(trainer, limit_val_batches=1):
+                    patches.make_loaders(loop, anew=True)
+        return is_outdated

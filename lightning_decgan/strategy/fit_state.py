@@ -1,0 +1,178 @@
+"""The state that all parts of the strategy share: the module, the other workers, and the stage of the `fit`."""
+
+from __future__ import annotations
+
+import enum
+import os
+from collections.abc import Callable
+from typing import Any
+
+from lightning_decgan.gossip.model.border import Border
+from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.lightning_api import TrainerFn, set_rank_zero
+from lightning_decgan.node import Node
+from lightning_decgan.peers.meeting import Peers
+from lightning_decgan.peers.world import Participants
+from lightning_decgan.strategy.data import own_data
+from lightning_decgan.strategy.data.resume import DataOrder, drawing_from
+from lightning_decgan.strategy.introspection.program import named_callbacks
+from lightning_decgan.strategy.introspection.questions import Questions
+from lightning_decgan.topology import Topology
+
+
+class Stage(enum.Enum):
+    """The stage that a `fit` has reached."""
+
+    #: Before the training. Tuner trains here, with all workers in step.
+    SETUP = enum.auto()
+    TRAINING = enum.auto()
+    #: The last batch is done.
+    OVER = enum.auto()
+
+
+class Run:
+    """One worker's shared state across the runs of a Trainer. Pickling it leaves out connections and threads.
+
+    Attributes:
+        settings: the gossip settings.
+        module: the LightningModule, once the Trainer has one.
+        connection: the connections to the other workers; None until this worker has connected.
+        topology: the topology for all workers that the launcher starts, once the Trainer knows their number.
+        node: the `Node` of the current or last `fit`.
+        stage: the stage of the current `fit`; None outside of a `fit`.
+        is_training: true from `on_train_start` until the `fit` is torn down.
+        is_split_in_setup: whether the user's `setup` has read the rank and the world size.
+        data_order: tracks the position of the training loaders, for resuming.
+        questions: records where the user's code has read the epoch length or checked for rank 0.
+        reported_length: the epoch length that is reported to the user's code on all sites; None until this `fit` has a
+            training loader.
+        to_do: functions to call before the next batch.
+        on_members: called during the training, when workers may have come or gone.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self.module: Any = None
+        self.connection: Peers | None = None
+        self.topology: Topology | None = None
+        self.node: Node | None = None
+        self.stage: Stage | None = None
+        self.is_training = self.is_split_in_setup = False
+        self.data_order = DataOrder(seen=int)  # `int()` is 0: no batch is done. Unlike a lambda, it can be pickled.
+        self.questions = Questions()
+        self.reported_length: int | None = None
+        self.to_do: list[Callable[[], None]] = []
+        self.on_members: Callable[[], object] = bool  # does nothing, and can be pickled
+
+    def __getstate__(self) -> dict[str, Any]:
+        left_out = {"connection": None, "node": None, "stage": None}
+        return vars(self) | left_out | {"data_order": DataOrder(seen=int), "to_do": []}
+
+    @property
+    def trainer(self) -> Any:
+        """The module's Trainer."""
+        return self.module.trainer
+
+    @property
+    def peers(self) -> Peers:
+        """The connections to the other workers. They exist only once `connection` is set."""
+        assert self.connection is not None
+        return self.connection
+
+    @property
+    def sites(self) -> Sites:
+        """The grouping of the workers into sites, each of which has the same data on all its workers."""
+        return Sites(self.peers, self.settings)
+
+    @property
+    def border(self) -> Border:
+        """The object that decides what this worker may send of the module and its callbacks."""
+        return self.sites.border(self.module, named_callbacks(self.trainer))
+
+    @property
+    def worker(self) -> int:
+        """This worker's ID, or 0 before it has connected. Unlike the rank, it stays the same when others are lost."""
+        return 0 if self.connection is None else self.connection.mesh.worker
+
+    @property
+    def is_fitting(self) -> bool:
+        """Whether the Trainer runs `fit`."""
+        return self.module is not None and self.trainer.state.fn == TrainerFn.FITTING
+
+    @property
+    def is_outside(self) -> bool:
+        """Whether this worker is joining a run and does not take part in it yet."""
+        return self.connection is not None and self.connection.world.is_outside
+
+    @property
+    def is_first_of_machine(self) -> bool:
+        """Whether this worker has the lowest ID among the remaining workers of its machine."""
+        rows = self.peers.mesh.view.rows
+        own_row = self.peers.mesh.members.own
+        earlier_rows = (row for worker, row in rows.items() if worker < own_row.number)
+        return all(row.endpoint.machine != own_row.endpoint.machine for row in earlier_rows)
+
+    def tell_rank(self) -> None:
+        """Give Lightning's rank-zero decorators this worker's rank."""
+        world = self.peers.world
+        set_rank_zero(world.watched(world.workers.index(self.worker)))
+
+    def follow_members(self) -> None:
+        """Drop lost workers and update the ranks. The first of the remaining workers then logs and saves."""
+        world = self.peers.world
+        if world.participants is not Participants.ALL or self.trainer.state.finished:
+            return
+        workers_before = world.workers
+        node = self.node if self.stage else None
+        if self.stage is not Stage.OVER:  # after the last batch, a finished worker may leave at any time
+            world.refresh()
+            if node:
+                node.follow_members()
+            else:
+                self.peers.collectives.check_losses()
+        if world.workers != workers_before or self.settings.mode.is_open or node:
+            self.tell_rank()
+        if node and self.is_training and not world.is_outside:
+            self.on_members()
+
+    def make_loaders(self, original: Callable[[], Any]) -> Any:
+        """Call `train_dataloader` or `val_dataloader`, with the same random state on all workers if a seed is set.
+
+        This matches DDP, where all workers draw the same numbers there after `seed_everything`.
+        """
+        seed = os.environ.get("PL_GLOBAL_SEED")
+        epoch = self.trainer.current_epoch
+        # Before the training begins, all workers have the same random state anyway.
+        if seed is None or not self.is_fitting or not (epoch or self.is_training):
+            return original()
+        with drawing_from([int(seed), epoch]):
+            return original()
+
+    def see_training_loader(self, loader: Any) -> None:
+        """Compare the first training loader of a `fit` with the other workers' loaders.
+
+        If there are several sites, set this loader to the epoch length that all of them share.
+        """
+        sites = self.sites
+        if self.reported_length is None:
+            is_compared = self.settings.data is None and (self.settings.mode.is_open or sites.is_on_several_machines)
+            data = own_data.describe(loader, is_compared)
+            sites.publish(data)
+            published = sites.wait_for_all()
+            self.reported_length = data.batches
+            if self.settings.mode.has_rounds:  # otherwise the node logs this, as workers come and go
+                sites.log_changes()
+            elif sites.are_several:
+                self.reported_length = own_data.common_length(sites, published, self.is_outside, self.worker)
+                sites.publish(data._replace(batches=self.reported_length))
+        if sites.are_several:
+            own_data.set_length(loader, self.reported_length, sites.place)
+
+    def gather_values(self, value: Any, what: str = "gather_values") -> list[Any]:
+        """Gather a JSON-serializable value from every worker, in rank order. All workers must call this."""
+        if self.connection is None:
+            return [value]
+        value_by_worker = self.connection.collectives.gather_values(what, value)
+        self.follow_members()
+        return [*value_by_worker.values()]

@@ -1,0 +1,1 @@
+"""The parts of the training loop that every run has."""

@@ -1,0 +1,127 @@
+"""The training loop at equal pace, where all workers go through the same batch numbers.
+
+The workers' data may still differ in length. The epoch then lasts until the longest data has ended. A worker that has
+run out of data trains nothing, but follows the others' batch records (their counters after each batch): it counts their
+steps, and gossips, validates and saves with them.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from typing_extensions import override
+
+from lightning_decgan.strategy import patches
+from lightning_decgan.strategy.fit_state import Stage
+from lightning_decgan.strategy.loop.steps import NotTrained, Steps
+
+
+class EqualSteps(Steps):
+    """The training loop of one `fit` at equal pace. `Steps` describes the methods."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._fetcher = None
+        self._own_length = math.inf  # the number of batches in this worker's data
+        self._shortest_length = math.inf  # the fewest batches that any worker has
+        self._is_even = True  # whether all workers are taken to have equally many batches
+        self._has_streams = False  # whether there are several workers, and the data of one has no length
+
+    @override
+    def _enter_epoch(self) -> None:
+        self._node.clock.is_shared = False  # batch records are not sent until a worker has to follow the others
+        super()._enter_epoch()
+
+    @override
+    def _advance(self, train: Callable[[], None]) -> None:
+        if self._fetcher is not patches.fetcher(self._trainer):  # there are new loaders
+            self._compare_lengths()
+        with suppress(NotTrained):
+            train()
+        self._node.end_batch(0.0)
+        self.follow_stop()
+
+    def _compare_lengths(self) -> None:
+        """Compare the lengths of all workers' data, and make the epoch as long as the longest."""
+        self._fetcher = patches.fetcher(self._trainer)
+        self._own_length = self._trainer.fit_loop.max_batches
+        lengths = self._node.peers.collectives.gather_values("a comparison of epochs", self._own_length).values()
+        self._shortest_length, longest = min(lengths), max(lengths)
+        self._has_streams = longest == math.inf and len(lengths) > 1
+        takes_batches_itself = patches.takes_batches_itself(self._trainer)
+        self._is_even = takes_batches_itself or (self._shortest_length == longest and not self._has_streams)
+        self._node.gossiper.may_be_late |= takes_batches_itself
+        if not self._is_even and self._own_length != longest:
+            patches.set_length(self._trainer, longest)
+
+    @override
+    def _fetch(self) -> tuple[Any, bool]:
+        fetcher = patches.fetcher(self._trainer)
+        batch = self._batches.current.ready + 1
+        if self._is_even:
+            return super()._fetch()
+        if fetcher.done or batch > self._own_length:
+            self._say_ran_out(batch - 1)
+            self._follow_others(batch)
+            raise NotTrained
+        fetched = next(fetcher)
+        if not self._has_streams:
+            self._node.clock.is_shared |= batch > self._shortest_length
+            return fetched, batch >= self._trainer.fit_loop.max_batches
+        self._stream_ends.note(self._trainer.current_epoch, batch, fetcher.done)
+        is_last = fetcher.done and not self._stream_ends.goes_on(batch, self._world.present)
+        return fetched, is_last
+
+    @override
+    def has_trained(self) -> None:
+        if (not self._is_even or self._may_end_early) and self._run.stage is Stage.TRAINING:
+            self._node.clock.publish(self._adapter.batch_record(), is_urgent=True)
+
+    def _say_ran_out(self, batches: int) -> None:
+        """Tell the other workers that this worker's data has ended after `batches` batches of the epoch."""
+        epoch = self._trainer.current_epoch
+        if self._has_streams and not self._stream_ends.has_noted(epoch):  # the stream is empty, or the epoch is resumed
+            self._stream_ends.note(epoch, batches, is_last=True)
+        self._mesh.tell(idle=[self._mesh.session, epoch])
+
+    @override
+    def _workers_with_data(self) -> list[int]:
+        this_epoch = [self._mesh.session, self._trainer.current_epoch]
+        statuses = self._mesh.statuses(self._world.present())
+        busy = [worker for worker, status in statuses.items() if status.get("idle") != this_epoch]
+        return [worker for worker in busy if worker != self._mesh.worker]
+
+    @override
+    def _follow_others(self, batch: int) -> None:
+        trainer, node = self._trainer, self._node
+        if not trainer.lightning_module.automatic_optimization or batch % trainer.accumulate_grad_batches == 0:
+            node.gossip()  # this comes first: with overlap=False the others cannot finish the batch without it
+        # When each worker was first seen waiting in a collective. Its batch record may still be on its way then.
+        waiting_since: dict[int, float] = {}
+
+        def is_done_waiting() -> bool:
+            if node.clock.at((trainer.current_epoch, batch)) is not None:
+                return True
+            for worker, what in node.peers.collectives.awaited.items():
+                waited_seconds = time.perf_counter() - waiting_since.setdefault(worker, time.perf_counter())
+                if waited_seconds > self._mesh.members.timeout:
+                    raise RuntimeError(
+                        f"worker {worker} called {what} in batch {batch}, but worker {self._mesh.worker} has no more"
+                        " data in this epoch. With collectives in its batches, each worker needs equally many."
+                    )
+            return not self._workers_with_data()
+
+        self._mesh.wait(is_done_waiting, self._workers_with_data, "to train on their longer data")
+        record = node.clock.at((trainer.current_epoch, batch))
+        if record is None:  # The workers that had more data are lost.
+            self._batches.is_last_batch = True
+            return
+        if record.steps > node.steps:
+            node.gossip()
+        self._adapter.move_to(record)
+        for callback in patches.stop_and_save_callbacks(trainer):  # checkpoint callbacks may save by steps or by time
+            callback.on_train_batch_end(trainer, self._run.module, None, None, batch - 1)

@@ -1,0 +1,275 @@
+"""The adapter through which a `Node` reads and sets a Trainer's counters, and copies its state to a joining worker."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+from torch.nn import Module
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from lightning_decgan.gossip.model.border import Border, token_for, without_rest_of_storage
+from lightning_decgan.gossip.model.optimizers import held
+from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules, set_rates
+from lightning_decgan.lightning_api import BaseFinetuning, ModelCheckpoint, Timer, move_data_to_device
+from lightning_decgan.peers.world import Participants
+from lightning_decgan.strategy import patches
+from lightning_decgan.strategy.checkpoints import crossing, site_paths
+from lightning_decgan.strategy.checkpoints.format import with_plain_settings
+from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.introspection.program import ProgramState
+from lightning_decgan.strategy.outputs.paths_and_loggers import Files
+
+_MOST_ITEMS = 16  # how many items of a list in the module's attributes are searched for schedulers
+# These settings of the Trainer must be the same on all workers.
+_LIMITS = ("max_epochs", "max_steps", "accumulate_grad_batches", "val_check_interval", "check_val_every_n_epoch")
+# These keys of a checkpoint are not sent to a joining worker, which gets its hyperparameters from its own script.
+_HYPERPARAMETER_KEYS = {f"{prefix}{name}" for prefix in ("", "datamodule_") for name in crossing.HYPERPARAMETER_KEYS}
+
+
+class TrainerAdapter:
+    """Implements the protocol `gossip.run.entry.Training` for a Lightning Trainer.
+
+    Args:
+        run: gives access to the Trainer.
+        files: knows where the run writes its files.
+        evaluate: the strategy's argument of that name, which must be the same on all workers.
+
+    Attributes:
+        program: tracks changes to the attributes of the user's module and callbacks, so that workers that skip batches
+            or join late can copy them. It is used only in asynchronous runs (`gossip/run/mode.py`).
+        first_missed_epoch: for a worker that joins, the first epoch whose hooks it has not run.
+    """
+
+    program: ProgramState
+
+    def __init__(self, run: Run, files: Files, evaluate: str) -> None:
+        self._run, self._files, self._evaluate = run, files, evaluate
+        self._trainer = run.trainer
+        self.first_missed_epoch = 0
+
+    def begin_training(self) -> None:
+        """Start watching the user's state. Call this after the start hooks, before the node begins or joins."""
+        if not self._run.settings.mode.has_rounds:
+            self.program = ProgramState(self._trainer, self._run.border)
+
+    def modules(self) -> list[Module]:
+        """Return the LightningModule, followed by the averaged copies that `WeightAveraging` callbacks keep of it."""
+        return patches.averaged_modules(self._trainer)
+
+    def optimizers(self) -> list[Optimizer]:
+        """Return the optimizers from `configure_optimizers`."""
+        return self._trainer.optimizers
+
+    def schedulers(self) -> list[Any]:
+        """Return the schedulers from `configure_optimizers`, and those that the module keeps in its attributes."""
+        returned = [config.scheduler for config in self._trainer.lr_scheduler_configs]
+        candidates: list[Any] = []
+        for value in vars(self._run.module).values():
+            candidates.extend(value[:_MOST_ITEMS] if isinstance(value, list | tuple) else [value])
+        kept = [item for item in candidates if isinstance(item, LRScheduler) and item not in returned]
+        return [*returned, *kept]
+
+    def describe(self) -> list[str]:
+        """Return the settings that must be the same on all workers, as lines of text.
+
+        They say when the Trainer validates and stops. A callback, the module or the DataModule can add settings of its
+        own to this comparison, as text in an optional attribute `same_for_all`. With `data="own"` only a hash of that
+        text is sent, unless the attribute is declared shared.
+        """
+        trainer = self._trainer
+        border = self._run.border.between_sites(self._run.settings.data == "own")
+        lines = [f"evaluate: {self._evaluate}", *(f"Trainer({name}={getattr(trainer, name)})" for name in _LIMITS)]
+        owners = {**border.declarations.callbacks, "self": trainer.lightning_module, "DataModule": trainer.datamodule}
+        for name, owner in owners.items():
+            path, texts = f"{name}.same_for_all", getattr(owner, "same_for_all", None) or []
+            texts = [texts] if isinstance(texts, str) else [*texts]
+            is_readable = border.allows(path.removeprefix("self."), texts)
+            lines += [text if is_readable else f"{path}, hashed for --data own: {token_for(text)}" for text in texts]
+        return lines
+
+    # ---- counters ----
+
+    def batch_record(self) -> BatchRecord:
+        """Return the counters and learning rates after the last batch."""
+        trainer = self._trainer
+        batches = trainer.fit_loop.epoch_loop.batch_progress
+        return BatchRecord(
+            trainer.current_epoch,
+            batches.current.ready,
+            bool(batches.is_last_batch),
+            steps=self._run.node.steps if self._run.node else 0,
+            counts=patches.read_counts(trainer),
+            length=trainer.fit_loop.max_batches,
+            **read_schedules(self.schedulers(), self.optimizers()),
+        )
+
+    def move_to(self, record: BatchRecord) -> None:
+        """Advance the counters and schedules to a record of this epoch, as if the batches up to it had been trained."""
+        assert self._run.node is not None
+        patches.set_counts(self._trainer, record.batch, record.is_last, record.counts)
+        move_schedules(self.schedulers(), self.optimizers(), record)
+        self._run.node.gossiper.totals.steps = record.steps
+
+    # ---- a copy for a newcomer ----
+
+    def copy(self) -> dict[str, Any]:
+        """Return the state for a joining worker: this worker's checkpoint, the user's state, and the file locations."""
+        entries = patches.dump_checkpoint(self._trainer).items()
+        checkpoint = with_plain_settings({key: value for key, value in entries if key not in _HYPERPARAMETER_KEYS})
+        joining = {
+            "record": [*self.batch_record()],
+            "program": self.describe_program(),
+            "files": self._files.describe(),
+        }
+        return crossing.for_others(checkpoint, self._run) | {"joining": joining}
+
+    def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
+        """Load what `copy` has returned, as Lightning does for a resumed run. `is_new` is false on a rejoin."""
+        trainer, module = self._trainer, self._run.module
+        joining = copy.pop("joining")
+        record, program = BatchRecord(*joining["record"]), joining["program"]
+
+        def prepare_optimizers() -> None:
+            for callback in trainer.callbacks:
+                if isinstance(callback, BaseFinetuning):
+                    callback.on_fit_start(trainer, module)  # adds the parameters that it has unfrozen to the optimizers
+            self._follow_optimizers(program)
+
+        first_missed = 0 if is_new else trainer.current_epoch + 1
+        self._run_missed_hooks(program, range(first_missed, record.epoch + 1))
+        # This comes first, because a ModelCheckpoint ignores state that was saved for another folder.
+        self._load_savers(program["savers"])
+        patches.load_checkpoint(trainer, crossing.from_other(copy, self._run), prepare_optimizers)
+        self.take_over_program(program)
+        self._files.join(joining["files"])
+        # Drop the queued messages about changes that hooks made to the first worker's model: the copy includes them.
+        self._run.peers.mesh.inbox["edits"].clear()
+        for callback in trainer.callbacks:
+            # This is LightningCLI's callback, which would run a collective again in a later setup.
+            if hasattr(callback, "save_config"):
+                callback.already_saved = True
+            if isinstance(callback, Timer):
+                callback.on_train_start(trainer, module)  # the copied elapsed time counts up to this moment
+        self.first_missed_epoch = record.epoch + 1
+        if is_new:
+            patches.set_epoch(trainer, record.epoch)
+            self.move_to(record._replace(is_last=False))
+
+    # ---- the small part of the state, which a newcomer gets once more before its first batch ----
+
+    def describe_program(self) -> dict[str, Any]:
+        """Return the training state except weights, optimizer moments and counters, as plain values and tensors."""
+        run, border = self._run, self._run.border
+        names = {parameter: name for name, parameter in self._run.module.named_parameters()}
+        program = {
+            "trained": [name for parameter, name in names.items() if parameter.requires_grad],
+            "groups": [
+                [[*map(names.get, group["params"])] for group in optimizer.param_groups]
+                for optimizer in self.optimizers()
+            ],
+            "rates": self.batch_record().rates,
+            "schedulers": [scheduler.state_dict() for scheduler in self.schedulers()],
+            "metrics": self._logged_values(border),
+            "savers": [site_paths.public_state(run, state) for state in self.savers()],
+            "callbacks": [
+                crossing.callback_state_for_others(callback, callback.state_dict(), run, border)
+                for callback in self._stop_and_save_callbacks()
+            ],
+        }
+        return with_plain_settings(program) | {"state": self.program.summary()}
+
+    def _logged_values(self, border: Border) -> dict[str, Any]:
+        """Return the last logged values that may be sent. A name that a callback monitors is the program's own."""
+        trainer = self._trainer
+        if not border.is_private():
+            return dict(trainer.callback_metrics)
+        monitors = [getattr(owner, "monitor", None) for owner in (*trainer.callbacks, *trainer.lr_scheduler_configs)]
+        return {
+            name: without_rest_of_storage(value)
+            for name, value in trainer.callback_metrics.items()
+            if border.allows("" if name in monitors else re.sub(r"_(step|epoch)$", "", name), value)
+        }
+
+    def take_over_program(self, program: dict[str, Any], missed_epochs: Iterable[int] = ()) -> None:
+        """Load the result of `describe_program`; `missed_epochs` are those whose hooks this worker has not run."""
+        self._run_missed_hooks(program, missed_epochs)
+        self._follow_optimizers(program)
+        self.program.take_over(program["state"]["values"], program["state"]["whole"])
+        metrics, states = move_data_to_device([program["metrics"], program["callbacks"]], self._run.module.device)
+        self._trainer.callback_metrics.update(metrics)
+        self._load_savers(program["savers"])
+        for callback, state in zip(self._stop_and_save_callbacks(), states, strict=False):
+            if completed := crossing.callback_state_from_other(callback, state, self._run):
+                callback.load_state_dict(completed)
+        for scheduler, state in zip(self.schedulers(), program["schedulers"], strict=False):
+            # If keys are missing, a callback has replaced the scheduler with one of another kind.
+            if state.keys() >= scheduler.state_dict().keys():
+                scheduler.load_state_dict({**state})
+        set_rates(self.optimizers(), program["rates"])
+
+    def _run_missed_hooks(self, program: dict[str, Any], epochs: Iterable[int]) -> None:
+        """Run `on_train_epoch_start` for the epochs that this worker missed before it joined.
+
+        Layers, functions and optimizers cannot be sent, and the user's code mostly replaces them when an epoch begins.
+        The replay stops once their class or function names match those on the worker that has sent `program`.
+        """
+        trainer = self._trainer
+        with self._run.peers.world.among(Participants.ECHO), self.ignoring_known_parameters():
+            for epoch in epochs:
+                if not self.program.differing(program["state"]["kinds"]):
+                    break
+                with patches.in_epoch(trainer, epoch):
+                    patches.call_hook(trainer, "on_train_epoch_start")
+
+    def _follow_optimizers(self, program: dict[str, Any]) -> None:
+        """Freeze, unfreeze and add parameters so that this worker trains the same ones as the other worker."""
+        parameters = dict(self._run.module.named_parameters())
+        trained = {*program["trained"]}
+        for name, parameter in parameters.items():
+            parameter.requires_grad_(name in trained)
+        for optimizer, groups in zip(self.optimizers(), program["groups"], strict=False):
+            for names in groups[len(optimizer.param_groups) :]:
+                _add_unknown(optimizer, {"params": [parameters[name] for name in names if name in parameters]})
+
+    @contextmanager
+    def ignoring_known_parameters(self) -> Iterator[None]:
+        """Within the block, make `add_param_group` ignore a group whose parameters the optimizer already has."""
+        optimizers = [*self.optimizers()]
+        for optimizer in optimizers:
+            vars(optimizer)["add_param_group"] = partial(_add_unknown, optimizer)
+        try:
+            yield
+        finally:
+            for optimizer in optimizers:
+                vars(optimizer).pop("add_param_group", None)
+
+    def savers(self) -> list[dict[str, Any]]:
+        """Return each ModelCheckpoint's folder and the state that its `state_dict` leaves out."""
+        names = ("dirpath", *patches.SAVER_STATE)
+        return [{name: getattr(saver, name, None) for name in names} for saver in self._savers()]
+
+    def _load_savers(self, states: list[dict[str, Any]]) -> None:
+        for saver, state in zip(self._savers(), states, strict=False):
+            own = site_paths.own_state(self._run, state, saver)
+            vars(saver).update({name: own[name] for name in ("dirpath", *patches.SAVER_STATE)})
+
+    def _savers(self) -> list[ModelCheckpoint]:
+        return [callback for callback in self._trainer.checkpoint_callbacks if isinstance(callback, ModelCheckpoint)]
+
+    def _stop_and_save_callbacks(self) -> list[Any]:
+        """Return the callbacks that stop or save, except for timers, whose state comes only with the full copy."""
+        callbacks = patches.stop_and_save_callbacks(self._trainer)
+        return [callback for callback in callbacks if not isinstance(callback, Timer)]
+
+
+def _add_unknown(optimizer: Optimizer, group: dict[str, Any]) -> None:
+    """Call `add_param_group`, unless the optimizer already has all of the group's parameters."""
+    parameters = [group["params"]] if isinstance(group["params"], Tensor) else [*group["params"]]
+    if not {*held([optimizer])}.issuperset(parameters):
+        type(optimizer).add_param_group(optimizer, group | {"params": parameters})

@@ -1,0 +1,295 @@
+"""The part of the training loop that is the same whether or not slower workers skip batches.
+
+`patches.py` routes three methods of Lightning's loop to `Steps`. Each runs at a moment: a tuple that names a point in
+the training. Collectives of different workers are paired if they are called at the same moment.
+
+    advance       a batch               moment (epoch, batch, 0)
+    after_batch   perhaps a validation  moment (epoch, batch, 1)
+    end_epoch     the hooks at its end  moment (epoch, LAST, 2), then (epoch + 1, 0, 0) for the next one's start
+
+Two subclasses add the rest. In `equal_pace.py` all workers train every batch. In `own_pace.py` a slower worker may skip
+batches, and the collectives that divide the data among the workers run before a batch, at (epoch, batch, -1).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from lightning_decgan.gossip.model.edits import Edits
+from lightning_decgan.lightning_api import SIGTERMException
+from lightning_decgan.node import Node
+from lightning_decgan.peers.stop import Stop
+from lightning_decgan.peers.world import LAST, Participants
+from lightning_decgan.strategy import patches
+from lightning_decgan.strategy.checkpoints.own_model import OwnModel
+from lightning_decgan.strategy.checkpoints.saving import Checkpoints
+from lightning_decgan.strategy.evaluation.setup import Evaluations
+from lightning_decgan.strategy.fit_state import Run, Stage
+from lightning_decgan.strategy.introspection.program import has_hook
+from lightning_decgan.strategy.loop.hook_edits import Notices
+from lightning_decgan.strategy.loop.node_adapter import TrainerAdapter
+from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
+from lightning_decgan.strategy.loop.uneven_inputs import Ends
+from lightning_decgan.strategy.outputs.metric_sync import Logs
+from lightning_decgan.strategy.outputs.progress import show_progress
+from lightning_decgan.temporary import changed
+
+
+class NotTrained(Exception):
+    """Raised to leave Lightning's code for a batch that this worker has counted as done without training it."""
+
+
+class Steps:
+    """Runs the batches and epochs of one `fit`.
+
+    Attributes:
+        edits: detects the changes that hooks make to the model.
+        own_model: saves this machine's model when it leaves, or when the training ends.
+    """
+
+    def __init__(
+        self,
+        run: Run,
+        node: Node,
+        adapter: TrainerAdapter,
+        logs: Logs,
+        evaluations: Evaluations,
+        checkpoints: Checkpoints,
+    ) -> None:
+        self._run, self._node, self._adapter = run, node, adapter
+        self._trainer = run.trainer
+        self._logs, self._evaluations, self._checkpoints = logs, evaluations, checkpoints
+        self._mesh, self._world = node.peers.mesh, node.peers.world
+        self._batches = self._trainer.fit_loop.epoch_loop.batch_progress
+        self._stop = Stop(node.peers)
+        self._is_stop_agreed = False
+        self._time_limits = TimeLimits(self._trainer)
+        # For streams, which are loaders without a length.
+        self._stream_ends = Ends("fetched", node.peers, node.clock)
+        # For epochs that `on_train_batch_start` ends by returning -1.
+        self._early_ends = Ends("begun", node.peers, node.clock)
+        self._may_end_early = has_hook(self._trainer, "on_train_batch_start")
+        self.own_model = OwnModel(run, checkpoints)
+        self.edits = Edits(run.module)
+        self._notices = Notices(node, self.edits, self._trainer)
+        self.edits.open()
+        show_progress(self._trainer)
+
+    def close(self) -> None:
+        """Stop watching the other workers and reporting progress, at the end of `fit`."""
+        for part in (self._stop, self._stream_ends, self._early_ends):
+            part.close()
+        show_progress(None)
+
+    @property
+    def _is_at_epoch_start(self) -> bool:
+        """Whether this worker is at the moment (epoch, 0, 0): it has entered an epoch, but none of its batches."""
+        return self._world.moment[1:] == (0, 0)
+
+    # ---- what differs with the pace ----
+
+    def begin_training(self) -> None:
+        """Start the timers and enter the first epoch. Call this after `Node.begin` has started or joined the run."""
+        self._time_limits.begin_timing()
+        self._evaluations.means.begin_training()
+        self._enter_epoch()
+
+    def has_trained(self) -> None:
+        """React to a trained batch, before the other `on_train_batch_end` hooks run."""
+
+    def rest_of_epoch(self) -> dict[str, Any] | None:
+        """Return what a checkpoint needs, in addition to Lightning's counters, to resume within this epoch."""
+        return None
+
+    def _advance(self, train: Callable[[], None]) -> None:
+        """Run one batch by calling `train`, which is Lightning's code for a batch and may raise `NotTrained`."""
+        raise NotImplementedError
+
+    def _before_batch(self) -> None:
+        """Prepare for a batch, just before Lightning fetches it."""
+
+    def _fetch(self) -> tuple[Any, bool]:
+        """Return the next batch, and whether it is the last of the epoch."""
+        fetcher = patches.fetcher(self._trainer)
+        return next(fetcher), fetcher.done
+
+    def _follow_others(self, batch: int) -> None:
+        """Keep up with the other workers through a batch that only they train; `batch` counts from 1 in the epoch."""
+        raise NotImplementedError
+
+    def _run_validation(self, validate: Callable[[], None]) -> None:
+        """Run a validation by calling `validate`, which is Lightning's code for it."""
+        validate()
+
+    def _enter_epoch(self) -> None:
+        """Move to the start of the Trainer's current epoch, before its hooks run."""
+        self._world.enter((self._trainer.current_epoch, 0, 0))
+
+    def _finish_training(self) -> None:
+        """Finish up after all workers have done their last batch."""
+
+    # ---- a batch ----
+
+    def advance(self, original: Callable[[Any], None], _: Any) -> None:
+        """Replace the epoch loop's `advance`: train the next batch, or skip it, or end the epoch."""
+        while self._run.to_do:
+            self._run.to_do.pop()()
+        self.check_signal()
+        is_training = self._run.stage is Stage.TRAINING
+
+        def train() -> None:
+            # Act as a single worker until Lightning fetches the batch, or Lightning would broadcast its SIGTERM flag.
+            participants = self._world.participants
+            self._world.participants = Participants.SOLO
+            try:
+                see_batch_start = self._see_batch_start if is_training and self._may_end_early else None
+                with patches.seeing_batch_start(see_batch_start):
+                    original(patches.Batches(patches.fetcher(self._trainer), lambda: self._begin_batch(participants)))
+            finally:
+                self._world.participants = participants
+
+        if not is_training:
+            train()
+            return
+        if patches.is_resumed_epoch_over(self._trainer) or (self._is_at_epoch_start and self.follow_stop()):
+            raise StopIteration  # this is how Lightning's epoch loop is ended
+        self._advance(train)
+
+    def _begin_batch(self, participants: Participants) -> tuple[Any, bool]:
+        """Begin a batch when Lightning fetches it, and return the batch and whether it is the last of the epoch.
+
+        Until now `advance` has kept this worker out of collectives. From here on they include `participants` again.
+        """
+        self._world.participants = participants
+        if self._run.stage is not Stage.TRAINING:
+            return Steps._fetch(self)
+        self.edits.close()
+        self._before_batch()
+        self._node.begin_batch((self._trainer.current_epoch, self._batches.current.ready + 1))
+        self._run.follow_members()
+        fetched = self._fetch()
+        if not self._batches.total.ready:  # latent diffusion models set their scale in the first `on_train_batch_start`
+            self.edits.open()
+        return fetched
+
+    def _see_batch_start(self, response: Any) -> None:
+        """Handle the result of `on_train_batch_start`.
+
+        A result of -1 ends the epoch if all workers return it. Otherwise this worker leaves the batch to the others.
+        """
+        batch = self._batches.current.ready
+        self._early_ends.note(self._trainer.current_epoch, batch - 1, is_last=response == -1)
+        if response == -1 and self._early_ends.goes_on(batch - 1, self._workers_with_data):
+            self._follow_others(batch)
+            raise NotTrained
+
+    def _workers_with_data(self) -> list[int]:
+        """Return the workers that may still have batches to train in this epoch."""
+        return self._world.present()
+
+    def before_training_step(self) -> None:
+        """Share the changes that hooks have made to the model, once the hooks before a batch have run."""
+        if self._run.stage is Stage.TRAINING:
+            self.edits.close()
+            self._notices.exchange()
+            self.own_model.has_trained = True
+
+    def clip_gradients(
+        self, original: Callable[..., None], optimizer: Any, clip_val: float = 0.0, *args: Any, **kwargs: Any
+    ) -> None:
+        """Clip the gradients as `gradient_clip_val` or `self.clip_gradients` asks.
+
+        One worker's gradients are noisier than DDP's mean gradient, so the same limit would cut them more. For
+        optimizers such as SGD, `lr_scale="auto"` therefore multiplies the limit by √N, with N workers.
+        """
+        inner = getattr(optimizer, "_optimizer", optimizer)  # unwraps a LightningOptimizer
+        if clip_val:
+            clip_val = clip_val * self._node.optimizers.scale.limit_factor(inner)
+        original(optimizer, clip_val, *args, **kwargs)
+
+    def run_batch_end_hook(self, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Run `on_train_batch_end` of a callback that may save or stop after a set time, such as `Timer`.
+
+        Checking that time takes a collective, so it is done only in a few batches that the workers have agreed on.
+        """
+        self._time_limits.after_batch(hook, *args, **kwargs)
+
+    def after_batch(self, original: Callable[[Any], None], fetcher: Any) -> None:
+        """Replace the epoch loop's `on_advance_end`: validate if that is due, and then agree on whether to stop."""
+        if self._run.stage is Stage.TRAINING:
+            batch = self._batches.current.ready
+            moment = self._trainer.current_epoch, (LAST if self._batches.is_last_batch else batch), 1
+            self._world.enter(moment, batch)
+        if patches.is_validation_due(self._trainer):
+            self._evaluations.prepare_validation()
+            with self.own_model.validating():
+                self._run_validation(lambda: original(fetcher))
+        else:
+            original(fetcher)
+        self.follow_stop()
+
+    # ---- epochs, and the end ----
+
+    def end_epoch(self, original: Callable[[], None]) -> None:
+        """Run the hooks at the end of an epoch."""
+        if self._run.stage is not Stage.TRAINING:
+            original()
+            return
+        if self._is_at_epoch_start and self._trainer.should_stop and not self.follow_stop():
+            # A hook at the start of the epoch wants to stop, but other workers have already begun a batch.
+            self._trainer.fit_loop.advance()
+        self._world.enter((self._trainer.current_epoch, LAST, 2), self._batches.current.ready)
+        self._run.follow_members()
+        if self._notices.is_due_each_epoch:
+            self.edits.open()
+        self._logs.end_epoch()
+        original()
+        self._notices.is_due = True
+        self.follow_stop()
+        self._enter_epoch()
+
+    def before_last_hooks(self) -> None:
+        """End the gossip and give the model the average, before the `on_train_end` hooks run."""
+        run, node = self._run, self._node
+        is_end = run.stage is Stage.TRAINING  # otherwise this is the end of a Tuner's search
+        if is_end:
+            node.end()
+            self._checkpoints.wait_for_all()  # the training is not over while other workers still train
+            self._finish_training()
+        self._evaluations.apply_mean()
+        if is_end:
+            run.stage = Stage.OVER
+            node.drift.see_end(node.steps)
+
+    def after_last_hooks(self) -> None:
+        """Average again if the `on_train_end` hooks have changed the weights, for example to a moving average."""
+        consensus, peers = self._node.consensus, self._node.peers
+        is_changed = not consensus.is_applied or consensus.is_changed()
+        are_changed = peers.collectives.gather_values("the end", is_changed)
+        if are_changed.keys() < {*peers.world.workers}:  # a worker that was lost in the hooks may have been rank 0
+            with changed(self._run, stage=Stage.TRAINING):
+                self._run.follow_members()
+        if True in are_changed.values():
+            consensus.restore()
+            self._evaluations.apply_mean()
+        if self._run.stage is Stage.OVER:
+            self.own_model.save_at_end()
+
+    def follow_stop(self) -> bool:
+        """Make `should_stop` true on all workers or on none yet, and return whether to stop.
+
+        Call this at the end of a moment.
+        """
+        trainer = self._trainer
+        self._is_stop_agreed &= trainer.should_stop  # a Tuner's search resets `should_stop`
+        if self._run.stage is Stage.TRAINING and not self._is_stop_agreed and not self._world.is_outside:
+            wants_to_stop = trainer.should_stop and patches.may_stop(trainer)
+            self._is_stop_agreed = self._stop.is_due(wants_to_stop)
+            trainer.should_stop = self._is_stop_agreed or (trainer.should_stop and not wants_to_stop)
+        return self._is_stop_agreed
+
+    def check_signal(self) -> None:
+        """Raise if this worker has received SIGTERM. No broadcast is needed, as the launcher forwards it to all."""
+        if self._trainer.received_sigterm:
+            raise SIGTERMException

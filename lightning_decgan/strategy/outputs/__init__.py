@@ -1,0 +1,1 @@
+"""What a run reports: logged values, files, progress and statistics of the gossip."""

@@ -1,0 +1,56 @@
+"""Provides the strategy's read-only figures, for callbacks such as `GossipMonitor` and for users."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+from lightning_decgan.gossip import GossipEvent, GossipReport, GossipTotals
+from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.topology import Topology, rebuild
+
+
+class Monitoring:
+    """The part of `DecentralizedGossipStrategy` that reports on the gossip."""
+
+    run: Run
+
+    @property
+    def topology(self) -> Topology:
+        """The topology of this run's workers."""
+        topology, peers = self.run.topology, self.run.connection
+        if topology is None:
+            raise RuntimeError("the topology depends on the number of workers: give the strategy to a Trainer first")
+        if peers is None or peers.world.workers == tuple(topology.members):
+            return topology
+        return rebuild(topology, peers.world.workers)
+
+    @property
+    def events(self) -> list[GossipEvent]:
+        """The events that this worker has noticed, such as lost workers and rejected messages."""
+        return self.run.node.events.events if self.run.node else []
+
+    def gather_events(self) -> list[dict[str, Any]]:
+        """Return the events of all workers, sorted by time. All workers must call this."""
+        events_per_worker = self.run.gather_values([vars(event) for event in self.events])
+        return sorted(itertools.chain(*events_per_worker), key=lambda event: event["time"])
+
+    @property
+    def last_report(self) -> GossipReport | None:
+        """The costs and measurements of this worker's last finished exchange."""
+        return self.run.node.gossiper.last_report if self.run.node else None
+
+    @property
+    def totals(self) -> GossipTotals:
+        """Sums over this worker's finished exchanges."""
+        return self.run.node.gossiper.totals if self.run.node else GossipTotals()
+
+    @property
+    def consensus_distance(self) -> float | None:
+        """How far apart the workers were when the average was last taken: `sqrt(mean_i |x_i - x_mean|^2)`."""
+        return self.run.node.consensus.distance if self.run.node else None
+
+    @property
+    def relative_consensus_distance(self) -> float | None:
+        """The consensus distance divided by the norm of the average."""
+        return self.run.node.consensus.relative_distance if self.run.node else None

@@ -1,0 +1,149 @@
+"""Reduces values logged with `sync_dist=True` in one collective for all of them, and not in every step.
+
+Lightning reduces each value, and the number of samples behind it, separately. On a high-latency network two logged
+metrics would cost four latencies, and a value that only one worker has logged would be paired with an unrelated
+collective. Here, reading the first value reduces all of them together, matched by name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torchmetrics import Metric
+
+from lightning_decgan.gossip.model.border import token_for
+from lightning_decgan.peers.backend import reduction
+from lightning_decgan.strategy import like_ddp, patches
+from lightning_decgan.strategy.fit_state import Run
+
+
+class Logs:
+    """Reduces the values that are logged under one strategy.
+
+    Attributes:
+        share: this worker's samples in a validation with unequal shares; otherwise 0.
+    """
+
+    def __init__(self, run: Run) -> None:
+        self._run, self.share = run, 0
+        self._logged: str | None = None  # the name of the value that is being logged
+
+    def log(self, original: Callable[..., None], fx: str, name: str, value: Any, **settings: Any) -> None:
+        """Call Lightning's `log` with our own reduce function, unless the user has named a process group."""
+        if settings.get("sync_dist_group") is None:
+            settings["sync_dist_fn"] = _Sync(self)
+        if self.share and fx == "on_validation_epoch_end" and settings.get("batch_size") is None:
+            settings["batch_size"] = self.share  # Lightning would give every worker's mean the weight 1
+        self._logged = name
+        try:
+            original(fx, name, value, **settings)
+        finally:
+            self._logged = None
+
+    def sync(self, asker: _Sync, value: Tensor, reduce_op: Any) -> Tensor:
+        """Return what Lightning should take as the reduced `value`.
+
+        Lightning asks once for a step's value, and twice for an epoch's mean: for the sum and for the number of
+        samples.
+        """
+        if self._logged is not None:
+            if self._run.connection is not None and self._is_monitored(self._logged):
+                like_ddp.reduce(self._run, value, reduce_op)
+            return value
+        # This is the second call for a mean. The first has returned the finished mean, so Lightning must divide by one.
+        if asker.result is not None:
+            asker.result = None
+            return torch.ones_like(value)
+        metric = next((pending for pending in self._due().values() if pending.meta.sync.fn is asker), None)
+        if metric is None:
+            return value
+        result = self.reduce(until=metric)
+        asker.result = result if metric.meta.is_mean_reduction else None
+        return result
+
+    def _is_monitored(self, name: str) -> bool:
+        """Whether to reduce this step value because a callback or a scheduler monitors it, and all must agree."""
+        trainer = self._run.trainer
+        monitors = [getattr(owner, "monitor", None) for owner in (*trainer.callbacks, *trainer.lr_scheduler_configs)]
+        name_lists = [monitor if isinstance(monitor, list | tuple | set | dict) else [monitor] for monitor in monitors]
+        if not any(name in names or f"{name}_step" in names for names in name_lists):
+            return False
+        # At their own pace, workers reduce only the last value before an epoch ends or a validation begins.
+        is_last = trainer.training and (trainer.is_last_batch or patches.is_validation_due(trainer))
+        return self._run.settings.mode.has_rounds or is_last
+
+    def reduce(self, until: Any = None) -> Any:
+        """Reduce the pending epoch values until the metric `until` is done, and return its result.
+
+        Without `until`, reduce all of them, as is needed before any other collective. A worker that reads a value
+        between two hooks gets here earlier than the others, and has logged fewer keys by then. So each collective
+        reduces the keys that all workers have, and leaves the others for a later one.
+        """
+        while due := {token_for(key): metric for key, metric in self._due().items()}:
+            report = {
+                key: [float(metric.value), float(getattr(metric, "cumulated_batch_size", 1))]
+                for key, metric in due.items()
+            }
+            reports = [*self._run.peers.collectives.gather_values("self.log(sync_dist=True)", report, "any").values()]
+            common_keys = {*reports[0]}.intersection(*reports)
+            results = {}
+            for key in common_keys or due:
+                results[key] = _combine(due[key], [theirs[key] for theirs in reports if key in theirs])
+            for key, result in results.items():
+                patches.set_computed(due[key], result)
+            if wanted := [result for key, result in results.items() if due[key] is until]:
+                return wanted[0]
+        return None
+
+    def end_epoch(self) -> None:
+        """Update the list of workers before torchmetrics run their own collectives, which need to know who is there."""
+        run = self._run
+        logged = patches.uncomputed_values(run.trainer, only_at_end=False)
+        logs_torchmetrics = any(not value.is_tensor for _, value in logged)
+        if logs_torchmetrics or (run.trainer.validating and _has_torchmetrics(run.module)):
+            run.peers.collectives.gather_values("the end of an epoch", None, "any")
+            run.follow_members()
+
+    def _due(self) -> dict[str, Any]:
+        """Return the epoch values that were logged with `sync_dist=True` and have yet to be reduced, by key."""
+
+        def is_due(sync: Any) -> bool:
+            return isinstance(sync.fn, _Sync) and sync.should and not sync.rank_zero_only
+
+        values = patches.uncomputed_values(self._run.trainer, only_at_end=True)
+        return {key: metric for key, metric in values if metric.is_tensor and is_due(metric.meta.sync)}
+
+
+class _Sync:
+    """The function with which Lightning reduces one logged value."""
+
+    def __init__(self, logs: Logs) -> None:
+        self._logs = logs
+        self.result: Tensor | None = None  # the finished mean, kept between Lightning's two calls for it
+
+    def __call__(self, value: Tensor, reduce_op: Any = None, group: Any = None) -> Tensor:
+        return self._logs.sync(self, value, reduce_op)
+
+    def __eq__(self, other: object) -> bool:
+        # Lightning refuses a value that is logged with different arguments than before.
+        return isinstance(other, _Sync)
+
+    __hash__ = object.__hash__
+
+
+def _has_torchmetrics(module: torch.nn.Module) -> bool:
+    return any(isinstance(layer, Metric) for layer in module.modules())
+
+
+def _combine(metric: Any, parts: list[list[float]]) -> Tensor:
+    """Return a metric's reduced value; `parts` holds each worker's value and number of samples."""
+    values, samples = torch.tensor(parts, dtype=torch.float64, device="cpu").T
+    if metric.meta.is_mean_reduction:
+        result = values.sum() / samples.sum()
+    else:
+        _, combine = reduction(metric.meta.sync.op)
+        result = combine(values)
+    return result.to(metric.value)

@@ -1,0 +1,79 @@
+"""Under `decgan run`, replaces a script's DDP or default strategy with gossip. `autoload.py` calls this module.
+
+Each worker of `decgan run` is a separate process with one device, so `num_nodes` and a number of `devices` are
+overridden too. If `devices` is a list, each worker takes one device from it.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from typing import Any
+
+from lightning_decgan.peers.open_run import OpenRun, refuse
+from lightning_decgan.strategy.startup.devices import choose_gpu
+
+_log = logging.getLogger("lightning_decgan")
+
+_NAME = "decentralized_gossip"
+# These attributes are carried over from the script's strategy object.
+_PARTS = ("_accelerator", "_checkpoint_io", "_precision_plugin", "_precision")
+_has_named_one = False  # whether this script has asked for a distributed strategy
+
+
+def take_over(arguments: dict[str, Any], make_strategy: Callable[..., Any]) -> None:
+    """Change the arguments of a Trainer or Fabric in place.
+
+    Args:
+        arguments: all arguments of the constructor, by name.
+        make_strategy: creates the gossip strategy for that class from keyword arguments.
+
+    Raises:
+        SystemExit: the strategy shards the model, or is not known; the log says so. Or `devices` lists no GPU for
+            this worker.
+    """
+    global _has_named_one
+    OpenRun.of_this_process()  # sets up the log
+    strategy = arguments["strategy"] or "auto"
+    devices = arguments["devices"]
+    # An object is recognized by the names of its class and its base classes.
+    names = [strategy] if isinstance(strategy, str) else [cls.__name__ for cls in type(strategy).__mro__]
+    is_gossip = names[0].startswith(_NAME) or "DecentralizedGossipStrategy" in names
+    is_single = names[0] in ("auto", "single_device") or "SingleDeviceStrategy" in names
+    is_ddp = names[0].startswith("ddp") or ("DDPStrategy" in names and "DeepSpeedStrategy" not in names)
+    if not (is_gossip or is_single or is_ddp):
+        refuse(
+            f"decgan run cannot use the strategy {names[0]}: each of its workers holds the whole model. Name"
+            f" '{_NAME}', 'ddp' or 'auto', or start the script with python"
+        )
+    if is_single and _has_named_one and _count(devices) == 1:
+        return  # leave it as it is: under DDP such a Trainer tests the model on the first worker alone
+    _has_named_one |= not is_single or _count(devices) > 1
+    if listed := _listed(devices):
+        arguments["devices"] = [choose_gpu(listed)]
+    elif isinstance(devices, list | tuple) or _count(devices) > 1:
+        arguments["devices"] = 1
+    arguments["num_nodes"] = 1
+    if is_gossip:
+        return
+    timeout = getattr(strategy, "_timeout", None)
+    options = {"world_timeout": timeout} if timeout else {}
+    arguments["strategy"] = gossip = make_strategy(**options)
+    vars(gossip).update({name: part for name in _PARTS if (part := getattr(strategy, name, None)) is not None})
+    if os.environ.get("LOCAL_RANK") == "0":
+        _log.warning("decgan run uses the strategy '%s' in the place of the script's %r", _NAME, names[0])
+
+
+def _listed(devices: Any) -> list[int]:
+    """Return the indices in `[2, 3]` or `"2,3"`; empty for a number of devices or `"auto"`."""
+    if isinstance(devices, str):
+        return [int(index) for index in devices.split(",") if index.strip()] if "," in devices else []
+    return [] if isinstance(devices, int) else [*devices]
+
+
+def _count(devices: Any) -> int:
+    """Return how many devices are requested; 0 means all available ones."""
+    if listed := _listed(devices):
+        return len(listed)
+    return max(int(devices), 0) if str(devices).isdigit() else 0
