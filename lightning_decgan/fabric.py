@@ -152,7 +152,7 @@ class DecentralizedGossipStrategy(Strategy):
 
     @property
     def node_rank(self) -> int:
-        """This machine's number; 0 with `decgan run`."""
+        """This machine's number."""
         return self.cluster_environment.node_rank()
 
     @property
@@ -230,9 +230,8 @@ class DecentralizedGossipStrategy(Strategy):
         environment = self._set_ranks()  # a spawned worker knows its rank only now
         settings = self.settings
         super().setup_environment()
-        founders = settings.min_workers if settings.pace == "equal" else 1
         place = partial(start.find_place, environment, self.num_nodes, "")
-        self._peers = connect(settings, environment.world_size(), place, founders)
+        self._peers = connect(settings, environment.world_size(), place)
         if settings.mode.is_open and settings.pace == "equal":
             # With fewer than `min_workers`, training pauses until others join. Here none can, so never pause.
             settings.min_workers = 1

@@ -15,7 +15,6 @@ import struct
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
@@ -23,6 +22,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer, number, usable_cores
+from lightning_decgan.cli.lobby import Lobby, NotFound, Ranks, ask_for_ranks
 from lightning_decgan.cli.misplaced import check_flags
 from lightning_decgan.files import remove_unfinished
 from lightning_decgan.invitation import (
@@ -40,7 +40,6 @@ from lightning_decgan.invitation import (
     TRAINED,
     WORKERS_LOST,
     Invitation,
-    explain_failed_call,
     explain_private_address,
     explain_short_key,
     is_here,
@@ -49,8 +48,6 @@ from lightning_decgan.invitation import (
 from lightning_decgan.journal import Journal
 
 _LOOK_SECONDS = 0.2
-_CALL_SECONDS = 4.0  # that one call waits for an answer
-_NEWS_SECONDS = 10.0  # between two messages about a run that is looked for
 _SIOCGIFADDR = 0x8915  # Linux: what is this interface's address?
 _SIBLING_SECONDS = 600  # that the other workers of this machine wait for the first
 _GRACE_SECONDS = 30
@@ -136,6 +133,7 @@ def main(argv: Sequence[str]) -> int:
     os.environ.setdefault("OMP_NUM_THREADS", str(max(usable_cores() // workers, 1)))
     options = {name: value for name in (*RUN_OPTIONS, *MACHINE_OPTIONS) if (value := getattr(arguments, name))}
     variables = {"DECGAN_OPTIONS": json.dumps(options), "DECGAN_BEGAN": str(time.time())}
+    variables |= {"MASTER_ADDR": run.address, "MASTER_PORT": str(run.port)} if "MASTER_ADDR" not in os.environ else {}
     if not arguments.workers:  # a script that lists its GPUs may need fewer
         variables["DECGAN_WORKER_PER_GPU"] = "1"
     has_port = not arguments.join or _reserve(run.port) is not None  # else another `decgan run` was here first
@@ -154,22 +152,20 @@ def main(argv: Sequence[str]) -> int:
         local = [replace(run, address="127.0.0.1")] if address == run.address else []
         file.write_text("".join(f"{invitation}\n" for invitation in (run, *local)))
         crew = _Crew([sys.executable, *command], file, arguments.restarts, workers, address, variables)
-        # The first worker of a new run has nobody to look for; the others wait until it has begun.
-        first = arguments.wait if arguments.join else 0
         begins_here = not arguments.join or is_here(arguments.join.address)
-        others = first + (_SIBLING_SECONDS if begins_here else _RETURN_SECONDS)
         if begins_here:  # the first batch waits for all of them: a short run would end before they are there
             file.with_name(TOGETHER).write_bytes(bytes(workers))
-        if not begins_here and address != run.address:
-            # Workers take seconds to import torch before they can call, so a wrong address is found sooner here.
-            threading.Thread(target=crew.look_for, args=(run, arguments.wait), daemon=True).start()
-        elif has_port:
-            crew.hold(run.port)
+        is_own_address = begins_here or address == run.address
+        if is_own_address and has_port:
             crew.watch_address = _AddressWatch(run, line).look
+            crew.host(run, arguments.min_workers or 1)
+        elif arguments.join:
+            crew.look_for(local[0] if local else run, arguments.wait, must_find=not is_own_address)
         if arguments.join and not file.with_name(STARTING).exists():
             file.with_name(JOINS).touch()
-        for place in range(workers):
-            crew.start(place, others if place else first, may_begin=not place)
+        # The first worker of a new run has nobody to look for; the others wait until it has begun.
+        first = arguments.wait if arguments.join else 0
+        crew.start_all(first, first + (_SIBLING_SECONDS if begins_here else _RETURN_SECONDS))
         code = crew.wait(must_connect)
         if arguments.script != "train" or code:  # at its end, `decgan train` names its files itself
             _name_checkpoint(Journal(file.parent), arguments.script, has_finished=code in (0, WORKERS_LOST))
@@ -312,35 +308,33 @@ class _Crew:
         self._signals: list[int] = []  # those that ask this command to end
         self._kill_at = math.inf  # finite once the workers were asked to leave
         self.watch_address: Callable[[], None] = lambda: None
-        self._held: socket.socket | None = None
-        self._not_found = ""  # why the run could not be reached
+        self._lobby: Lobby | None = None
+        self._ranks, self._is_run_starting = Ranks(0, workers), False
         for each in filter(None, (signal.SIGINT, signal.SIGTERM, getattr(signal, "SIGUSR1", None), _HANGUP)):
             if each != _HANGUP or signal.getsignal(each) != signal.SIG_IGN:  # as `nohup` leaves it
                 signal.signal(each, self._note_signal)
 
-    def hold(self, port: int) -> None:
-        """Listen until a worker can: machines that are started at the same moment see that the run will come."""
+    def host(self, run: Invitation, min_workers: int) -> None:
+        """Listen at the run's port until a worker can, and wait for the machines that begin with this one."""
         with suppress(OSError):  # the worker will say why it cannot listen there
-            self._held = listen_to_all(port)
+            self._lobby = Lobby(listen_to_all(run.port), run.key, self._workers, min_workers)
             self._file.with_name(STARTING).touch()
+            self._ranks = self._lobby.wait(_say, lambda: bool(self._signals))
 
-    def look_for(self, run: Invitation, seconds: float) -> None:
-        """Call until somebody listens where the run should be; if nobody does in time, `wait` ends with an error."""
-        told = time.perf_counter()
-        until = told + max(seconds, 2.0)
-        while (left := until - time.perf_counter()) > 1.0:  # a shorter call might take a slow network for a firewall
-            try:
-                socket.create_connection((run.address, run.port), min(left, _CALL_SECONDS)).close()
-                return
-            except OSError as error:
-                advice = explain_failed_call(error, run.address, run.port)
-            except UnicodeError:  # two dots in a row, say
-                advice = explain_failed_call(socket.gaierror(), run.address, run.port)
-            if time.perf_counter() - told > _NEWS_SECONDS:
-                told = time.perf_counter()
-                print(f"decgan run: {advice} (looking for {until - told:.0f} s more)", file=sys.stderr, flush=True)
-            time.sleep(_LOOK_SECONDS)
-        self._not_found = f"no worker of the run could be reached within {seconds} s (--wait): {advice}"
+    def look_for(self, run: Invitation, seconds: float, must_find: bool) -> None:
+        """Ask the run for this machine's ranks. Unless `must_find`, the workers look on if it does not answer."""
+        try:
+            found = ask_for_ranks(run, self._workers, seconds, _say, lambda: bool(self._signals))
+            self._ranks, self._is_run_starting = found
+        except NotFound as error:
+            if must_find:
+                raise UsageError(str(error)) from error
+
+    def start_all(self, first_seconds: float, other_seconds: float) -> None:
+        """Start the workers. The arguments say how long the first one and the others look for the run."""
+        for place in range(0 if self._signals else self._workers):
+            seconds = other_seconds if place else first_seconds
+            self.start(place, max(seconds, _SIBLING_SECONDS) if self._is_run_starting else seconds, may_begin=not place)
 
     def start(self, place: int, seconds: float, may_begin: bool) -> None:
         """Start a worker, which looks for the run for so many seconds; if it may, it begins one otherwise."""
@@ -354,8 +348,9 @@ class _Crew:
             "DECGAN_ADDRESS": self._address,
             "LOCAL_RANK": str(place),
             "LOCAL_WORLD_SIZE": str(self._workers),
-            "RANK": str(place),  # a worker keeps these two up to date once it has connected
-            "WORLD_SIZE": str(self._workers),
+            "GROUP_RANK": str(self._ranks.machine),
+            "RANK": str(self._ranks.first + place),  # a worker keeps these two up to date once it has connected
+            "WORLD_SIZE": str(self._ranks.size),
         }
         # Not in this process group: Ctrl-C in the terminal comes through `_follow_signals`, once.
         on_windows = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
@@ -370,13 +365,8 @@ class _Crew:
             time.sleep(_LOOK_SECONDS)
             self._follow_signals()
             self.watch_address()
-            if self._held is not None and not self._file.with_name(STARTING).exists():
-                self._held.close()
-            if self._not_found:
-                for process in self._processes.values():
-                    process.kill()
-                    process.wait()
-                raise UsageError(self._not_found)
+            if self._lobby is not None and not self._file.with_name(STARTING).exists():
+                self._lobby.close()
             for place, process in list(self._processes.items()):
                 if time.perf_counter() > self._kill_at:
                     process.kill()
@@ -416,8 +406,8 @@ class _Crew:
                     code = code or (process.returncode if process.returncode > 0 else 128 - process.returncode)
                     if not place and self._file.read_text() == self._at_first:  # others would look for it for long
                         self._over.touch()
-        if self._held is not None:
-            self._held.close()
+        if self._lobby is not None:
+            self._lobby.close()
         if self._signals:
             return 128 + self._signals[0]
         return WORKERS_LOST if code and has_ended_well and self._over.exists() else code

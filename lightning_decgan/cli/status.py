@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Any
 
 from lightning_decgan.cli.arguments import Parser, UsageError, invitation
+from lightning_decgan.cli.lobby import call
 from lightning_decgan.cli.run import hide_key
 from lightning_decgan.invitation import Invitation, explain_failed_call
 from lightning_decgan.peers import dial
 from lightning_decgan.peers.members import Members, Row, State, Table
-from lightning_decgan.peers.security import Key
 from lightning_decgan.peers.tables import decode
 
 _SILENT_SECONDS = 3.0
@@ -29,15 +28,8 @@ def main(argv: Sequence[str]) -> int:
 
 def look(run: Invitation) -> tuple[Table, list[Any]]:
     """The table of members of whoever listens there, and its `Mesh.describe_losses`; raises a UsageError."""
-
-    async def call() -> dict[str, Any]:
-        link, answer = await dial.call(run.address, run.port, Key.SECRET, run.key, {})
-        link.writer.transport.abort()
-        return answer
-
     try:
-        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # as the workers, also on Windows
-            answer = runner.run(call())
+        answer = call(run, {})
     except dial.FAILURES as error:
         raise UsageError(explain_failed_call(error, run.address, run.port)) from error
     if "refusal" in answer:

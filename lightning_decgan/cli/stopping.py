@@ -97,7 +97,7 @@ class SaveAndStop(Callback):
 
     def _count(self, trainer: Trainer) -> None:
         """Writes down this worker's batches, unless another machine has workers as well."""
-        if trainer.num_nodes == 1:
+        if trainer.num_nodes == 1 or is_open_run():
             self._batches[trainer.local_rank] = training_batches(trainer)
 
 

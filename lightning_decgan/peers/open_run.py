@@ -133,12 +133,13 @@ class OpenRun:
         )
         mesh = Mesh(place, timeout, patience)
         mesh.tell(sibling=[command_id, local_rank], options=self.options, script=self._script_digest)
+        mesh.tell(planned_rank=int(os.environ.get("RANK", "0")), gathers=max(founders, _planned("WORLD_SIZE")))
         mesh.on("refused", functools.partial(_hear_refusal, mesh))
         try:
             with mesh.changed:  # without the lock, the worker that was found could be gone again
                 self._find(mesh, founders)
                 first = meeting.find_founders(mesh) or _oldest_row(mesh)
-                mesh.tell(options=first.status["options"])
+                mesh.tell(options=first.status["options"], began_with=first.status.get("began_with", 0))
             self.options = first.status["options"] | run_options()
             warn_of_other_script(mesh.members.own, first, self._file.with_name(_OTHER_SCRIPT))
             if meeting.find_founders(mesh):
@@ -188,7 +189,7 @@ class OpenRun:
                 raise TimeoutError(f"no worker of the run could be reached within {self._seconds:g} s: {advice}")
             return f"no worker of the run can be reached yet: {advice}"
 
-        meeting.wait_for(mesh, describe_missing, mesh.patience + self._seconds)
+        meeting.wait_for(mesh, describe_missing, math.inf)  # it has a deadline for all but `min_workers`
 
     def _gather(self, mesh: Mesh, founders: int, is_late: bool) -> str:
         """Start the run with the other workers of this machine, or return a description of what is still missing."""
@@ -199,8 +200,12 @@ class OpenRun:
         if len(siblings) + 1 < expected and not is_late:
             return f"training waits a minute at most for {expected} workers; so far: {len(siblings) + 1}"
         others = sorted(siblings, key=_local_rank)
+        guests = sorted((row for row in mesh.members.living if row not in siblings), key=_planned_place)
+        expected_guests = _planned("WORLD_SIZE") - _planned("LOCAL_WORLD_SIZE") if self._is_new else 0
         if len(others) + 1 < founders:
-            others += [row for row in mesh.members.living if row not in siblings]
+            others += guests
+            if len(others) + 1 >= founders and len(guests) < expected_guests and not is_late:
+                return f"training waits a minute at most for {expected_guests - len(guests)} more workers"
         if len(others) + 1 < founders:
             return f"training waits for {founders} workers; so far: {len(others) + 1}"
         was_told_to_join = self._first_invitation.address != os.environ.get("DECGAN_ADDRESS")
@@ -310,6 +315,15 @@ def _command_id(row: Row) -> str:
 def _local_rank(row: Row) -> int:
     _, local_rank = row.status["sibling"]
     return int(local_rank)
+
+
+def _planned_place(row: Row) -> tuple[int, str]:
+    return row.status.get("planned_rank", 0), _command_id(row)
+
+
+def _planned(size: str) -> int:
+    """Return WORLD_SIZE or LOCAL_WORLD_SIZE, which `decgan run` has set."""
+    return int(os.environ.get(size, "1"))
 
 
 def _with_rank_variables(peers: Peers) -> Peers:

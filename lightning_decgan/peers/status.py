@@ -18,6 +18,10 @@ class Status(TypedDict, total=False):
     founders: Sequence[int]
     #: How many workers have begun the run.
     began_with: int
+    #: How many workers this one waits for, in order to begin a run with them.
+    gathers: int
+    #: The rank that `decgan run` has given the worker's script.
+    planned_rank: int
     #: An ID of the `decgan run` command that has started this worker, and the worker's local rank.
     sibling: Sequence[Any]
     #: The flags of `decgan run` that apply to the whole run.

@@ -150,19 +150,52 @@ class WorkerStrategy(DDPStrategy):
     @property
     @override
     def global_rank(self) -> int:
-        return super().global_rank if self._peers is None else self._peers.world.rank
+        if self._peers is None:
+            return super().global_rank
+        if self._hook == "setup" and self._plans_as_founder():  # data that is split here needs a rank below the size
+            return min(self._peers.world.rank, self._founders - 1)
+        return self._peers.world.rank
 
     @property
     @override
     def world_size(self) -> int:
-        if self._is_planning():  # code that computes its number of steps from this expects epochs of a fixed length
+        # Code that computes its number of steps from this expects epochs of a fixed length.
+        if self._hook in _PLANNING_HOOKS and self.is_fitting and self.trainer.max_steps == -1:
             self.run.questions.note_length()
-        return super().world_size if self._peers is None else self._peers.world.size
+        if self._peers is None:
+            return super().world_size
+        size = self._peers.world.size
+        return self._founders if self._plans_as_founder() else size
 
-    def _is_planning(self) -> bool:
-        """Whether a hook is running that may compute the number of training steps, as `max_steps` is not set."""
-        hook = getattr(self.run.module, "_current_fx_name", None)
-        return hook in _PLANNING_HOOKS and self.is_fitting and self.trainer.max_steps == -1
+    @property
+    def _hook(self) -> str | None:
+        """The name of the hook that Lightning is running."""
+        return self.run.hook_outside_module or getattr(self.run.module, "_current_fx_name", None)
+
+    def _plans_as_founder(self) -> bool:
+        """Whether a joining worker's script is planning its training, which must come out as the run's did."""
+        return self._hook in _PLANNING_HOOKS and self.is_outside
+
+    @property
+    def _founders(self) -> int:
+        """How many workers have begun the run."""
+        mesh = self.peers.mesh
+        return max(status.get("began_with") or 1 for status in mesh.statuses(mesh.view.rows).values())
+
+    @property
+    @override
+    def num_nodes(self) -> int:
+        return self.world_size // self._workers_per_machine if self.is_open else self._num_nodes
+
+    @num_nodes.setter
+    def num_nodes(self, machines: int) -> None:
+        self._num_nodes = machines
+
+    @property
+    def _workers_per_machine(self) -> int:
+        """This command's workers; 1 if they do not divide the world size, as scripts multiply this by `num_nodes`."""
+        workers = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+        return 1 if self.world_size % workers else workers
 
     @property
     @override
@@ -186,14 +219,14 @@ class WorkerStrategy(DDPStrategy):
             return {"rank": rank_in_site, "num_replicas": site_size}
         # A joining worker's script must compute the same epoch length as the workers that began the run, so it is told
         # their number. `epochs.py` assigns the actual samples.
-        mesh = self._peers.mesh
-        founders = max(status.get("began_with", 1) for status in mesh.statuses(mesh.view.rows).values())
-        return {"num_replicas": founders, "rank": int(self.global_rank) % founders}
+        return {"num_replicas": self._founders, "rank": int(self.global_rank) % self._founders}
 
     @property
     @override
     def parallel_devices(self) -> list[torch.device] | None:
-        """The device of each worker on this machine; under `decgan run`, only one, as each has its own Trainer."""
+        """The device of each worker on this machine."""
+        if self.is_open and self._parallel_devices:
+            return self._parallel_devices * self._workers_per_machine
         return self._parallel_devices
 
     @parallel_devices.setter
@@ -207,11 +240,11 @@ class WorkerStrategy(DDPStrategy):
     @override
     def root_device(self) -> torch.device:
         """This worker's own device."""
-        assert self.parallel_devices
+        assert self._parallel_devices
         if self.is_open:
-            return own_device(self.parallel_devices[0])
+            return own_device(self._parallel_devices[0])
         # The list may hold a single CPU for several workers that Ray Train has started.
-        return self.parallel_devices[self.local_rank % len(self.parallel_devices)]
+        return self._parallel_devices[super().local_rank % len(self._parallel_devices)]
 
     @override
     def set_world_ranks(self) -> None:

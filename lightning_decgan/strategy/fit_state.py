@@ -43,6 +43,7 @@ class Run:
         stage: the stage of the current `fit`; None outside of a `fit`.
         is_training: true from `on_train_start` until the `fit` is torn down.
         is_split_in_setup: whether the user's `setup` has read the rank and the world size.
+        hook_outside_module: `"setup"` while those hooks run, as Lightning does not name a DataModule's; else "".
         data_order: tracks the position of the training loaders, for resuming.
         questions: records where the user's code has read the epoch length or checked for rank 0.
         reported_length: the epoch length that is reported to the user's code on all sites; None until this `fit` has a
@@ -60,6 +61,7 @@ class Run:
         self.stage: Stage | None = None
         self.is_training = self.is_split_in_setup = False
         self.data_order = DataOrder(seen=int)  # `int()` is 0: no batch is done. Unlike a lambda, it can be pickled.
+        self.hook_outside_module = ""
         self.questions = Questions()
         self.reported_length: int | None = None
         self.to_do: list[Callable[[], None]] = []
@@ -166,6 +168,12 @@ class Run:
             elif sites.are_several:
                 self.reported_length = own_data.common_length(sites, published, self.is_outside, self.worker)
                 sites.publish(data._replace(batches=self.reported_length))
+            else:  # scripts with different batch sizes must plan the same number of steps
+                lengths = (theirs.batches for worker, theirs in published.items() if worker != self.worker)
+                batches = max([0 if self.is_outside else data.batches, *lengths]) or data.batches
+                if batches != data.batches:
+                    own_data.set_length(loader, batches, sites.place)
+                    sites.publish(data._replace(batches=batches))
         if sites.are_several:
             own_data.set_length(loader, self.reported_length, sites.place)
 

@@ -286,11 +286,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         super().setup_environment()
         self._until_setup.enter_context(patches.no_group_for_preparing())
         if open_run := OpenRun.of_this_process():
-            # Among workers that start together, the first prepares the data. Joining workers have not met the others
-            # yet, so they take turns by a lock.
-            place = 0 if self.is_outside else self.peers.world.workers.index(self.worker)
-            self._until_setup.enter_context(changed(self.cluster_environment, place=place))
-            if place == 0:
+            # Among a machine's workers that start together, the first prepares the data. Joining workers have not met
+            # the others yet, so they take turns by a lock.
+            prepares = self.is_outside or open_run.is_first_of_command(self.peers)
+            self._until_setup.enter_context(changed(self.cluster_environment, prepares=prepares))
+            if prepares:
                 unlock = open_run.lock()
                 self._until_setup.callback(unlock)
 
@@ -389,7 +389,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         mesh, world = self._peers.mesh, self._peers.world
         if name == "pre_setup":
             self._until_setup.close()
+            self.run.hook_outside_module = "setup"
         elif name == "post_setup":
+            self.run.hook_outside_module = ""
             self.run.is_split_in_setup = world.asked == {"rank", "size"}
         elif name == "train_dataloader()":
             self.run.data_order.forget_loaders()

@@ -53,8 +53,7 @@ def test_only_what_another_try_may_mend_is_started_again(decgan, tmp_path, code,
 
 
 def test_no_worker_looks_much_longer_for_a_run_than_the_first(decgan, tmp_path, monkeypatch):
-    # Its thread would outlive the test, and print into what later tests read.
-    monkeypatch.setattr("lightning_decgan.cli.run._Crew.look_for", lambda *_: None)
+    monkeypatch.setattr("lightning_decgan.cli.run._Crew.look_for", lambda *_, **__: None)
     script = "import os; open(os.environ['LOCAL_RANK'], 'w').write(os.environ['DECGAN_WAIT'])"
     (tmp_path / "script.py").write_text(script)
     decgan("run", "--join", "198.51.100.1:7117/key", "--wait", 20, "--workers", 2, "script.py", cwd=tmp_path)
@@ -75,6 +74,31 @@ def test_a_run_can_be_called_while_its_first_worker_starts(decgan, tmp_path):
     (tmp_path / "script.py").write_text(f"{AS_A_WORKER}import socket; socket.create_connection(('127.0.0.1', {port}))")
     assert decgan("run", "--address", "127.0.0.1", "--port", port, "script.py", cwd=tmp_path).code == 0
     socket.create_server(("", port)).close()  # and it is free afterwards
+
+
+def test_machines_that_begin_together_have_their_ranks_from_the_first_line(tmp_path):
+    script = """
+import time
+names = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"
+pathlib.Path("saw " + " ".join(map(os.environ.get, names))).touch()
+while len([*pathlib.Path().glob("saw *")]) < 4:
+    time.sleep(0.05)
+"""
+    (tmp_path / "script.py").write_text(AS_A_WORKER + script)
+    command = [sys.executable, "-m", "lightning_decgan.cli.main", "run", "--join", f"127.0.0.1:{free_port()}/key"]
+
+    def start(*flags):
+        return subprocess.Popen([*command, *flags, "script.py"], cwd=tmp_path, stderr=subprocess.PIPE, text=True)
+
+    with start("--workers", "1", "--min-workers", "2") as first:
+        assert any("waits for 2 workers; so far: 1" in line for line in first.stderr)
+        with start("--workers", "2") as second:
+            while len([*tmp_path.glob("saw *")]) < 3 and second.poll() is None:
+                time.sleep(0.05)
+            with start("--workers", "1") as late:
+                assert [each.wait(60) for each in (first, second, late)] == [0, 0, 0]
+    seen = {file.name.removeprefix("saw ") for file in tmp_path.glob("saw *")}
+    assert seen == {"0 3 0 1 0", "1 3 0 2 1", "2 3 1 2 1", "2 3 0 1 1"}
 
 
 def test_a_recipe_joins_a_run_by_either_command(decgan, tmp_path, monkeypatch):
@@ -255,7 +279,7 @@ def test_a_signal_reaches_the_worker_that_is_just_being_started(decgan, tmp_path
 def test_a_joiner_leaves_the_port_to_the_command_that_has_reserved_it(decgan, tmp_path, monkeypatch):
     port = _reserve(free_port())  # nobody listens there, as when the port passes from a command to its worker
     (tmp_path / "script.py").write_text("import json, os; json.dump({**os.environ}, open('variables', 'w'))")
-    decgan("run", "--join", f"127.0.0.1:{port}/key", "script.py", cwd=tmp_path)
+    decgan("run", "--join", f"127.0.0.1:{port}/key", "--wait", 1, "script.py", cwd=tmp_path)
     for name, value in json.loads((tmp_path / "variables").read_text()).items():
         if name.startswith("DECGAN_"):
             monkeypatch.setenv(name, value)

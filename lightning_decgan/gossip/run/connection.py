@@ -19,7 +19,6 @@ def connect(
     settings: Settings,
     workers: int,
     find_place: Callable[[], Place],
-    founders: int = 1,
     check_workers: Callable[[], None] = lambda: None,
 ) -> Peers:
     """Connect to the other workers. A process connects only once, and its later trainings reuse the connections.
@@ -30,11 +29,10 @@ def connect(
         settings: the gossip settings. Under `decgan run` the run's options override them in place.
         workers: the number of workers that a launcher with a fixed world size has started.
         find_place: returns the rendezvous point of those workers.
-        founders: under `decgan run`, how many workers a new run waits for.
         check_workers: called during the rendezvous; raises an error if one of the workers has exited.
     """
     if run := OpenRun.of_this_process():
-        peers = meeting.stay_connected(lambda: run.connect(*settings.waits, founders))
+        peers = meeting.stay_connected(lambda: run.connect(*settings.waits, settings.min_workers))
         settings.override(run.options)
     elif workers == 1:
         peers = meeting.alone()

@@ -442,6 +442,8 @@ class Epochs:
         if self._run.sites.are_several and site.samples:
             # A small site cycles through its data many times, and gets a lower weight to make up for that.
             passes = min(samples / self._trainer.accumulate_grad_batches * plan.length / site.samples, 1.0)
+        elif len(loaders.samplers) == 1:
+            passes = samples / self._trainer.accumulate_grad_batches * plan.length / len(loaders.samplers[0].dataset)
         else:
             parts = loaders.samplers[0].num_replicas if loaders.samplers else len(works)
             passes = samples / works[self._mesh.worker].samples / parts * plan.length / loaders.length

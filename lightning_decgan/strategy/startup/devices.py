@@ -27,6 +27,10 @@ def choose_gpu(listed: Sequence[int]) -> int:
         note = Path(os.environ["DECGAN_INVITATIONS"]).with_name(SURPLUS.format(place=local_rank))
         note.write_text(str([*usable]))
         raise SystemExit(0)
+    if "DECGAN_WORKER_PER_GPU" in os.environ and not is_connected():
+        surplus = max(int(os.environ.get("LOCAL_WORLD_SIZE", "1")) - len(usable), 0)
+        for size in ("WORLD_SIZE", "LOCAL_WORLD_SIZE") if surplus else ():
+            os.environ[size] = str(int(os.environ[size]) - surplus)
     chosen = usable[local_rank % len(usable)]
     _chosen.add(chosen)
     return chosen

@@ -143,9 +143,14 @@ def find_place(environment: ClusterEnvironment, machines: int, run: str) -> Plac
 
 
 class OpenEnvironment(LightningEnvironment):
-    """The cluster environment under `decgan run`, which tells Lightning that this worker is its Trainer's only one."""
+    """The cluster environment under `decgan run`, which reads torchrun's variables.
 
-    place = 0  # nonzero only while another worker prepares the data
+    Attributes:
+        prepares: while Lightning decides who runs `prepare_data`, whether this worker does; otherwise None. Each
+            machine prepares its data, also if its worker with local rank 0 is gone.
+    """
+
+    prepares: bool | None = None
 
     @property
     def creates_processes_externally(self) -> bool:
@@ -153,11 +158,20 @@ class OpenEnvironment(LightningEnvironment):
         return True
 
     def local_rank(self) -> int:
-        """Return 0, except while another worker prepares the data, so that Lightning skips `prepare_data` here.
+        """Return this worker's number among those of its command."""
+        return super().local_rank() if self.prepares is None else int(not self.prepares)
 
-        This is not the real local rank. The GPU is chosen by the variable LOCAL_RANK instead; see `own_device`.
-        """
-        return self.place
+    def node_rank(self) -> int:
+        """Return this machine's number."""
+        return super().node_rank() if self.prepares is None else 0
+
+    def global_rank(self) -> int:
+        """Return the rank."""
+        return int(os.environ.get("RANK", "0"))
+
+    def world_size(self) -> int:
+        """Return the number of workers on all machines."""
+        return int(os.environ.get("WORLD_SIZE", "1"))
 
     def teardown(self) -> None:
         """Do nothing, so that WORLD_SIZE stays set; the base class would delete it."""
