@@ -1,0 +1,38 @@
+"""Rounding for transfers that happen once, and the lines that such transfers log."""
+
+import time
+
+import pytest
+import torch
+
+from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks, rounded_bytes
+from lightning_decgan.peers.meter import Meter
+
+
+@pytest.mark.parametrize("bits", range(2, 9))
+@pytest.mark.parametrize("count", [0, 1, 512, 1000])
+def test_the_error_is_half_a_step_at_most_and_zeros_stay(bits, count):
+    values = torch.rand(count) * 2 - 1
+    values[1:600:3] = values[256:512] = 0
+    before = values.clone()
+    content = round_blocks(values, bits)
+    restored = restore_blocks(content, count, bits)
+    assert len(content) == rounded_bytes(count, bits)
+    assert torch.equal(values, before)
+    assert ((restored - values).abs() <= 1.001 / (2**bits - 2)).all()
+    assert not restored[values == 0].any()
+
+
+def test_bytes_of_another_length_are_refused():
+    with pytest.raises(ValueError, match="300 numbers of 8 bits take 520 bytes, found 260"):
+        restore_blocks(round_blocks(torch.ones(3)), 300)
+
+
+def test_a_meter_tells_bytes_total_and_time_left(monkeypatch, caplog):
+    second = 0
+    monkeypatch.setattr(time, "perf_counter", lambda: second)
+    meter = Meter("sending", 20_000_000)
+    for second in range(19):
+        meter.show(min(second, 6) * 2_000_000)
+    assert caplog.messages[:2] == ["sending: 6.0 of 20.0 MB, 7 s left", "sending: 12.0 of 20.0 MB, 4 s left"]
+    assert caplog.messages[5:] == ["sending: 12.0 of 20.0 MB, stalled"]
