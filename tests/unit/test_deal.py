@@ -32,10 +32,9 @@ def test_each_sample_is_dealt_once_and_nobody_gets_more_than_it_can_train(seed):
 
 @pytest.mark.parametrize(("size", "workers"), [(12, 3), (13, 3), (2, 5)])
 def test_equal_workers_get_what_torch_would_give_them(size, workers):
-    shares = deal.deal_evenly(range(workers), math.ceil(size / workers))
     for rank in range(workers):
         sampler = DistributedSampler(range(size), 1, 0, seed=3)
-        give_share(sampler, shares[rank])
+        give_share(sampler, deal.in_turn(math.ceil(size / workers), rank, workers))
         assert [*sampler] == [*DistributedSampler(range(size), workers, rank, seed=3)]
 
 

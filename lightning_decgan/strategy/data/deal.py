@@ -2,6 +2,9 @@
 
 All workers draw the same order of the samples. A worker's share is a list of ranges of positions in that order, each
 written as `[start, stop, step]`. A position beyond the end wraps around to the beginning.
+
+Shares are made in two ways. `in_turn` is DDP's split, which each worker computes for itself. `deal_by_pace` sizes the
+shares by the workers' speeds, and needs a meeting. `samplers.give_share` makes a loader yield either.
 """
 
 from __future__ import annotations
@@ -61,9 +64,16 @@ def _as_share(ranges: Sequence[range]) -> Share:
     return [[span.start, span.stop, span.step] for span in ranges if span]
 
 
-def deal_evenly(workers: Sequence[int], samples: int) -> dict[int, Share]:
-    """Give each worker `samples` samples, interleaved as `DistributedSampler` does it."""
-    return {worker: [[rank, rank + samples * len(workers), len(workers)]] for rank, worker in enumerate(workers)}
+def in_turn(samples: int, rank: int = 0, workers: int = 1, start: int = 0, done: int = 0) -> Share:
+    """Return a share of `samples` samples, where the workers take one each in turn as with `DistributedSampler`.
+
+    Rank 0 begins at the position `start`. The share's first `done` samples are left out.
+
+    Example:
+        >>> [*places(in_turn(4, rank=1, workers=2, start=10, done=1))]
+        [13, 15, 17]
+    """
+    return _as_share([range(start + rank, start + rank + samples * workers, workers)[done:]])
 
 
 def deal_by_pace(

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Subset, get_worker_info
 
 from lightning_decgan.gossip.run.sites import Data, Sites
+from lightning_decgan.strategy.data import deal
 from lightning_decgan.strategy.data.resume import drawing_from
 from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
 
@@ -155,6 +156,5 @@ def set_length(loader: Any, batches: int, place: tuple[int, int]) -> None:
     `place` is the worker's rank within its site, and the number of workers there.
     """
     if (sampler := sampler_of(loader)) is not None and batches:
-        rank, workers = place
         sampler.num_samples = batches * (batch_size_of(loader) or 1)
-        give_share(sampler, [[rank, rank + workers * sampler.num_samples, workers]])
+        give_share(sampler, deal.in_turn(sampler.num_samples, *place))

@@ -319,10 +319,8 @@ class Epochs:
         samples = math.floor(per_worker) if sampler.drop_last else math.ceil(per_worker)
         if loaders.drops_last:
             samples -= samples % loaders.batch_size
-        plan.shares = {}
-        for worker, share in deal.deal_evenly([*reports], samples).items():
-            _, rest = deal.cut(share, batches * loaders.batch_size)
-            plan.shares[worker] = rest
+        workers, done = len(reports), batches * loaders.batch_size
+        plan.shares = {worker: deal.in_turn(samples, rank, workers, done=done) for rank, worker in enumerate(reports)}
         plan.length = max(math.ceil(samples / loaders.batch_size), batches + 1)
         self._note_deal(reports, batches)
 
@@ -411,7 +409,7 @@ class Epochs:
         earlier_paces = paces[: workers.index(self._mesh.worker)]
         start = int(size * sum(earlier_paces) / sum(paces))
         start += int(GOLDEN * size) * self.plan.epoch + self.batches_trained * batch_size
-        return [[start, start + int(self.plan.length) * batch_size, 1]]
+        return deal.in_turn(int(self.plan.length) * batch_size, start=start)
 
     def _share_of_told_length(self, sampler: Any, batches: int) -> Share:
         """Return this worker's share, split as by DDP, for an epoch of fixed length.
@@ -423,12 +421,9 @@ class Epochs:
         rank = self._world.rank
         # The shares rotate among the workers, so that a slower one does not miss the same samples in every epoch.
         rotation = epoch if self._node.roster.slower else 0
-        start = (rank + rotation) % workers
-        if workers != sampler.num_replicas:
-            start += workers * samples * epoch
+        start = 0 if workers == sampler.num_replicas else workers * samples * epoch
         done = batches * self._loaders.batch_size if len(self._loaders.samplers) == 1 else 0
-        _, rest = deal.cut([[start, start + workers * samples, workers]], done)
-        return rest
+        return deal.in_turn(samples, (rank + rotation) % workers, workers, start, done)
 
     def _say_passes(self) -> None:
         """Tell the user if an epoch is clearly more or less than one pass through the data."""

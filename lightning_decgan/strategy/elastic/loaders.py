@@ -122,7 +122,8 @@ class Loaders:
         for sampler in self.samplers:
             size = len(sampler.dataset)
             start = int(GOLDEN * size * (self._node.peers.mesh.worker + 1)) + self._fetched * self.batch_size
-            give_share(sampler, [[start, start + max(size, self.batch_size), 1]], keeps_order=bool(sampler.kept_order))
+            share = deal.in_turn(max(size, self.batch_size), start=start)
+            give_share(sampler, share, keeps_order=bool(sampler.kept_order))
         patches.fetch_anew(self._trainer, is_endless=bool(self.samplers))
 
     def _rank_and_size(self) -> tuple[int, int]:
