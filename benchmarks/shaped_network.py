@@ -5,7 +5,7 @@
 
 Every node is a Linux network namespace with one interface, `eth0`: a TUN device whose other end is held by a small
 program, the switch. It reads whole packets, keeps each for as long as uplink, way and downlink would take, and hands it
-on. It drops a packet that would wait for more than a quarter of a second, as a router does. TCP keeps Linux's own
+on. It drops a packet that would wait too long in a queue, as a router does. TCP keeps Linux's own
 settings. Needs Linux, root, /dev/net/tun and iproute2, but no kernel module for traffic shaping.
 
 Nothing outside the namespaces is changed. They are removed at the end, or by the next run if this one is killed.
@@ -39,8 +39,11 @@ _TUN_F_CSUM, _TUN_F_TSO4 = 0x01, 0x02
 _CLONE_NEWNET = 0x40000000
 _VIRTIO_HEADER_BYTES = 10  # struct virtio_net_hdr: flags, gso_type, hdr_len, gso_size, csum_start, csum_offset
 _FRAMING_BYTES = 38  # of Ethernet: header 14, checksum 4, preamble 8, gap 12
-_QUEUE_SECONDS = 0.25
+_QUEUE_MS = 250.0
 _serials = itertools.count()  # a process may hold several networks
+
+HOME = {"mbit": 20.0, "down_mbit": 100.0, "delay_ms": 25.0, "queue_ms": 100.0}
+"""The settings of a `ShapedNetwork` whose nodes are homes."""
 
 
 class NetworkUnavailable(RuntimeError):
@@ -70,6 +73,9 @@ class ShapedNetwork:
         mbit: Mbit/s of each node's uplink and of its downlink, Ethernet framing included; `None` sets no limit.
         delay_ms: one-way delay between any two nodes.
         loss: the part of all packets that is dropped at random.
+        down_mbit: Mbit/s of each downlink, if that differs from `mbit`.
+        queue_ms: how long a packet may wait for an uplink or a downlink before it is dropped.
+        bystanders: the number of further nodes, which run nothing and answer pings.
 
     Raises:
         NetworkUnavailable: this machine cannot make one; the message says what is missing.
@@ -77,21 +83,37 @@ class ShapedNetwork:
 
     interface = "eth0"
 
-    def __init__(self, workers: int, mbit: float | None = None, delay_ms: float = 0.0, loss: float = 0.0) -> None:
+    def __init__(
+        self,
+        workers: int,
+        mbit: float | None = None,
+        delay_ms: float = 0.0,
+        loss: float = 0.0,
+        down_mbit: float | None = None,
+        queue_ms: float = _QUEUE_MS,
+        bystanders: int = 0,
+    ) -> None:
         if (reason := why_unavailable()) is not None:
             raise NetworkUnavailable(reason)
         serial = next(_serials)
-        self._names = [f"{_PREFIX}-{os.getpid()}-{serial}-{node}" for node in range(workers)]
+        self._names = [f"{_PREFIX}-{os.getpid()}-{serial}-{node}" for node in range(workers + bystanders)]
         self.mbit, self.delay_ms, self.loss = mbit, delay_ms, loss
+        self.down_mbit, self.queue_ms = down_mbit, queue_ms
         self._undo = contextlib.ExitStack()
 
-    def address(self, node: int) -> str:
+    @staticmethod
+    def address(node: int) -> str:
         """The IPv4 address of a node."""
         return f"10.77.0.{node + 1}"
 
     def namespace(self, node: int) -> str:
         """The path by which a process can `enter` a node."""
         return f"/run/netns/{self._names[node]}"
+
+    def sent_bytes(self, node: int) -> int:
+        """The bytes of all IP packets that a node has sent."""
+        path = f"/sys/class/net/{self.interface}/statistics/tx_bytes"
+        return int(subprocess.check_output(["ip", "netns", "exec", self._names[node], "cat", path]))
 
     @staticmethod
     def enter(namespace: str) -> None:
@@ -104,7 +126,8 @@ class ShapedNetwork:
         try:
             _remove_leftovers()
             devices = [self._make_node(node) for node in range(len(self._names))]
-            command = [sys.executable, __file__, *map(str, [self.mbit or 0, self.delay_ms, self.loss, *devices])]
+            settings = self.mbit or 0, self.delay_ms, self.loss, self.down_mbit or 0, self.queue_ms
+            command = [sys.executable, __file__, *map(str, [*settings, *devices])]
             # It ends when its standard input does, also when this process is killed.
             switch = subprocess.Popen(command, pass_fds=devices, stdin=subprocess.PIPE, start_new_session=True)
             assert switch.stdin is not None
@@ -213,9 +236,19 @@ class Switch:
         ([], [(1, b'packet')])
     """
 
-    def __init__(self, nodes: int, mbit: float, delay_ms: float, loss: float = 0.0) -> None:
+    def __init__(
+        self,
+        nodes: int,
+        mbit: float,
+        delay_ms: float,
+        loss: float = 0.0,
+        down_mbit: float = 0.0,
+        queue_ms: float = _QUEUE_MS,
+    ) -> None:
         self._loss, self._random = loss, random.Random(0)
         self._seconds_a_byte, self._delay = 8e-6 / mbit if mbit else 0.0, delay_ms / 1e3
+        self._down_seconds_a_byte = 8e-6 / down_mbit if down_mbit else self._seconds_a_byte
+        self._queue_seconds = queue_ms / 1e3
         self._uplink_free, self._downlink_free = [0.0] * nodes, [0.0] * nodes
         self._queue: list[tuple[float, int, int, int, bytes]] = []
         self._serial = itertools.count()  # packets of the same moment stay in their order
@@ -224,7 +257,8 @@ class Switch:
 
     def enter(self, source: int, destination: int, wire_bytes: int, packet: bytes, now: float) -> None:
         """A node sends a packet."""
-        is_full = max(self._uplink_free[source], self._downlink_free[destination] - self._delay) > now + _QUEUE_SECONDS
+        free = max(self._uplink_free[source], self._downlink_free[destination] - self._delay)
+        is_full = free > now + self._queue_seconds
         if is_full or {source, destination} in self.apart or self._random.random() < self._loss:
             return
         left = max(self._uplink_free[source], now) + wire_bytes * self._seconds_a_byte
@@ -237,7 +271,7 @@ class Switch:
         while self._queue and self._queue[0][0] <= now:
             moment, _, destination, wire_bytes, packet = heapq.heappop(self._queue)
             if wire_bytes:
-                free = self._downlink_free[destination] + wire_bytes * self._seconds_a_byte
+                free = self._downlink_free[destination] + wire_bytes * self._down_seconds_a_byte
                 self._downlink_free[destination] = max(free, moment)
                 if free > moment:  # the downlink is busy: come back when it is over; zero bytes mark that
                     heapq.heappush(self._queue, (free, next(self._serial), destination, 0, packet))
@@ -301,5 +335,5 @@ if __name__ == "__main__":
     gc.disable()  # a pause here would be a pause of the network
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(50))  # a wire does not wait for a processor
-    mbit, delay_ms, loss, *devices = sys.argv[1:]
-    carry([int(device) for device in devices], Switch(len(devices), float(mbit), float(delay_ms), float(loss)))
+    settings, devices = map(float, sys.argv[1:6]), [*map(int, sys.argv[6:])]
+    carry(devices, Switch(len(devices), *settings))

@@ -118,6 +118,14 @@ def test_a_packet_that_would_wait_too_long_is_dropped_and_so_is_a_share_of_all()
     assert 1750 < len(lossy.leave(now=9.0)) < 1850
 
 
+def test_a_home_has_a_short_queue_and_a_downlink_that_carries_two_uplinks() -> None:
+    switch = shaped_network.Switch(3, **shaped_network.HOME)
+    for source in [0, 1] * 10:
+        switch.enter(source, 2, 100_000, b"", now=0.0)  # 40 ms up, 8 ms down
+    assert len(switch.leave(now=0.154)) == 6
+    assert switch.leave(now=9.0) == []
+
+
 def ping_and_send(address: str) -> list[float]:
     """Worker 1 measures a round trip to worker 0 and the transfer of a megabyte."""
     if os.environ["RANK"] == "0":
