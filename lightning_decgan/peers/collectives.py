@@ -16,7 +16,8 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -29,6 +30,7 @@ from lightning_decgan.peers.errors import WorkerLost
 from lightning_decgan.peers.link import Lane
 from lightning_decgan.peers.members import FINISHED
 from lightning_decgan.peers.mesh import ConnectionState, Mesh
+from lightning_decgan.peers.meter import Meter
 from lightning_decgan.peers.world import Participants, World
 
 _EMPTY = torch.empty(0, dtype=torch.uint8)
@@ -109,6 +111,8 @@ class Collectives:
         self._finished: dict[str, _Finished] = {}  # the last call of each series
         self._known_losses: set[int] = set()
         self._missing: Callable[[], set[int]] = set
+        self._meter: Meter | None = None
+        self._metered_bytes = 0
         self._session = mesh.session
         mesh.on("share", self._hear_share)
         mesh.on("result", self._hear_result)
@@ -233,6 +237,21 @@ class Collectives:
 
             reduced = torch.cat([share.body for share in self.gather(what, reduce_part, group).values()])
         return reduced.view(flat.dtype).view(tensor.shape).to(tensor.device, tensor.dtype)
+
+    @contextmanager
+    def metered(self, what: str, total_bytes: int) -> Iterator[None]:
+        """Log the progress of the collectives in the block, which `count_bytes` reports."""
+        self._meter, self._metered_bytes = Meter(what, total_bytes), 0
+        try:
+            yield
+        finally:
+            self._meter = None
+
+    def count_bytes(self, size_bytes: int = 0) -> None:
+        """Add to the progress of a `metered` block, and log it if a line is due."""
+        if self._meter is not None:
+            self._metered_bytes = min(self._metered_bytes + size_bytes, self._meter.total_bytes)
+            self._meter.show(self._metered_bytes)
 
     def check_losses(self) -> None:
         """Record the lost workers, and raise WorkerLost if this run cannot continue without them."""
@@ -393,7 +412,8 @@ class Attempt:
             return self._check_shares(call, {*workers} - arrived.keys())
 
         try:
-            mesh.wait(have_arrived, collectives._missing, f"in {self._what}")
+            show = collectives.count_bytes if collectives._meter else None
+            mesh.wait(have_arrived, collectives._missing, f"in {self._what}", show=show)
         finally:
             collectives._missing = set
         return {worker: arrived[worker] for worker in workers}

@@ -207,6 +207,7 @@ class Members:
         trained: how much training this worker's weights hold. Its row follows this with each tick, but stands still
             while two partitions meet, so that both compare the same two numbers.
         shared_steps: the steps that this worker had trained when it lost contact with the partition that it rejoins.
+        grace_seconds: how long a worker may be silent or disconnected in any case, unless its process has ended.
 
     Example:
         >>> first = Members(Row(name=7, number=0, state=State.ACTIVE, run="a"), timeout=2.0)
@@ -222,7 +223,7 @@ class Members:
 
     def __init__(self, own: Row, timeout: float = 30.0, is_open: bool = False) -> None:
         self.own, self.timeout, self.is_open = own, timeout, is_open
-        self.trained, self.shared_steps = own.trained, 0
+        self.trained, self.shared_steps, self.grace_seconds = own.trained, 0, 0.0
         self.rows: dict[int, Row] = {}  # the rows of all other workers, by name
         self.lost: dict[int, Loss] = {}  # by name, with the most recent loss last
         self._heard: dict[int, float] = {}  # the `_time` at which each worker was last heard from
@@ -412,11 +413,13 @@ class Members:
         evicted = []
         for row in self.living:
             deadline, reason = self._suspects.get(row.name, (float("inf"), ""))
+            if self.silence(row.name) < self.grace_seconds and reason != ENDED:
+                continue
             # Each worker that relays a heartbeat delays it, so distant workers get more time.
             relays = routes[row.name].hops - 1 if row.name in routes else 0
             delay = relays * _ANSWER_TICKS * TICK_SECONDS
             if self._time >= deadline or self.silence(row.name) >= self.timeout + delay:
-                self._record_loss(row, reason or f"{SILENT} for {self.timeout:g} s")
+                self._record_loss(row, reason or f"{SILENT} for {max(self.timeout, self.grace_seconds):g} s")
                 evicted.append(row.name)
         return evicted
 

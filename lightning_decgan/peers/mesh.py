@@ -38,6 +38,7 @@ _T = TypeVar("_T")
 NEWS_SECONDS = 10.0
 """How long a worker waits before it logs what it is waiting for."""
 
+_OPEN_NEWS_SECONDS = 4.0  # the same in an open run, where each machine has a terminal and somebody who watches it
 _MEASURE_SECONDS = 10.0  # interval between two measurements of a fast link
 _PROBE_SECONDS, _MOST_PROBE_BYTES = 0.02, 1 << 22  # limit how much a measurement delays other messages
 _FILLER = np.zeros(_MOST_PROBE_BYTES, np.uint8)  # all probes send a part of it, whatever size is asked for
@@ -192,7 +193,14 @@ class Mesh(Dispatcher):
     # ---- waiting ----
 
     def wait(
-        self, ready: Callable[[], _T], missing: Callable[[], Iterable[int]], purpose: str, patience: float | None = None
+        self,
+        ready: Callable[[], _T],
+        missing: Callable[[], Iterable[int]],
+        purpose: str,
+        patience: float | None = None,
+        *,
+        show: Callable[[], None] | None = None,
+        is_in_background: bool = False,
     ) -> _T:
         """Wait until `ready` returns a true value, and return it. Both functions are called with the lock held.
 
@@ -202,12 +210,15 @@ class Mesh(Dispatcher):
                 evicted if they take too long.
             purpose: the words that complete "waiting for workers [1, 2] ..." in the log and in errors.
             patience: the timeout in seconds; by default the mesh's `patience`.
+            show: logs a transfer's progress, in place of the usual lines. It is called each tick, without the lock.
+            is_in_background: whether the program goes on meanwhile. Such a wait is logged ever more rarely.
 
         Raises:
             TimeoutError: a worker is alive but did not do its part in time.
             GivenUp, WorkerFailed: this worker was evicted, or a worker that it waits for has failed.
         """
-        began = time.perf_counter()
+        began = shown = time.perf_counter()
+        is_watched = self.members.is_open and not is_in_background
         patience = self.patience if patience is None else patience
         with self.changed:
             # `ready` comes before `check`, so that if all workers hit the same error, each raises its own.
@@ -224,7 +235,13 @@ class Mesh(Dispatcher):
                     for worker in waited_for:
                         self.evict(worker, "the others have waited too long for it")
                     began = time.perf_counter()
-                elif seconds > self._warn_after_seconds and waited_for:
+                elif show and time.perf_counter() - shown >= TICK_SECONDS:
+                    shown = time.perf_counter()
+                    self._without_lock(show)
+                elif is_watched and time.perf_counter() - shown >= _OPEN_NEWS_SECONDS and waited_for:
+                    shown = time.perf_counter()
+                    self._warn_of_wait(waited_for, seconds, purpose)
+                elif not (show or is_watched) and seconds > self._warn_after_seconds and waited_for:
                     self._warn_after_seconds = min(2 * self._warn_after_seconds, self.patience)
                     self._warn_of_wait(waited_for, seconds, purpose)
                 else:
@@ -237,9 +254,13 @@ class Mesh(Dispatcher):
         names = ", ".join(
             f"{worker} on {rows[worker].endpoint.host}" if worker in rows else str(worker) for worker in workers
         )
+        line = "worker %d has waited %.0f s for worker %s %s"
+        self._without_lock(lambda: _log.warning(line, self.worker, seconds, names, purpose))
+
+    def _without_lock(self, log: Callable[[], None]) -> None:
         self.changed.release()  # logging may block
         try:
-            _log.warning("worker %d has waited %.0f s for worker %s %s", self.worker, seconds, names, purpose)
+            log()
         finally:
             self.changed.acquire()
 

@@ -127,7 +127,12 @@ class Swaps:
 
         Returns the neighbours whose swap is over. Call `wake` to have `is_hurried` checked again.
         """
-        self._mesh.wait(lambda: is_hurried() or any(map(self._is_over, neighbors)), lambda: neighbors, _PURPOSE)
+        self._mesh.wait(
+            lambda: is_hurried() or any(map(self._is_over, neighbors)),
+            lambda: neighbors,
+            _PURPOSE,
+            is_in_background=True,
+        )
         return [*filter(self._is_over, neighbors)]
 
     def _is_over(self, neighbor: int) -> bool:

@@ -138,7 +138,8 @@ class Switchboard:
                 self._mesh.notify()
             elif isinstance(problem, ConnectionRefusedError | PeerError) and (is_local or has_answered):
                 reason = ENDED if isinstance(problem, PeerError) else self._why_closed(is_local)
-                self._mesh.dispatch(members.evict(row.name, reason))
+                if reason == ENDED or not members.grace_seconds:  # otherwise a tunnel may be back in time
+                    self._mesh.dispatch(members.evict(row.name, reason))
             else:
                 self.note_unreachable(row.name)
 
