@@ -37,7 +37,7 @@ from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange, OwnPaceGo
 from lightning_decgan.gossip.exchange.rounds import uses_fragments
 from lightning_decgan.gossip.model import sameness
 from lightning_decgan.gossip.model.codebooks import correct_means, start_together
-from lightning_decgan.gossip.model.consensus import Consensus
+from lightning_decgan.gossip.model.consensus import Consensus, Lag
 from lightning_decgan.gossip.model.layout import Layout, caches
 from lightning_decgan.gossip.model.lr_scale import LearningRateScale
 from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, whole_model_bytes
@@ -56,12 +56,12 @@ from lightning_decgan.peers.members import State
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.transfer import CopyServer, is_over
 from lightning_decgan.peers.world import LAST, Participants
+from lightning_decgan.temporary import changed
 from lightning_decgan.topology import PowerTopology, merges_well
 
 _log = logging.getLogger("lightning_decgan")
 
 _FRESH_STEPS = 4  # a copy is stale if the run has advanced by more steps before the joining worker's first batch
-_LONG_AVERAGE_SECONDS = 5.0  # an average that would take longer is sent in bfloat16, to halve its bytes
 _LOCKSTEP_BATCHES = 2  # after this many consecutive batches with a collective, workers count as running in lockstep
 _PAUSE_POLL_SECONDS = 0.25  # how often a paused worker checks whether it can continue
 
@@ -246,7 +246,8 @@ class Node:
 
     def average(self) -> None:
         """Give the module the exact mean of all workers; all must call this at the same `progress`."""
-        self.take_average()
+        with changed(self.consensus, is_for_good=True):
+            self.take_average()
         # On a thin line the mean reaches some workers much later. They would not get it from one that has exited.
         self.peers.collectives.gather_values("the end of an average", None)
         self.consensus.apply()
@@ -326,6 +327,7 @@ class Node:
             self.gossiper.exchange.begin_outer_step()
         # An outer step moves the mean when its exchange is applied, and `Auto` may let exchanges finish late.
         self.gossiper.may_be_late |= self.settings.outer is not None or self._may_use_auto
+        self._watch_updates()
         self.gossiper.begin_timing()
 
     def resume(self, state: Mapping[str, Any], common: Mapping[str, Any] | None = None) -> None:
@@ -477,31 +479,41 @@ class Node:
         self.gossiper.step()
         self.gossiper.totals.steps = steps  # no batch was trained
 
+    @property
+    def lag(self) -> Lag:
+        """How many steps this worker has missed since the last mean."""
+        if not self.settings.mode.has_rounds and not self._freshness_watch.counts_in_mean():
+            return Lag.STALE
+        if not self.pacing.has_skipped:
+            return Lag.NONE
+        return Lag.STEADY if self.roster.skips else Lag.PAST
+
     def take_average(self) -> None:
-        """Compute the exact mean of all workers and store it in `consensus`; all workers must call this."""
+        """Compute the mean of all workers and store it in `consensus`; all workers must call this."""
         swaps, has_rounds = self.peers.swaps, self.settings.mode.has_rounds
         if not has_rounds:
             swaps.close()
         self.gossiper.settle()
         mass = self.roster.weight.mass if self._has_weights else 1.0
-        has_skipped = self.pacing.has_skipped
-        self.pacing.has_skipped = False
         if not has_rounds:
             self._freshness_watch.compare(self.steps)
-            if not self._freshness_watch.counts_in_mean():
-                mass, has_skipped = mass * STALE_MASS, True
+        lag, self.pacing.has_skipped = self.lag, False
+        mass *= STALE_MASS if lag is Lag.STALE else 1.0
         self.consensus.gossiped = {*map(id, self._layout.tensors().values())}
-        world = self.peers.world
-        self.consensus.take(self.peers.collectives, mass, has_skipped, self._origin_for_average())
-        correct_means(self._layout.codebooks.values(), self.consensus.means, self.peers.collectives)
+        world, speed = self.peers.world, self.roster.line_speed()
+        bytes_a_second = speed.bytes_a_second if speed and not speed.is_lower_bound else math.inf
+        is_new = self.consensus.take(self.peers.collectives, mass, lag, bytes_a_second, self._references())
+        if is_new:
+            correct_means(self._layout.codebooks.values(), self.consensus.means, self.peers.collectives)
         if world.moment == (LAST, LAST, 0) and (world.is_outside or {*world.workers} - {*world.present()}):
             _log.warning("workers were disconnected during the last mean, so their final weights may differ")
         if not has_rounds:
             swaps.open(has_rounds)
-        if world.is_first:
+        if world.is_first and is_new:
             distances = self.consensus.distances()
             not_gossiped = distances.keys() - {*self.gossiper.vector.names, *self._layout.names_of_codebooks()}
             self.drift.see_average(self.steps, self.consensus.relative_distance or 0.0, distances, not_gossiped)
+        self.consensus.settle()
 
     def follow_members(self) -> None:
         """Record which workers have joined or left; raises `WorkerLost` if the run cannot continue after a loss."""
@@ -558,26 +570,23 @@ class Node:
         if vector is not self.gossiper.vector:
             self.gossiper.finish()  # the next outer step must start from the parameters with these increments applied
             self.gossiper.vector, self.gossiper.exchange = vector, self._make_exchange(vector)
+            self.consensus.gossiped = {*map(id, vector.tensors)}
 
     @property
     def _may_use_auto(self) -> bool:
         """Whether the compression is `Auto`, or may still be switched to it."""
         return isinstance(self._compression, Auto) or self._bandwidth_check is not None
 
-    def _origin_for_average(self) -> dict[str, Tensor] | None:
-        """Return the common initial weights if the average should send only differences from them, else None.
+    def _watch_updates(self) -> None:
+        self.consensus.gossiped = {*map(id, self.gossiper.vector.tensors)}
+        self.consensus.watch()
 
-        That is the case if any worker's link is too slow, and all have the same initial weights. This is a collective.
-        """
-        if not self._may_use_auto or self.peers.mesh.place.file is not None:
+    def _references(self) -> dict[str, dict[str, Tensor]] | None:
+        """Return the weights that the others may know too, or None if the compression asks for an exact mean."""
+        if not isinstance(self._compression, Auto):
             return None
-        seconds = self.roster.average_seconds(self.gossiper.vector.size_bytes)
-        is_slow = isinstance(self._compression, Auto) and _LONG_AVERAGE_SECONDS < seconds < math.inf
-        report = [is_slow, self._origin.digest()]
-        reports = self.peers.collectives.gather_values("a comparison of lines", report).values()
-        is_any_slow = any(slow for slow, _ in reports)
-        have_same_origin = len({digest for _, digest in reports}) == 1
-        return self._origin.tensors if is_any_slow and have_same_origin else None
+        self.gossiper.wait()  # an exchange in flight moves the point
+        return {"origin": self._origin.tensors, "point": self.gossiper.exchange.only_point()}
 
     def _switch_to_auto_if_needed(self) -> None:
         """Switch to `Auto` if exact messages take longer than a step on any worker's link."""
@@ -691,6 +700,7 @@ class Node:
                 f" others have trained as much or more. It takes their weights of step {self.clock.furthest.steps}"
             )
             self.events.add("dropped", step_before, None, detail)
+        self._watch_updates()
         self.roster.is_new = True
         self._publish_status()
         others = len(mesh.view.workers) - 1

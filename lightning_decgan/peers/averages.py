@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -17,9 +17,10 @@ from torch import Tensor
 from lightning_decgan.peers.collectives import Attempt, Collectives, Share
 
 _PIECE_ELEMENTS = 65_536  # elements that are averaged at a time, so that they stay in the CPU core's cache
-_SENT_ELEMENTS = 1 << 22  # most elements in one collective, because the parts in transit take memory
 _LEAST_PASSED_BYTES, _MOST_PIECES = 1 << 17, 256  # limits on the pieces in which `_spread` sends the weights
 _FIRST_FREE_PHASE = 2  # `Collectives` uses the phases 0 and 1 of a call itself
+MOST_PIECE_BYTES = 1 << 24
+"""The most bytes in one collective of a mean, because the parts in transit take memory."""
 WORTH_ASKING_BYTES = 1 << 20
 """Below this size, sending the weights costs less than asking which workers already have them."""
 
@@ -46,6 +47,7 @@ def average(
     counted: int,
     is_trained: Callable[[Tensor], bool] = lambda tensor: tensor.requires_grad,
     weight: float = 1.0,
+    piece_bytes: int = MOST_PIECE_BYTES,
 ) -> Average:
     """Return the mean of every tensor, and the workers' distance from it. Each worker averages one shard.
 
@@ -58,6 +60,7 @@ def average(
         counted: how many tensors, from the start of the list, count towards the distance and the norm.
         is_trained: returns whether a tensor is trained. Other tensors, such as masks, need not be finite.
         weight: this worker's weight in the mean.
+        piece_bytes: the most bytes in one collective.
     """
     own, means = list(tensors), list(tensors)
     distance_squared = norm_squared = 0.0
@@ -70,7 +73,8 @@ def average(
         counted_elements = sum(tensors[index].numel() for index in indices if index < counted)
         what = f"the average of {len(flat)} {str(dtype).removeprefix('torch.')}"
         mean, worker = torch.empty_like(flat), collectives.mesh.worker
-        for piece, target in zip(flat.split(_SENT_ELEMENTS), mean.split(_SENT_ELEMENTS), strict=True):
+        length = piece_bytes // dtype.itemsize
+        for piece, target in zip(flat.split(length), mean.split(length), strict=True):
             average_shard = partial(_average_part, worker, piece, counted_elements, weight if is_finite else None)
             shares = collectives.gather(what, average_shard)
             if collectives.is_alone:  # the one shard is the whole piece, and `gather` repeats it for every rank
@@ -79,43 +83,12 @@ def average(
             distance_squared += sum(distance for distance, _ in squares)
             norm_squared += sum(norm for _, norm in squares)
             torch.cat([share.body for share in shares.values()], out=target.view(torch.uint8))
+            collectives.count_bytes(piece.nbytes)
         sizes = [tensors[index].numel() for index in indices]
         for index, flat_copy, flat_mean in zip(indices, flat.split(sizes), mean.split(sizes), strict=True):
             own[index] = flat_copy.view_as(tensors[index])
             means[index] = flat_mean.view_as(tensors[index])
     return Average(own, means, distance_squared**0.5, norm_squared**0.5)
-
-
-def average_of_changes(
-    collectives: Collectives,
-    tensors: Sequence[Tensor],
-    starts: Sequence[Tensor | None],
-    counted: int,
-    is_trained: Callable[[Tensor], bool],
-    weight: float,
-) -> Average:
-    """Average as `average` does, but send float32 tensors as bfloat16 differences from their `starts`.
-
-    A tensor whose start is None is sent as it is. All workers must have the same starts, in CPU memory.
-    """
-    usable_starts = {
-        index: start
-        for index, start in enumerate(starts)
-        if start is not None and tensors[index].dtype == torch.float32
-    }
-    if not usable_starts:
-        return average(collectives, tensors, counted, is_trained, weight)
-    copies = {index: tensors[index].detach().to("cpu", copy=True) for index in usable_starts}
-    sent = list(tensors)
-    for index, start in usable_starts.items():
-        sent[index] = (copies[index] - start).bfloat16()
-    # A difference counts as trained if the tensor that it was made from is.
-    trained_ids = {id(tensor) for tensor, original in zip(sent, tensors, strict=True) if is_trained(original)}
-    own, means, distance, _ = average(collectives, sent, counted, lambda tensor: id(tensor) in trained_ids, weight)
-    for index, start in usable_starts.items():
-        own[index] = copies[index]
-        means[index] = means[index].float().add_(start)
-    return Average(own, means, distance, sum(map(squared_norm, means[:counted])) ** 0.5)
 
 
 def _average_part(worker: int, flat: Tensor, counted: int, weight: float | None, attempt: Attempt) -> Share:
@@ -157,7 +130,10 @@ def copy_from_first(collectives: Collectives, tensors: Sequence[Tensor]) -> None
     worker = collectives.mesh.worker
 
     def take_copy(attempt: Attempt) -> Share:  # the first worker may change during the transfer
-        joined = _spread(attempt, worker, _join(differing))
+        joined = _join(differing)
+        with collectives.metered("copying the first worker's weights to all", len(joined)):
+            for size_bytes in _spread(attempt, worker, joined):
+                collectives.count_bytes(size_bytes)
         for tensor, value in zip(differing, joined.split([tensor.nbytes for tensor in differing]), strict=True):
             if worker != attempt.workers[0]:
                 tensor.copy_(value.clone().view(tensor.dtype).view(tensor.shape))
@@ -167,8 +143,11 @@ def copy_from_first(collectives: Collectives, tensors: Sequence[Tensor]) -> None
         collectives.gather("a copy of the first worker's weights", take_copy)
 
 
-def _spread(attempt: Attempt, worker: int, joined: Tensor) -> Tensor:
-    """Overwrite `joined` with the first worker's bytes. Each worker forwards every piece to the next as it arrives."""
+def _spread(attempt: Attempt, worker: int, joined: Tensor) -> Iterator[int]:
+    """Overwrite `joined` with the first worker's bytes, and yield the size of each piece that has been passed.
+
+    Each worker forwards every piece to the next as it arrives. The second confirms them to the first, but for the last.
+    """
     rank = attempt.workers.index(worker)
     next_workers = attempt.workers[rank + 1 : rank + 2]  # one worker, or none after the last
     pieces = joined.tensor_split(min(len(joined) // _LEAST_PASSED_BYTES + 1, _MOST_PIECES))
@@ -177,7 +156,14 @@ def _spread(attempt: Attempt, worker: int, joined: Tensor) -> Tensor:
             previous = attempt.workers[rank - 1]
             piece.copy_(attempt.receive([previous], phase)[previous].body)
         attempt.send(dict.fromkeys(next_workers, Share(body=piece)), phase)
-    return joined
+        if rank == 1 and piece is not pieces[-1]:
+            attempt.send({attempt.workers[0]: Share()}, phase)
+        if rank > 0:
+            yield len(piece)
+    if rank == 0 and next_workers:
+        for phase, piece in enumerate(pieces[:-1], start=_FIRST_FREE_PHASE):
+            attempt.receive(next_workers, phase)
+            yield len(piece)
 
 
 def squared_norm(flat: Tensor) -> float:

@@ -81,8 +81,7 @@ def _collectives(peers):
     elif worker == 1:
         dist.recv(value, 0, tag=7)
         found["received"] = value.item()
-    averages._SENT_ELEMENTS = 1500 * 7  # several pieces
-    average = averages.average(peers.collectives, _numbers(worker), counted=2)
+    average = averages.average(peers.collectives, _numbers(worker), counted=2, piece_bytes=42_000)  # several pieces
     found["means"] = [mean.tolist() for mean in average.means]
     found["distance"], found["norm"] = average.distance, average.norm
     dist.destroy_process_group()

@@ -11,7 +11,7 @@ import torch
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock
 from lightning_decgan.gossip.run.entry import Age, _sources, make_copy, take_copy
-from lightning_decgan.peers.averages import average_of_changes, copy_from_first, digest
+from lightning_decgan.peers.averages import copy_from_first
 from lightning_decgan.peers.link import NOTHING
 from lightning_decgan.peers.members import Endpoint, Row, State
 from lightning_decgan.peers.mesh import Mesh
@@ -161,20 +161,3 @@ def start_from_first(peers, is_equal):
 @pytest.mark.parametrize(("is_equal", "sent"), [(True, [0, 0, 0, 0]), (False, [20, 20, 20, 0])])
 def test_the_first_of_workers_that_begin_together_sends_its_weights_once_at_most(is_equal, sent):
     assert run(4, start_from_first, is_equal) == {worker: (True, sent[worker]) for worker in range(4)}
-
-
-def average_changes(peers):
-    start = weights_of(9).bfloat16()
-    owns = [start + 0.01 * weights_of(worker) for worker in range(4)]
-    sent, own = count_sent_bytes(peers.mesh), owns[peers.mesh.worker]
-    found = average_of_changes(peers.collectives, [own, torch.ones(2)], [start, None], 1, lambda _: True, 1.0)
-    exact = torch.stack(owns).double().mean(0)
-    error = float((found.means[0] - exact).norm() / (own - start).norm())
-    return torch.equal(found.own[0], own), digest(found.means[0]), error, found.distance, round(sum(sent) / 1e5)
-
-
-def test_an_average_of_changes_takes_half_the_bytes_and_is_the_same_everywhere():
-    is_own, digests, errors, distances, sent = zip(*run(4, average_changes).values(), strict=True)
-    assert (all(is_own), len({*digests}), sent) == (True, 1, (15,) * 4)
-    assert max(errors) < 0.002
-    assert distances == pytest.approx([0.01 * (0.75 * 500_000) ** 0.5] * 4, rel=0.01)

@@ -21,7 +21,7 @@ def test_the_refusal_has_the_sum() -> None:
 
 
 def test_the_last_mean_is_let_go_before_the_next_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As at the end of `fit`, which follows a validation."""
+    """As after a hook at the end of `fit` that changes the model."""
     model, collectives = torch.nn.Linear(3, 2), meeting.alone().collectives
     mean = consensus.Consensus(lambda: [model])
     mean.take(collectives)
@@ -29,5 +29,6 @@ def test_the_last_mean_is_let_go_before_the_next_is_taken(monkeypatch: pytest.Mo
     average = averages.average
     for module in (consensus, averages):
         monkeypatch.setattr(module, "average", lambda *args, **kwargs: held.append(last()) or average(*args, **kwargs))
+    model.bias.data += 1
     mean.take(collectives)
-    assert held == [None, None]
+    assert held == [None]

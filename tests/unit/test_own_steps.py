@@ -59,10 +59,11 @@ def test_a_worker_without_samples_comes_to_a_meeting_whoever_calls_it(steps):
 def test_a_worker_validates_although_the_others_have_evicted_it_and_met_without_it(steps, site, monkeypatch):
     loader, batches = DataLoader(range(60), 4, sampler=DistributedSampler(range(60), 3, 2)), [5]
     monkeypatch.setattr(own_pace.patches, "loaders_and_batches", lambda loop: ([loader], batches))
-    monkeypatch.setattr(own_pace.means, "is_taken", lambda votes: False)
+    vote = own_pace.means.Vote(is_cheap=False, is_needed=False)
+    steps._evaluations.means.vote = lambda: vote
     steps._run.stage, steps._run.sites.own.workers = Stage.TRAINING, site
     steps._evaluations.has_collectives, steps._node.roster.pace_of = False, lambda worker: 1.0
-    steps._node.peers.collectives.gather_values = lambda *_: {0: [None, False, 1.0, [4]], 1: [None, False, 0.5, [4]]}
+    steps._node.peers.collectives.gather_values = lambda *_: {0: [vote, False, 1.0, [4]], 1: [vote, False, 0.5, [4]]}
     seen = []
     OwnSteps._run_validation(steps, lambda: seen.extend(loader))
     assert len(seen) == (5 if site == [2] else 6)

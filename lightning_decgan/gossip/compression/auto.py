@@ -171,6 +171,11 @@ class AutoCodec(Codec):
         """The blocks that the next message carries."""
         return Span(self._first, self.size.blocks)
 
+    def point(self) -> dict[int, Tensor]:
+        """Return a flat view of the public point for each tensor of the vector, by its index."""
+        pieces = () if self._public is None else self.blocks.pieces(Span(0, self.blocks.count), self._public)
+        return {index: values[elements] for index, elements, values in pieces}
+
     def follow(self, line: Line, blocks: float = math.inf, links: float = 1) -> None:
         """Request a message size that suits `line`, of at most `blocks` blocks; `max_mbit` is divided among `links`."""
         line = line._replace(bytes_a_second=min(line.bytes_a_second, self._most_bytes_a_second / links))

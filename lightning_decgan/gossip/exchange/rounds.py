@@ -363,6 +363,12 @@ class Exchange:
         links = list(self._links.values())  # a copy, because the gossip thread may add a link meanwhile
         return max((link.auto.allowed_delay for link in links if link.auto is not None), default=0)
 
+    def only_point(self) -> dict[str, Tensor]:
+        """Return the public point of this worker's only link as flat views by name; nothing if it has other links."""
+        codecs = [link.auto for link in self._links.values()]
+        point = codecs[0].point() if len(codecs) == 1 and codecs[0] else {}
+        return {self._vector.names[index]: values for index, values in point.items()}
+
     def _link(self, neighbor: int, round: int = 0) -> Link:
         """Return the link to a neighbour, creating it on first use."""
         if neighbor not in self._links:

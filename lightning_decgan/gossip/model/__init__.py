@@ -6,7 +6,7 @@ device.py, staging.py, memory.py   timing, copies and memory on a GPU
 optimizers.py, lr_scale.py         the optimizers that step, and the factor on their learning rates
 optimizer_state.py                 loads an optimizer's state from another kind of machine
 sameness.py, origin.py, edits.py   all workers begin with the same weights, and get the changes that hooks make
-consensus.py                       the exact average of all workers
+consensus.py, short_mean.py        the average of all workers; how a slow line carries it
 rounding.py                        rounds tensors for a transfer that happens once
 border.py                          the list of what may leave a site
 declarations.py, names.py          what the user declares shared or each worker's own; the paths that name it

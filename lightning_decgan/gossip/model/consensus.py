@@ -2,33 +2,70 @@
 
 from __future__ import annotations
 
+import enum
 import itertools
+import logging
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
+from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from lightning_decgan.peers.averages import (
-    WORTH_ASKING_BYTES,
-    average,
-    average_of_changes,
-    copy_from_first,
-    squared_norm,
-)
+from lightning_decgan.gossip.model.short_mean import References, ShortMean, Weights
+from lightning_decgan.peers.averages import MOST_PIECE_BYTES, WORTH_ASKING_BYTES, average, copy_from_first, squared_norm
 from lightning_decgan.peers.collectives import Collectives
+from lightning_decgan.temporary import changed
+
+_log = logging.getLogger("lightning_decgan")
 
 _STRIDE = 7  # a tensor's distance from its mean is estimated from every 7th element
+_LONG_SECONDS = 2.5  # a line is slow if the exact numbers of one worker take longer than this
+_PIECE_SECONDS, _LEAST_PIECE_BYTES = 1.5, 1 << 16  # the size of one collective on such a line
+_GRACE_SECONDS = 60.0  # the longest break of such a line that a mean survives
+
+
+class Lag(enum.IntEnum):
+    """How many updates a worker's tensors that do not gossip, such as a moving average, have missed."""
+
+    NONE = 0
+    #: It has skipped steps since the last mean, but trains every step now.
+    PAST = 1
+    #: It skips steps all the time.
+    STEADY = 2
+    STALE = 3
+
+
+class _Report(NamedTuple):
+    """What a worker tells the others before a mean.
+
+    Attributes:
+        summaries: the shape, dtype and checksum of each untrained tensor that it may send.
+        updated: those of `Consensus.updated` that it may send.
+        last_mean: a checksum of its last mean, or None if its model has changed since then.
+    """
+
+    summaries: dict[str, list[Any]]
+    mass: float = 1.0
+    lag: int = Lag.NONE
+    updated: Collection[str] = ()
+    last_mean: int | None = None
+    bytes_a_second: float = math.inf
+    may_round: bool = False
 
 
 class Consensus:
     """The average of the workers' parameters and floating-point buffers.
 
-    Integer buffers are not averaged, and neither are buffers whose shapes differ between workers.
+    Integer buffers are not averaged, and neither are buffers whose shapes differ between workers. A parameter that
+    does not gossip, such as a moving average, comes from the workers that have updated it with the least `Lag`, and the
+    others keep that result. So does a buffer, except that workers count without having updated it, unless only the
+    first has.
 
     Args:
         modules: returns the model, followed by the moving averages of it that callbacks swap in.
@@ -40,6 +77,8 @@ class Consensus:
         trained: the ids of the parameters that were not frozen when training began.
         gossiped: the ids of the tensors that workers exchange between their steps.
         is_applied: whether the model holds the average now.
+        is_for_good: whether the worker has no more use for its own weights, as the training ends. On a slow line the
+            average then replaces them in `settle`, which saves a copy of the model.
     """
 
     def __init__(
@@ -50,6 +89,8 @@ class Consensus:
         self.relative_distance: float | None = None
         self.trained: set[int] = set()
         self.gossiped: set[int] = set()
+        self.is_for_good = False
+        self._checksums: dict[str, int] = {}  # of the tensors that do not gossip, at the last `watch`
         self.forget()
 
     def forget(self) -> None:
@@ -59,61 +100,136 @@ class Consensus:
         self._live: dict[str, Tensor] = {}  # the other tensors of the model
         self._own: list[Tensor] = []  # this worker's values of them, from when the average was taken
         self._means: list[Tensor] = []
+        self._replaces_own = False  # whether `settle` has yet to do so
 
+    def watch(self) -> None:
+        """Start anew to look for `updated` tensors."""
+        self._checksums = {name: sum_of_bits(tensor) for name, tensor in self._not_gossiped().items()}
+
+    def updated(self) -> dict[str, Tensor]:
+        """Return the tensors that do not gossip, and have changed on this worker since the last mean or `watch`."""
+        tensors = self._not_gossiped().items()
+        return {name: tensor for name, tensor in tensors if sum_of_bits(tensor) != self._checksums.get(name)}
+
+    def _not_gossiped(self) -> dict[str, Tensor]:
+        return {
+            name: each for name, each in self._tensors().items() if id(each) not in self.gossiped and not is_lazy(each)
+        }
+
+    # In inference mode the averages could not be written to outside of Lightning's evaluation.
+    @torch.inference_mode(False)
+    @torch.no_grad()
     def take(
         self,
         collectives: Collectives,
         mass: float = 1.0,
-        has_skipped: bool = False,
-        origin: Mapping[str, Tensor] | None = None,
-    ) -> None:
-        """Compute the average without applying it; all workers must call this.
+        lag: Lag = Lag.NONE,
+        bytes_a_second: float = math.inf,
+        references: References | None = None,
+    ) -> bool:
+        """Compute the average without applying it. All workers must call this, and then `settle`.
 
         Args:
             collectives: the collective operations among all workers.
             mass: this worker's weight in the average.
-            has_skipped: whether this worker has skipped steps. Tensors that do not gossip, such as a moving average,
-                are averaged over the workers that have not skipped, and a worker that has skipped adopts the result.
-            origin: weights that all workers have, by name. Parameters in float32 then travel as their differences from
-                these, in bfloat16: half the bytes, and an error of 0.2 % of how far they have moved.
+            lag: how many steps this worker has missed.
+            bytes_a_second: the bandwidth of its line.
+            references: allows a rounded mean if any worker's line is slow; see `short_mean.py`.
+
+        Returns:
+            Whether the average is new. If no worker's model has changed since the last one, that is kept.
         """
-        self.forget()  # free the last average first, or two more copies of the model would be in memory
         tensors = self._tensors()
-        # In inference mode the averages could not be written to outside of Lightning's evaluation.
-        with torch.inference_mode(False), torch.no_grad():
-            left_out, have_equal_weight = self._compare(tensors, collectives, mass == 1.0 and not has_skipped)
-            live = {name: tensor for name, tensor in tensors.items() if name not in left_out}
-            # Averaging different pruning masks would prune less, and the vectors of a spectral norm may have either
-            # sign. So these tensors are copied from the first worker.
-            from_first = {
-                name: _copy(tensor) for name, tensor in live.items() if _is_mask_or_spectral_vector(name, tensors)
-            }
-            if from_first:
-                copy_from_first(collectives, [*from_first.values()])
+        own_report = _Report({}, mass, lag, bytes_a_second=bytes_a_second, may_round=references is not None)
+        left_out, reports = self._compare(tensors, collectives, own_report)
+        last_means = {report.last_mean for report in reports.values()}
+        if len(last_means) == 1 and None not in last_means and self._left_out is not None:
+            return False
+        self.forget()  # free the last average first, or two more copies of the model would be in memory
+        live = {name: tensor for name, tensor in tensors.items() if name not in left_out}
+        weights = {name: self._weigh(name, tensor, reports) for name, tensor in live.items()}
+        # Averaging different pruning masks would prune less, and the vectors of a spectral norm may have either sign.
+        # So these tensors are copied from the first worker.
+        from_first = {name: _copy(each) for name, each in live.items() if _is_mask_or_spectral_vector(name, tensors)}
+        if from_first:
+            copy_from_first(collectives, [*from_first.values()])
+        may_round = all(report.may_round for report in reports.values())
+        slowest = min(report.bytes_a_second for report in reports.values())
+        own, means = self._average(collectives, live, weights, slowest, references if may_round else None)
+        means |= from_first
+        self._replaces_own = self.is_for_good and len(own) < len(live)
+        for name, tensor in live.items():
+            if weights[name].get(collectives.mesh.worker) == 0:
+                tensor.copy_(means[name])
+                own.pop(name, None)
+            if name not in own:
+                own[name] = tensor.detach() if self._replaces_own else _copy(tensor)
+        self._left_out, self._live = left_out, live
+        self._own, self._means = [own[name] for name in live], [means[name] for name in live]
+        return True
 
-            # These tensors are weighted by the workers' masses. The parameters are the first among them.
-            by_mass = [name for name, tensor in live.items() if have_equal_weight or id(tensor) in self.gossiped]
-            parameter_count = sum(isinstance(live[name], Parameter) for name in by_mass)
-            origin = origin or {}
-            starts = [origin.get(name) if index < parameter_count else None for index, name in enumerate(by_mass)]
-            main = average_of_changes(
-                collectives, [live[name] for name in by_mass], starts, parameter_count, self._is_trained, mass
-            )
+    def settle(self) -> None:
+        """Finish an average, after the caller has compared it with this worker's values or corrected it."""
+        if self._replaces_own:
+            self._own, self._replaces_own = self._means, False
+            self._fill(self._means)
+        self.watch()
 
-            # The other tensors are averaged over the workers that have not skipped.
-            rest = [name for name in live if name not in {*by_mass}]
-            others = average(collectives, [live[name] for name in rest], 0, weight=0.0 if has_skipped else 1.0)
-            if has_skipped:
-                for name, own, mean in zip(rest, others.own, others.means, strict=True):
-                    own.copy_(from_first.get(name, mean))
-                    live[name].copy_(own)
-        self.distance = main.distance
-        self.relative_distance = main.distance / main.norm if main.norm else 0.0
-        self._left_out = left_out
-        self._live = {name: live[name] for name in (*by_mass, *rest)}
-        self._own = main.own + others.own
-        means = main.means + others.means
-        self._means = [from_first.get(name, mean) for name, mean in zip(self._live, means, strict=True)]
+    def _weigh(self, name: str, tensor: Tensor, reports: Mapping[int, _Report]) -> Weights:
+        """Return each worker's weight in the mean of one tensor."""
+        if id(tensor) in self.gossiped:
+            return {worker: report.mass for worker, report in reports.items()}
+        updating = [worker for worker, report in reports.items() if name in report.updated]
+        if not updating or not (isinstance(tensor, Parameter) or updating == [min(reports)]):
+            updating = [*reports]
+        least_lag = min(reports[worker].lag for worker in updating)
+        return {worker: float(worker in updating and report.lag == least_lag) for worker, report in reports.items()}
+
+    def _average(
+        self,
+        collectives: Collectives,
+        live: dict[str, Tensor],
+        weights: Mapping[str, Weights],
+        bytes_a_second: float,
+        references: References | None,
+    ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Return copies of the tensors whose mean is exact, and the means of all. Set the distances."""
+        exact_bytes = sum(tensor.nbytes for tensor in live.values())
+        is_slow = exact_bytes > _LONG_SECONDS * bytes_a_second and not collectives.is_alone
+        piece_bytes = MOST_PIECE_BYTES
+        if is_slow:
+            piece_bytes = int(min(max(_PIECE_SECONDS * bytes_a_second, _LEAST_PIECE_BYTES), MOST_PIECE_BYTES))
+        short = ShortMean(collectives, live, weights, {name for name in live if id(live[name]) in self.gossiped})
+        own, means = dict[str, Tensor](), short.means
+        with changed(collectives.mesh.members, grace_seconds=_GRACE_SECONDS if is_slow else 0.0):
+            if is_slow and references is not None:
+                short.plan(references)
+            total_bytes = exact_bytes - sum(mean.nbytes for mean in means.values()) + short.size_bytes
+            what = "averaging the models of all workers"
+            is_long = is_slow and total_bytes > _LONG_SECONDS * bytes_a_second
+            if is_long:
+                _log.warning("%s: %.1f MB, about %.0f s", what, total_bytes / 1e6, total_bytes / bytes_a_second)
+            with collectives.metered(what, total_bytes):
+                short.send(piece_bytes)
+                distance = short.distance
+                norm = math.sqrt(sum(squared_norm(means[name]) for name in means if id(live[name]) in self.gossiped))
+                while rest := [name for name in live if name not in means]:  # tensors of the same weights go together
+                    its_weights = weights[rest[0]]
+                    names = [name for name in rest if weights[name] == its_weights]
+                    counted = (
+                        sum(isinstance(live[name], Parameter) for name in names) if all(its_weights.values()) else 0
+                    )
+                    weight = its_weights.get(collectives.mesh.worker, 1.0)
+                    tensors = [live[name] for name in names]
+                    exact = average(collectives, tensors, counted, self._is_trained, weight, piece_bytes)
+                    own.update(zip(names, exact.own, strict=True))
+                    means.update(zip(names, exact.means, strict=True))
+                    distance, norm = math.hypot(distance, exact.distance), math.hypot(norm, exact.norm)
+            if is_long:
+                collectives.gather_values("the end of a mean", None)  # the last piece may still be on its way to some
+                _log.warning("%s: done", what)
+        self.distance, self.relative_distance = distance, distance / norm if norm else 0.0
+        return own, means
 
     @property
     def means(self) -> dict[Tensor, Tensor]:
@@ -121,25 +237,30 @@ class Consensus:
         return dict(zip(self._live.values(), self._means, strict=True))
 
     def _compare(
-        self, tensors: dict[str, Tensor], collectives: Collectives, is_even: bool
-    ) -> tuple[dict[str, int], bool]:
-        """Return the checksums of the tensors to leave out of the average, and whether all workers have equal weight.
+        self, tensors: dict[str, Tensor], collectives: Collectives, report: _Report
+    ) -> tuple[dict[str, int], dict[int, _Report]]:
+        """Return the checksums of the tensors to leave out of the average, and all workers' reports.
 
         A large frozen network that is the same on all workers need not be sent. A buffer whose shape differs between
-        workers cannot be averaged. `is_even` says whether this worker has the full mass and has skipped no step.
+        workers cannot be averaged. This worker's `report` is completed here.
         """
         kept = self._kept_buffers(*self._modules())
         untrained = {name: each for name, each in tensors.items() if id(each) in kept or not self._is_trained(each)}
         own_summaries: dict[str, list[Any]] = {
             name: [[*tensor.shape], str(tensor.dtype), sum_of_bits(tensor)] for name, tensor in untrained.items()
         }
-        has_only_parameters = all(isinstance(tensor, Parameter) for tensor in tensors.values())
-        if not collectives.is_by_moment and has_only_parameters and not untrained:
-            return {}, True
+        is_plain = all(isinstance(each, Parameter) and id(each) in self.gossiped for each in tensors.values())
+        is_small = sum(tensor.nbytes for tensor in tensors.values()) <= WORTH_ASKING_BYTES
+        if not collectives.is_by_moment and is_plain and is_small and not untrained:
+            return {}, {collectives.mesh.worker: _Report({})}
         # All workers leave out a buffer that one of them does not list.
         listed = {name: summary for name, summary in own_summaries.items() if id(tensors[name]) not in kept}
-        reports = collectives.gather_values("a comparison of buffers", [listed, is_even]).values()
-        summaries_by_worker, is_even_by_worker = zip(*reports, strict=True)
+        updated = [name for name, tensor in self.updated().items() if id(tensor) not in kept]
+        last_mean = sum(map(sum_of_bits, self._means)) if not self.is_applied and self.is_recent() else None
+        report = report._replace(summaries=listed, updated=updated, last_mean=last_mean)
+        gathered = collectives.gather_values("a comparison of buffers", report)
+        reports = {worker: _Report(*values) for worker, values in gathered.items()}
+        summaries_by_worker = [each.summaries for each in reports.values()]
         common = (tensor for name, tensor in untrained.items() if all(name in each for each in summaries_by_worker))
         is_large = sum(tensor.nbytes for tensor in common) > WORTH_ASKING_BYTES
         left_out = {}
@@ -152,13 +273,13 @@ class Consensus:
             has_other_shapes = any(not summary or summary[:2] != [shape, dtype] for summary in summaries)
             if is_not_worth_sending or (is_buffer and has_other_shapes):
                 left_out[name] = checksum
-        return left_out, all(is_even_by_worker)
+        return left_out, reports
 
     def distances(self) -> dict[str, float]:
         """Return how far each weight matrix was from its mean, relative to the larger of the two norms."""
         distances = {}
         for name, whole_own, whole_mean in zip(self._live, self._own, self._means, strict=True):
-            own, mean = whole_own.reshape(-1)[::_STRIDE], whole_mean.reshape(-1)[::_STRIDE]
+            own, mean = whole_own.reshape(-1)[::_STRIDE].cpu(), whole_mean.reshape(-1)[::_STRIDE]
             if whole_own.ndim > 1 and len(own) > 1 and (squared_distance := squared_norm(own - mean)) > 0:
                 distances[name] = (squared_distance / max(squared_norm(own), squared_norm(mean))) ** 0.5
         return distances
@@ -308,7 +429,8 @@ def _bits(tensor: Tensor) -> Tensor:
 
 def sum_of_bits(tensor: Tensor) -> int:
     """Return a checksum of a tensor's bits, which is the same on every machine and device."""
-    return int(_bits(tensor).sum())
+    bits = _bits(tensor)
+    return int(bits.numpy().sum(dtype=np.int64) if bits.is_cpu else bits.sum())  # torch would first copy all to int64
 
 
 def _are_same(live: Tensor, kept: Tensor) -> bool:

@@ -24,6 +24,7 @@ from lightning_decgan.gossip.run.pace import (
 from lightning_decgan.gossip.run.sites import Site
 from lightning_decgan.peers.members import FAILED, FINISHED, View, seating
 from lightning_decgan.peers.mesh import Mesh
+from lightning_decgan.peers.speed import Speed
 from lightning_decgan.peers.status import Status
 
 _log = logging.getLogger("lightning_decgan")
@@ -275,14 +276,15 @@ class Roster:
         index_among_slow = sorted(slow).index(me)
         return fastest[index_among_slow % len(fastest)]
 
-    def average_seconds(self, model_bytes: int) -> float:
-        """Estimate how long an exact average takes from the link to the next worker; infinite until it is measured."""
+    def line_speed(self) -> Speed | None:
+        """Return the speed of the link from the next worker, or None until it is measured."""
         ring = sorted(self._mesh.view.workers, key=lambda worker: (worker <= self._mesh.worker, worker))
         next_worker = next((worker for worker in ring if worker != self._mesh.worker), None)
-        if next_worker is None:
-            return 0.0
-        speed = self._mesh.measure(next_worker)
-        if speed is None:
+        return Speed(math.inf, 0.0) if next_worker is None else self._mesh.measure(next_worker)
+
+    def average_seconds(self, model_bytes: int) -> float:
+        """Estimate how long an exact average takes; infinite until the line is measured."""
+        if (speed := self.line_speed()) is None:
             return math.inf
         # An all-reduce sends about twice the model's size.
         return 2 * model_bytes / speed.bytes_a_second + _AVERAGE_LATENCIES * speed.latency_seconds

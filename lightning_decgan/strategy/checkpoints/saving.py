@@ -155,10 +155,17 @@ class Checkpoints:
         is_recent = not node or node.consensus.is_recent()
         is_evaluating = bool(node and node.consensus.is_applied)
         skips = bool(node and (node.roster.skips or node.freshness.is_stale))
-        # The user's next line may read the file on the first worker, so that worker must write it.
-        vote = self._evaluations.means.vote(is_needed=is_users_call and skips and world.is_first)
+        vote = self._evaluations.means.vote()
         name = os.path.basename(path)
-        offer = ["" if self._is_private else name, uuid.uuid4().hex[:16], run.worker, skips, is_recent, vote]
+        offer = [
+            "" if self._is_private else name,
+            uuid.uuid4().hex[:16],
+            run.worker,
+            skips,
+            is_recent,
+            vote,
+            is_users_call,
+        ]
         try:
             offers = run.gather_values(offer, "save_checkpoint")
         except WorkerLost:
@@ -168,16 +175,17 @@ class Checkpoints:
             world.participants = Participants.ECHO
             world.refresh()  # if the first worker is gone, the next one writes
             return None
-        names, tokens, workers, do_skip, are_recent, votes = zip(*offers, strict=True)
+        names, tokens, workers, do_skip, are_recent, votes, are_users_calls = zip(*offers, strict=True)
         if all(names):  # otherwise there are sites
             name = names[0]
         if node and not all(are_recent):  # the model may have changed on only one worker
             node.consensus.restore()
             node.consensus.forget()
-            if not means.is_taken(votes):
-                _, writer = min(zip(do_skip, workers, strict=True))  # the first that does not skip, if there is one
-                return _Together(name, tokens[0], writer=writer, has_mean=False)
-            node.take_average()
+            *_, writer = min(zip(means.are_behind(votes), do_skip, workers, strict=True))
+            # The user's next line may read the file on the first worker, so that worker must write it.
+            if not means.is_taken(votes) and not (are_users_calls[0] and means.is_first_outdated(votes)):
+                return _Together(name, tokens[0], workers[0] if are_users_calls[0] else writer, has_mean=False)
+            self._evaluations.means.take(is_evaluated=self._evaluations.model == "consensus")
             if is_evaluating:
                 node.consensus.apply()
         return _Together(name, tokens[0], writer=workers[0])

@@ -345,6 +345,10 @@ class OwnSteps(Steps):
         votes, have_collectives, _, _ = zip(*reports.values(), strict=True)
         site = self._run.sites.own.workers  # the workers with which this worker shares its data
         capacities = {worker: (pace, sizes) for worker, (_, _, pace, sizes) in reports.items() if worker in site}
+        for worker, is_behind in zip(reports, means.are_behind(votes), strict=True):
+            if is_behind and worker in capacities and not means.is_taken(votes):  # it validates a single batch
+                pace, sizes = capacities[worker]
+                capacities[worker] = pace * 1e-9, sizes
         paces = [pace for pace, _ in capacities.values()]
         slowest, fastest = min(paces), max(paces)
         capacities = {worker: (pace / fastest, sizes) for worker, (pace, sizes) in capacities.items()}

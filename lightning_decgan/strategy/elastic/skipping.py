@@ -158,8 +158,8 @@ class Skipping:
         if name := self._means.moving_average():
             detail = (
                 f"{name} changes without an optimizer, like a moving average, so it falls behind when this worker skips"
-                " batches. It is copied from the faster workers only for validations, checkpoints and the final model."
-                f" If your training step needs its current value, {_ONE_PACE}"
+                " batches. Checkpoints and the final model get it from a faster worker, and validations do unless the"
+                f" line is slow. If your steps need its current value, {_ONE_PACE}"
             )
             events.add("average", steps, None, detail)
 

@@ -1,7 +1,8 @@
 """Decides whether a validation or a checkpoint uses the exact mean of all workers' models, or a worker's own model.
 
-At equal pace it always uses the mean. Otherwise the workers vote when they meet. They take the mean if it is cheap, if
-the training is ending, or if the model has moving averages that a worker has not kept up because it skipped steps.
+At equal pace it always uses the mean. Otherwise the workers vote when they meet. They take the mean if it is cheap, or
+if the training is ending. If a worker's moving averages are behind the others', they also take a mean that is merely
+brief. Without a mean such a worker validates as little as it can, and does not write the checkpoint.
 """
 
 from __future__ import annotations
@@ -10,14 +11,16 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from torch import Tensor
+from torch.nn import Parameter
 
-from lightning_decgan.gossip.model.edits import fingerprints
-from lightning_decgan.gossip.model.optimizers import held
+from lightning_decgan.gossip.model.consensus import Lag
+from lightning_decgan.peers.world import LAST
 from lightning_decgan.strategy import patches
 from lightning_decgan.strategy.fit_state import Run, Stage
+from lightning_decgan.temporary import changed
 
 _PART = 0.05  # the mean is cheap if it takes at most this fraction of the time since the last validation or checkpoint
+_BRIEF_SECONDS = 3.0
 
 
 class Vote(NamedTuple):
@@ -26,20 +29,34 @@ class Vote(NamedTuple):
     Attributes:
         is_cheap: whether the mean would take little time at this worker's bandwidth.
         is_needed: whether the mean is needed whatever it costs.
-        has_skipped: whether this worker has skipped steps since the last mean.
-        has_averages: whether some parameters of its model change without an optimizer, as moving averages do.
+        is_brief: whether the mean would take a few seconds at most.
+        lag: how many steps this worker has missed since the last mean (`Lag`).
+        averages: how many parameters it has changed since then without an optimizer, as moving averages are.
     """
 
     is_cheap: bool = True
     is_needed: bool = True
-    has_skipped: bool = False
-    has_averages: bool = False
+    is_brief: bool = True
+    lag: int = 0
+    averages: int = 0
 
 
-def is_taken(votes: Sequence[Sequence[bool]]) -> bool:
+def are_behind(votes: Sequence[Sequence[int]]) -> list[bool]:
+    """Return for each vote whether that worker's moving averages have missed updates that another worker has made."""
+    standings = [(averages, -lag if averages else 0) for *_, lag, averages in votes]
+    return [standing < max(standings) for standing in standings]
+
+
+def is_first_outdated(votes: Sequence[Sequence[int]]) -> bool:
+    """Whether the first worker's own model is clearly worse than another's."""
+    *_, lag, _ = votes[0]
+    return lag == Lag.STALE or are_behind(votes)[0]
+
+
+def is_taken(votes: Sequence[Sequence[int]]) -> bool:
     """Whether the workers take the mean, given all their votes."""
-    are_cheap, are_needed, have_skipped, have_averages = zip(*votes, strict=True)
-    return all(are_cheap) or any(are_needed) or (any(have_skipped) and any(have_averages))
+    are_cheap, are_needed, are_brief, *_ = zip(*votes, strict=True)
+    return all(are_cheap) or any(are_needed) or (all(are_brief) and any(are_behind(votes)))
 
 
 class Means:
@@ -47,42 +64,47 @@ class Means:
 
     def __init__(self, run: Run) -> None:
         self._run = run
-        # Fingerprints of the parameters that no optimizer holds, from the start of the training.
-        self._untrained: dict[str, object] = {}
         self._last = -1, 0.0, True  # the last vote's batch and time, and whether the mean was cheap
 
     def begin_training(self) -> None:
-        """Start the timer and fingerprint the parameters that no optimizer holds. Call this before the first batch."""
+        """Start the timer. Call this before the first batch."""
         self._last = -1, time.perf_counter(), True
-        self._untrained = fingerprints(self._untrained_parameters())
 
-    def vote(self, is_needed: bool = False) -> Vote:
+    def vote(self) -> Vote:
         """Return this worker's vote. The cost is judged once per batch, so a validation and its checkpoints agree."""
         run, node = self._run, self._run.node
         if node is None or run.stage is not Stage.TRAINING or run.settings.pace == "equal":
             return Vote()
         voted_batch, voted_at, is_cheap = self._last
-        now = time.perf_counter()
+        now, seconds = time.perf_counter(), node.roster.average_seconds(node.gossiper.vector.size_bytes)
         if voted_batch != run.trainer.fit_loop.total_batch_idx:
-            is_cheap = node.roster.average_seconds(node.gossiper.vector.size_bytes) <= _PART * (now - voted_at)
+            is_cheap = seconds <= _PART * (now - voted_at)
             self._last = run.trainer.fit_loop.total_batch_idx, now, is_cheap
-        is_needed = is_needed or patches.is_ending(run.trainer)
-        has_averages = not is_cheap and bool(self.moving_average())  # a cheap mean saves the search for them
-        return Vote(is_cheap, is_needed, node.pacing.has_skipped, has_averages)
+        return Vote(
+            is_cheap, patches.is_ending(run.trainer), seconds <= _BRIEF_SECONDS, node.lag, len(self._averages())
+        )
+
+    def take(self, is_evaluated: bool) -> None:
+        """Compute the mean; all workers must call this. `is_evaluated` says whether `fit` ends with the mean model."""
+        run, node = self._run, self._run.node
+        assert node is not None
+        is_last = run.peers.world.moment[:1] == (LAST,) or (
+            run.stage is Stage.TRAINING and patches.is_ending(run.trainer)
+        )
+        # With rounds a checkpoint also holds each worker's own weights.
+        with changed(node.consensus, is_for_good=is_last and is_evaluated and not run.settings.mode.has_rounds):
+            node.take_average()
 
     def moving_average(self) -> str:
         """Return the name of a parameter that has changed although no optimizer holds it; "" if there is none."""
-        current = fingerprints(self._untrained_parameters())
-        return next((name for name, fingerprint in current.items() if fingerprint != self._untrained.get(name)), "")
+        return next(iter(self._averages()), "")
 
-    def _untrained_parameters(self) -> dict[str, Tensor]:
+    def _averages(self) -> list[str]:
         assert self._run.node is not None
-        optimizers = self._run.node.optimizers
-        named: dict[str, Tensor] = {}
-        left_out = {*held([*optimizers.given, *optimizers.found])}
-        for module in patches.averaged_modules(self._run.trainer):
-            # A network with this flag is updated once for each step of the run, including the skipped ones.
-            layers = (layer for layer in module.modules() if getattr(layer, "counts_skipped_steps", False))
-            left_out.update(parameter for layer in layers for parameter in layer.parameters())
-            named |= dict(module.named_parameters(type(module).__name__))
-        return {name: parameter for name, parameter in named.items() if parameter not in left_out}
+        layers = (layer for module in patches.averaged_modules(self._run.trainer) for layer in module.modules())
+        # A network with this flag is updated once for each step of the run, including the skipped ones.
+        kept_up = {
+            each for layer in layers if getattr(layer, "counts_skipped_steps", False) for each in layer.parameters()
+        }
+        updated = self._run.node.consensus.updated().items()
+        return [name for name, tensor in updated if isinstance(tensor, Parameter) and tensor not in kept_up]

@@ -107,7 +107,7 @@ class Evaluations:
             node.gossiper.settle()
             run.gather_values(None, "barrier")  # after the barrier, all workers continue with the same exchange
         elif self.model == "consensus" and not node.consensus.is_applied:
-            node.take_average()
+            self.means.take(is_evaluated=True)
             node.consensus.apply()
         run.follow_members()
 

@@ -1,0 +1,195 @@
+"""On a slow line the mean is short, the same everywhere, sent once and visible, and training does not wait for it."""
+
+import copy
+import itertools
+import time
+
+import pytest
+import torch
+from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
+from torch import nn
+from torch.utils.data import DataLoader
+
+from lightning_decgan import DecentralizedGossipStrategy
+from lightning_decgan.gossip.model.consensus import Consensus, Lag
+from tests.distributed.models import make_trainer
+from tests.simulation.runners import run_peers, run_workers, simulated
+
+SHAPE = 50, 31, 7, 7
+
+
+def noise(seed, shape=SHAPE):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
+
+
+def take_mean(peers, kinds, bytes_a_second=1e4, fault=""):
+    """The workers have come 0.01 from the origin, and are 0.001 apart. Only worker 0 has trained every step."""
+    worker = peers.mesh.worker
+    origin = noise(10).bfloat16()
+    point = origin + 0.01 * noise(11)
+    values = {
+        "weight": (point + 0.001 * noise(worker)).contiguous(memory_format=torch.channels_last),
+        "average": point + 0.002 * noise(20 + worker),
+        "frozen": noise(12),
+        "unrelated": noise(30 + worker, 5000),
+        "bias": noise(worker, 8),
+    }
+    if fault == "nan" and worker == 1:
+        values["weight"][3] = torch.nan
+    model = nn.ParameterDict({name: value.clone() for name, value in values.items()})
+    mean = Consensus(lambda: [model])
+    mean.gossiped = {id(model[name]) for name in ("weight", "frozen", "bias")}
+    references = {"origin": origin, "point": point, "differing": point + worker}
+    sent, send = [], peers.mesh.send
+
+    def counting(to, topic, head, *rest):
+        if topic == "share" and head["what"] == "a rounded mean":
+            sent.append(len(rest[0]))
+            if fault == "leaves" and worker == 2 and len(sent) == 3:
+                peers.mesh.close()
+                raise InterruptedError
+        return send(to, topic, head, *rest)
+
+    peers.mesh.send, peers.collectives.outlive_losses = counting, True
+    known = {kind: {"weight": references[kind]} for kind in kinds}
+    try:
+        mean.take(peers.collectives, 1 / (1 + worker), Lag.STEADY if worker else Lag.NONE, bytes_a_second, known)
+    except InterruptedError:
+        return None
+    return values, {name: mean.means[model[name]] for name in values}, 8 * sum(sent) / origin.numel()
+
+
+def exact_mean(owns, name):
+    masses = [1 / (1 + worker) for worker in range(len(owns))]
+    return (sum(mass * own[name].double() for mass, own in zip(masses, owns, strict=True)) / sum(masses)).float()
+
+
+def are_equal(first, *others):
+    return all(torch.equal(first[name], other[name]) for other in others for name in first)
+
+
+@pytest.mark.parametrize(
+    ("workers", "kinds", "most_bits"),
+    [(2, ["origin", "point"], 4.2), (2, ["origin", "differing"], 7.2), (2, [], 14.4), (3, ["origin"], 14)],
+    ids=str,
+)
+def test_a_short_mean_is_the_same_everywhere_and_much_nearer_to_the_exact_one_than_a_worker(workers, kinds, most_bits):
+    owns, means, bits = zip(*run_peers(workers, take_mean, kinds).values(), strict=True)
+    assert are_equal(*means)
+    assert 0 < bits[1] < most_bits
+    assert (means[0]["weight"] - exact_mean(owns, "weight")).std() < 0.0003
+    assert (means[0]["average"] - owns[0]["average"]).std() < 0.0003
+    assert are_equal({name: owns[0][name] for name in ("frozen", "unrelated")}, means[0])
+    assert torch.equal(means[0]["bias"], exact_mean(owns, "bias"))
+
+
+def test_the_mean_is_exact_on_a_fast_line():
+    owns, means, _ = zip(*run_peers(2, take_mean, ["origin"], 1e8).values(), strict=True)
+    assert are_equal({"weight": exact_mean(owns, "weight"), "average": owns[0]["average"]}, *means)
+
+
+def test_a_worker_that_is_not_finite_is_left_out_on_a_slow_line_too():
+    owns, means, _ = zip(*run_peers(2, take_mean, ["origin"], 1e4, "nan").values(), strict=True)
+    assert are_equal(owns[0], *means)
+
+
+def test_two_workers_agree_if_a_third_leaves_during_a_short_mean():
+    owns, means, _ = zip(*filter(None, run_peers(3, take_mean, ["origin"], 1e4, "leaves").values()), strict=True)
+    assert len(means) == 2
+    assert are_equal(*means)
+    assert (means[0]["weight"] - exact_mean(owns, "weight")).std() < 0.0004
+
+
+class Wanders(LightningModule):
+    """Its weights climb by 0.001 in each step, with noise, and it keeps a moving average of them."""
+
+    def __init__(self, seconds, note=lambda *_: None, size=300_000):
+        super().__init__()
+        self.weight = nn.Parameter(0.02 * noise(0, size))
+        self.average = copy.deepcopy(self.weight).requires_grad_(False)
+        self.seconds, self.note = seconds, note
+
+    def training_step(self, batch):
+        time.sleep(self.seconds)
+        self.note("batch")
+        return -self.weight @ (1 + torch.randn_like(self.weight))
+
+    def on_train_batch_end(self, *_):
+        self.average.lerp_(self.weight.detach(), 0.2)
+
+    def validation_step(self, batch):
+        self.note("validation")
+        self.log("step", float(self.global_step), batch_size=1)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD([self.weight], lr=0.001)
+
+
+class Home:
+    """A machine with 0.3 Mbit/s, on which the exact weights and their average would take over a minute."""
+
+    def __init__(self, lab, seconds, first=None, saver=(), **settings):
+        self.times = {"batch": [], "validation": []}
+        self.module = Wanders(seconds, lambda kind: self.times[kind].append(lab.kernel.now))
+        self.saver = ModelCheckpoint(lab.folder / f"disk {len(lab.workers)}", **dict(saver))
+
+        def train():
+            usual = {"max_steps": 30, "callbacks": [self.saver], "enable_checkpointing": True}
+            trainer = make_trainer(DecentralizedGossipStrategy(min_workers=2), 1, **usual | settings)
+            trainer.fit(self.module, DataLoader(torch.zeros(1000)), DataLoader(torch.zeros(20)))
+            return lab.kernel.now
+
+        self.machine = lab.network.add(mbit=0.3, is_behind_router=bool(first))
+        self.worker = lab.run(train, self.machine, first and first.machine)
+
+
+def longest_gap(times):
+    return max(later - earlier for earlier, later in itertools.pairwise(times))
+
+
+@pytest.mark.parametrize("outage_seconds", [0, 25])
+@simulated
+def test_the_last_mean_is_sent_once_in_plain_sight_and_survives_a_break(lab, outage_seconds):
+    homes = [first := Home(lab, 1.0), Home(lab, 1.0, first)]
+    lab.until(lambda: first.worker.said("averaging the models"))
+    if outage_seconds:
+        lab.wait(6)
+        lab.network.cut([first.machine], outage_seconds)
+        lab.wait(10)
+        lab.network.reset(first.machine)
+    lab.finish()
+    saved = torch.load(first.saver.best_model_path)["state_dict"]
+    assert are_equal(saved, *(home.module.state_dict() for home in homes))
+    assert float(saved["weight"].mean()) == pytest.approx(0.03, abs=0.002)
+    for home in homes:
+        last_batch, returned = home.times["batch"][-1], home.worker.result
+        assert returned - last_batch < 16 + 1.2 * outage_seconds
+        lines = [float(line.split()[0]) for line in lab.story if f"{home.worker.name}: averaging" in line]
+        assert longest_gap([last_batch, *lines, returned]) < 5
+
+
+@simulated
+def test_a_slower_friend_with_a_moving_average_does_not_hold_up_a_validation(lab):
+    fast = Home(lab, 0.5, max_steps=50, val_check_interval=20)
+    slow = Home(lab, 1.0, fast, max_steps=50, val_check_interval=20)
+    lab.finish()
+    assert longest_gap(fast.times["batch"][10:]) < 4
+    assert sum(when > fast.times["batch"][30] for when in slow.times["validation"]) == 1
+    assert are_equal(fast.module.state_dict(), slow.module.state_dict())
+
+
+def lag_of_an_average_on_the_first_worker(pace):
+    class Model(Wanders):
+        def on_train_batch_end(self, *_):
+            if self.trainer.is_global_zero:
+                super().on_train_batch_end()
+
+    trainer = make_trainer(DecentralizedGossipStrategy(pace=pace), 2, max_steps=40, val_check_interval=20)
+    trainer.fit(model := Model(0.01, size=1000), DataLoader(torch.zeros(100)), DataLoader(torch.zeros(2)))
+    return float((model.weight.detach() - model.average).mean())
+
+
+@pytest.mark.parametrize("pace", ["equal", "own"])
+def test_an_average_that_only_the_first_worker_updates_comes_from_that_worker(pace):
+    assert run_workers(2, lag_of_an_average_on_the_first_worker, pace) == pytest.approx([0.004] * 2, abs=0.0005)
