@@ -33,6 +33,7 @@ from lightning_decgan.gossip.run.connection import connect
 from lightning_decgan.gossip.run.plain_loop import PlainLoop
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Data, Sites
+from lightning_decgan.gossip.run.turns import Turns
 from lightning_decgan.lightning_api import PACKAGE, ClusterEnvironment, LightningEnvironment, set_rank_zero
 from lightning_decgan.node import Node
 from lightning_decgan.peers import PeerError
@@ -50,8 +51,6 @@ if TYPE_CHECKING or PACKAGE == "lightning.pytorch":
 else:
     from lightning_fabric.strategies import DDPStrategy, Strategy
 
-# An exchange stops waiting for an optimizer once the others have stepped this many times per optimizer without it.
-_IDLE_STEPS = 5
 _SEED_SPACING = 1 << 20  # the distance between two workers' seeds; a sampler adds the epoch to its seed
 _TOO_LATE = (
     "this worker cannot join a Fabric loop that has begun: the loop counts its own steps. To begin on several machines"
@@ -105,8 +104,7 @@ class DecentralizedGossipStrategy(Strategy):
         self._loop = PlainLoop(self._modules, [], [])
         self._peers: Peers | None = None
         self._node: Node | None = None
-        self._idle_steps: dict[Optimizer, int] = {}  # for each optimizer, the others' steps since its last one
-        self._stepped: set[Optimizer] = set()  # the optimizers that have stepped since the last exchange
+        self._turns = Turns()
         self._until_optimizer = ExitStack()  # holds the hook `_refuse_step` until an optimizer is set up
         self._has_published = False  # whether this worker has described its data to the others
 
@@ -261,7 +259,7 @@ class DecentralizedGossipStrategy(Strategy):
         assert self._peers is not None
         Sites(self._peers, self.settings).start_alike(module)
         self._modules.append(module)
-        if not self._idle_steps:
+        if not self._loop.optimizers():
             self._until_optimizer.enter_context(register_optimizer_step_pre_hook(self._refuse_step))
         return module
 
@@ -269,7 +267,7 @@ class DecentralizedGossipStrategy(Strategy):
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
         start.check_optimizers([optimizer])
         self._loop.optimizers().append(optimizer)
-        self._idle_steps[optimizer] = 0
+        self._turns.idle_steps[optimizer] = 0
         self._until_optimizer.close()
         return optimizer
 
@@ -285,11 +283,7 @@ class DecentralizedGossipStrategy(Strategy):
         node = self._begin()
         output = super().optimizer_step(optimizer, **kwargs)
         # A step that a gradient scaler has skipped counts too: the neighbours wait for the exchange.
-        self._stepped.add(optimizer)
-        self._idle_steps = {known: 0 if known is optimizer else steps + 1 for known, steps in self._idle_steps.items()}
-        idle_limit = _IDLE_STEPS * len(self._idle_steps)
-        if all(known in self._stepped or steps > idle_limit for known, steps in self._idle_steps.items()):
-            self._stepped.clear()
+        if self._turns.ends_step(optimizer):
             self._end_step(node)
         return output
 
@@ -320,7 +314,7 @@ class DecentralizedGossipStrategy(Strategy):
         """Return the node, creating it on first use, because models and optimizers may be set up one by one."""
         if self._node is not None:
             return self._node
-        if self._peers is None or not self._idle_steps:
+        if self._peers is None or not self._loop.optimizers():
             raise RuntimeError("there is no progress yet: call fabric.setup(model, optimizer) first")
         if (earlier := DecentralizedGossipStrategy._gossiping) is not None:
             earlier._end()
@@ -354,7 +348,7 @@ class DecentralizedGossipStrategy(Strategy):
             # An optimizer that has been idle for some batches is not waited for. When it steps again, this exchange may
             # fall between two optimizers' steps of one batch, with a backward pass still to come. So autograd must not
             # see that gossip changes the parameters.
-            if len(self._idle_steps) > 1:
+            if len(self._turns.idle_steps) > 1:
                 for parameter in held(self._loop.optimizers()):
                     stack.enter_context(torch.autograd._unsafe_preserve_version_counter(parameter))
             node.gossip()

@@ -123,13 +123,18 @@ class Node:
         sameness.draw_own_random_numbers(peers.mesh.worker, self.steps)
 
     @classmethod
-    def of(cls, training: entry.Training, peers: Peers, settings: Settings) -> Self:
-        """Create a node for another front end, which has already given its model the first worker's weights."""
+    def of(cls, training: entry.Training, peers: Peers, settings: Settings, trained: Iterable[Tensor] = ()) -> Self:
+        """Create a node for another front end, which has already given its model the first worker's weights.
+
+        The parameters in `trained` gossip from the start, although their optimizers are not known yet.
+        """
         node = cls.__new__(cls)
-        node._set_up(training, peers, settings)
+        node._set_up(training, peers, settings, trained)
         return node
 
-    def _set_up(self, training: entry.Training, peers: Peers, settings: Settings) -> None:
+    def _set_up(
+        self, training: entry.Training, peers: Peers, settings: Settings, trained: Iterable[Tensor] = ()
+    ) -> None:
         """Build the parts of the node, and check that all workers train the same model with the same settings."""
         self.peers, self.settings, self._training = peers, settings, training
         mesh, _, collectives, swaps = peers
@@ -151,6 +156,7 @@ class Node:
         self.interrupt: Callable[[], None] = lambda: None  # called during long waits; may raise
         fixed_border = self.border.between_sites(settings.data == "own")  # the layout must not change when a site joins
         self._layout = Layout(module, self.optimizers, settings.buffers, fixed_border)
+        self._layout.trained.update(trained)
         self._open_run = OpenRun.of_this_process()  # None unless `decgan run` has started this process
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
         self._copy_server = CopyServer(mesh)

@@ -29,6 +29,7 @@ class Layout:
         border: decides which of these buffers stay with this worker.
 
     Attributes:
+        trained: parameters that count as trained before any optimizer is known to hold them.
         also: the names of tensors that gossip in any case, because they did in the run that is resumed.
         with_codebooks: false while loading a checkpoint of version 0.2.0, in which codebooks did not gossip.
         codebooks: the codebooks that gossip, by the names of their rows.
@@ -36,6 +37,7 @@ class Layout:
 
     def __init__(self, module: Module, optimizers: Optimizers, buffers: str, border: Border) -> None:
         self._module, self._optimizers, self._buffers, self._border = module, optimizers, buffers, border
+        self.trained: set[Tensor] = set()
         self.also: Collection[str] = ()
         self.with_codebooks = True
         self.codebooks: dict[str, Codebook] = {}
@@ -61,7 +63,7 @@ class Layout:
         """Return the tensors that gossip by name: parameters first, then buffers, then the rows of codebooks."""
         module = self._module
         given = {*held(self._optimizers.given)}
-        trained = given | {*held(self._optimizers.found)}
+        trained = self.trained | given | {*held(self._optimizers.found)}
         named: dict[str, Tensor] = {
             name: parameter
             for name, parameter in module.named_parameters()

@@ -6,6 +6,7 @@ roster.py, pace.py      the workers, their speeds and their weights; sites.py gr
 site_metrics.py         computes at each site the metrics whose states may hold samples
 clock.py                the progress of the run, as a record of each completed batch
 pacing.py, slack.py     which worker skips steps, and which waits
+turns.py                where a step ends, if a front end sees only the optimizers' steps
 freshness.py            how much training a worker's weights hold, and whether they count
 entry.py                how a worker joins a run that has begun
 """
