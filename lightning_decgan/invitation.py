@@ -53,7 +53,16 @@ SURPLUS = "surplus-{place}"
 TRAINED = "trained"
 """A file beside the invitations, once a worker of this machine has completed a batch."""
 
-RUN_OPTIONS = ("pace", "max_mbit", "min_workers", "data")
+FIXED = "fixed"
+"""A file beside the invitations if the script is one for torchrun, whose workers cannot be started again."""
+
+HOW_TO_CONNECT = (
+    "It must use Lightning's Trainer or Fabric, init_process_group and DistributedDataParallel, or a"
+    " lightning_decgan.Node"
+)
+"""What to tell of a script that trains alone."""
+
+RUN_OPTIONS = ("pace", "max_mbit", "min_workers", "data", "lr_scale")
 """The settings of the strategy that `decgan run` has flags for, and that a machine takes over from the run."""
 
 MACHINE_OPTIONS = ("site_weight", "shared_attributes", "own_attributes")

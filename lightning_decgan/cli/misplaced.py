@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 
 from lightning_decgan.cli.arguments import UsageError
+from lightning_decgan.cli.command import is_python_file
 
 # Each flag with a placeholder for its value, and the values with which it can only be meant for `decgan run`.
 _OWN_FLAGS = {
@@ -19,18 +20,28 @@ _OWN_FLAGS = {
     "--pace": ("PACE", "own|equal"),
 }
 # Many scripts have flags of these names, but `decgan train` has none.
-_COMMON_FLAGS = {"--workers": "N", "--address": "ADDRESS", "--port": "PORT", "--wait": "SECONDS", "--restarts": "N"}
+_COMMON_FLAGS = {
+    "--workers": "N",
+    "--address": "ADDRESS",
+    "--port": "PORT",
+    "--wait": "SECONDS",
+    "--restarts": "N",
+    "--lr-scale": "X",
+}
 
 
 def check_flags(arguments: argparse.Namespace) -> None:
     """Raise a UsageError for a misplaced flag. A script gets one that its file names, or that is also given before."""
     script, flags = arguments.script, _OWN_FLAGS
     is_train = script == "train" and not arguments.module
+    # Its file shows which flags a script has. A module or a command has no such file.
+    files = arguments.arguments[:1] if script in ("python", "python3") else [script]
+    file = None if is_train or arguments.module else next(filter(is_python_file, files), None)
     if is_train:
         flags = flags | {flag: (placeholder, ".*") for flag, placeholder in _COMMON_FLAGS.items()}
-    elif arguments.module:  # which flags it has is not known
+    elif file is None:
         flags = {"--join": flags["--join"]}
-    source = "" if is_train or arguments.module else Path(script).read_text(errors="replace")
+    source = "" if file is None else Path(file).read_text(errors="replace")
     words = [part for word in arguments.arguments for part in (word.split("=", 1) if word[:2] == "--" else [word])]
     for flag, value in zip(words, [*words[1:], ""], strict=False):
         if flag not in flags or not re.fullmatch(flags[flag][1], value):

@@ -22,12 +22,15 @@ from dataclasses import replace
 from pathlib import Path
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer, number, usable_cores
+from lightning_decgan.cli.command import worker_command
 from lightning_decgan.cli.lobby import Lobby, NotFound, Ranks, ask_for_ranks
 from lightning_decgan.cli.misplaced import check_flags
 from lightning_decgan.files import remove_unfinished
 from lightning_decgan.invitation import (
     BAD_INPUT,
     CONNECTED,
+    FIXED,
+    HOW_TO_CONNECT,
     JOINS,
     JOINS_AGAIN,
     MACHINE_OPTIONS,
@@ -56,8 +59,7 @@ _DAY_SECONDS = 86_400.0
 _TORCH_SECONDS = 120  # to import torch and count the GPUs
 _GPU_DRIVERS = "/proc/driver/nvidia", "/dev/nvidiactl", "/dev/dxg", "/dev/kfd"  # NVIDIA's twice, WSL2's, ROCm's
 _NEVER_CONNECTED = (
-    "has ended without connecting to the others, so whatever it has trained is a model of its own. The script must"
-    " train with Lightning's Trainer or Fabric, which then use 'decentralized_gossip', or with a lightning_decgan.Node"
+    f"has ended without connecting to the others, so whatever it has trained is a model of its own. {HOW_TO_CONNECT}"
 )
 _HANGUP = getattr(signal, "SIGHUP", None)  # Windows has none
 
@@ -67,7 +69,8 @@ def main(argv: Sequence[str]) -> int:
     parser = Parser(
         "run",
         "Run a script with a Trainer, with Fabric or with a Node on this machine; its workers gossip, also if it names"
-        " DDP or no strategy. Other machines can join and leave at any time.",
+        " DDP or no strategy. Other machines can join and leave at any time. A script for torchrun gossips too, among"
+        " the workers that begin together (--min-workers).",
     )
     parser.add_argument(
         "--workers", type=integer(1, MOST_WORKERS), metavar="N", help="default: one for each GPU, else one"
@@ -93,6 +96,12 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument(
         "--site-weight", type=number(positive=True), metavar="X", help="what a sample of this machine's own data counts"
     )
+    parser.add_argument(
+        "--lr-scale",
+        type=_lr_scale,
+        metavar="X",
+        help="the factor on learning rates, or auto (default: the root of the number of workers, where it is needed)",
+    )
     for kind, text in (("shared", "that may leave this site"), ("own", "that each worker keeps for itself")):
         parser.add_argument(
             f"--{kind}-attribute",
@@ -102,22 +111,17 @@ def main(argv: Sequence[str]) -> int:
             help=f"a buffer or attribute {text}; may be repeated",
         )
     parser.epilog = (
-        "--pace, --max-mbit, --min-workers, --data and --site-weight override the script. A machine that joins takes"
-        " all but the last from the run, and never gives up --data own."
+        "--pace, --max-mbit, --min-workers, --data, --lr-scale and --site-weight override the script. A machine that"
+        " joins takes all but the last from the run, and never gives up --data own."
     )
     parser.add_argument("-m", "--module", action="store_true", help="SCRIPT is a module, as for python -m")
-    parser.add_argument("script", metavar="SCRIPT", help="a Python file, or train: what decgan train does")
+    parser.add_argument("script", metavar="SCRIPT", help="a Python file, a command, or train: what decgan train does")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="...", help="what the script is given")
     arguments = parser.parse_args(argv)
     if arguments.join:
         hide_key(arguments.join)
-    command = [*(["-m"] if arguments.module else []), arguments.script, *arguments.arguments]
-    line = shlex.join(command)
-    if command[0] == "train":
-        # -P: a socket.py among somebody's images must not take the place of Python's own.
-        command = ["-P", "-m", "lightning_decgan.cli.main", *command]
-    elif not arguments.module and not Path(command[0]).is_file():
-        raise UsageError(f"SCRIPT must be a Python file, such as train.py, or the word train, found {command[0]}")
+    line = shlex.join([*(["-m"] if arguments.module else []), arguments.script, *arguments.arguments])
+    command = worker_command(arguments.script, arguments.arguments, arguments.module)
     check_flags(arguments)
     run = arguments.join or invite(arguments.address, arguments.port)
     if advice := explain_short_key(run.key):
@@ -151,7 +155,7 @@ def main(argv: Sequence[str]) -> int:
         # Not every router lets a machine call itself by the address that others use.
         local = [replace(run, address="127.0.0.1")] if address == run.address else []
         file.write_text("".join(f"{invitation}\n" for invitation in (run, *local)))
-        crew = _Crew([sys.executable, *command], file, arguments.restarts, workers, address, variables)
+        crew = _Crew(command, file, arguments.restarts, workers, address, variables)
         begins_here = not arguments.join or is_here(arguments.join.address)
         if begins_here:  # the first batch waits for all of them: a short run would end before they are there
             file.with_name(TOGETHER).write_bytes(bytes(workers))
@@ -170,6 +174,13 @@ def main(argv: Sequence[str]) -> int:
         if arguments.script != "train" or code:  # at its end, `decgan train` names its files itself
             _name_checkpoint(Journal(file.parent), arguments.script, has_finished=code in (0, WORKERS_LOST))
         return code
+
+
+def _lr_scale(text: str) -> float | str:
+    try:
+        return text if text == "auto" else number(positive=True)(text)
+    except argparse.ArgumentTypeError:
+        raise argparse.ArgumentTypeError(f"must be auto or a number above 0, found {text}") from None
 
 
 def _say(text: str) -> None:
@@ -389,6 +400,7 @@ class _Crew:
                     continue
                 how = f"worker {place} of this machine ended with exit code {process.returncode}"
                 is_final = process.returncode in (BAD_INPUT, WORKERS_LOST) or self._over.exists()
+                is_final |= self._file.with_name(FIXED).exists()
                 counts = process.returncode != JOINS_AGAIN
                 # An error before the first batch would only come again. A signal, as for lack of memory, may not.
                 is_final |= counts and process.returncode > 0 and not self._file.with_name(TRAINED).exists()

@@ -7,7 +7,7 @@ must not fail. `TORCH_DEVICE_BACKEND_AUTOLOAD=0` turns it off; `import lightning
 
 In a worker of `decgan run`, the same import hook does two more things. It passes the arguments of each Trainer and
 Fabric through `takeover.py`, and it gives Hydra the time at which `decgan run` began, so that all workers choose the
-same output folder.
+same output folder. There `install` also prepares torch for scripts without Lightning (`ddp/hooks.py`).
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ _CONNECTORS = {  # for each module: the class that reads the arguments of a Trai
     "lightning_fabric.connector": ("_Connector", "pytorch_lightning"),
 }
 _HYDRA = "hydra.core.utils"
+_SHARDING = "torch.distributed.fsdp", "deepspeed"
+_DDP_HOOKS = "lightning_decgan.ddp.hooks"
 _START_METHODS = {
     "decentralized_gossip": "popen",
     "decentralized_gossip_spawn": "spawn",
@@ -52,6 +54,8 @@ def install() -> None:
             patch(module)
     if not any(type(finder).__name__ == _Finder.__name__ for finder in sys.meta_path):
         sys.meta_path.insert(0, _Finder())
+    if "DECGAN_BEGAN" in os.environ and "torch.optim" in sys.modules:
+        import_module(_DDP_HOOKS).install()
 
 
 def _patch_for(name: str) -> Callable[[ModuleType], None] | None:
@@ -60,11 +64,13 @@ def _patch_for(name: str) -> Callable[[ModuleType], None] | None:
         return _register
     if (name in _CONNECTORS or name == _HYDRA) and "DECGAN_BEGAN" in os.environ:
         return _stop_hydras_clock if name == _HYDRA else _take_over
+    if name in _SHARDING and "DECGAN_BEGAN" in os.environ:
+        return lambda module: import_module(_DDP_HOOKS).refuse_sharding(module)
     return None
 
 
 class _Finder(MetaPathFinder):
-    """An import hook that finds Lightning's and Hydra's modules as usual, and patches them after their import."""
+    """An import hook that finds other libraries' modules as usual, and patches them after their import."""
 
     def find_spec(self, fullname: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
         if (patch := _patch_for(fullname)) is None:

@@ -52,6 +52,36 @@ def test_only_what_another_try_may_mend_is_started_again(decgan, tmp_path, code,
     assert len((tmp_path / "started").read_text().splitlines()) == starts
 
 
+@pytest.mark.parametrize("words", ["my-trainer", "./bin/my-trainer", "python -m script", "python script.py"])
+def test_a_command_is_started_like_a_script(decgan, tmp_path, monkeypatch, words):
+    source = f"{AS_A_WORKER}import sys; open('saw', 'w').write(sys.argv[1] + os.environ['DECGAN_OPTIONS'])"
+    (tmp_path / "script.py").write_text(source)
+    (command := tmp_path / "bin" / "my-trainer").parent.mkdir()
+    command.write_text(f'#!/bin/sh\nexec {sys.executable} script.py "$@"')
+    command.chmod(0o755)
+    monkeypatch.setenv("PATH", str(command.parent), prepend=os.pathsep)
+    assert decgan("run", "--address", "127.0.0.1", "--lr-scale", 2, *words.split(), "fit", cwd=tmp_path).code == 0
+    assert (tmp_path / "saw").read_text() == 'fit{"lr_scale": 2.0}'
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ("no-such-trainer", "a command on the PATH, or the word train, found no-such-trainer"),
+        ("torchrun script.py", "takes the place of torchrun"),
+        ("accelerate launch script.py", "takes the place of accelerate launch"),
+        ("python -m torch.distributed.run script.py", "takes the place of torch.distributed.run"),
+        ("python script.py --data own", "--data belongs before python"),
+        ("--lr-scale 0 script.py", "must be auto or a number above 0, found 0"),
+    ],
+)
+def test_a_command_that_cannot_work_is_refused(decgan, tmp_path, words, error):
+    (tmp_path / "script.py").touch()
+    result = decgan("run", "--address", "127.0.0.1", *words.split(), cwd=tmp_path)
+    assert result.code == 2
+    assert error in result.err
+
+
 def test_no_worker_looks_much_longer_for_a_run_than_the_first(decgan, tmp_path, monkeypatch):
     monkeypatch.setattr("lightning_decgan.cli.run._Crew.look_for", lambda *_, **__: None)
     script = "import os; open(os.environ['LOCAL_RANK'], 'w').write(os.environ['DECGAN_WAIT'])"

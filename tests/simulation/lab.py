@@ -32,6 +32,7 @@ from lightning.pytorch.utilities import rank_zero_only
 from torch.distributed import distributed_c10d as c10d
 
 from lightning_decgan import invitation
+from lightning_decgan.ddp import worker as ddp_worker
 from lightning_decgan.gossip.model import sameness
 from lightning_decgan.gossip.run import clock
 from lightning_decgan.peers import backend, dial, meeting, mesh, open_run, place, security, transfer
@@ -225,6 +226,7 @@ class Lab:
         separate(os.environ, "_data", os.environ._data.copy)
         separate(meeting, "_of_this_process")
         separate(backend, "_store")
+        separate(ddp_worker, "current")
         separate(launcher, "_launches")
         separate(each_machine, "_saved", dict)
         separate(rank_zero_only, "rank")

@@ -1,0 +1,110 @@
+"""Replaces what a script for torchrun calls in torch, where torch has no hook for it."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Callable
+from functools import wraps
+from types import ModuleType
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from lightning_decgan.ddp.watch import Watch
+from lightning_decgan.ddp.wrapper import DistributedDataParallel
+
+# The first process of a worker that imports torch sets this variable, and the processes that it starts inherit it.
+_WORKER_PID = "DECGAN_WORKER_PID"
+_MODULES = "torch.distributed", "torch.distributed.distributed_c10d", "torch.distributed.device_mesh"
+
+
+def install() -> None:
+    """Change torch for the rest of this process. A second call does nothing."""
+    if not dist.is_available() or torch.nn.parallel.DistributedDataParallel is DistributedDataParallel:
+        return
+    os.environ.setdefault(_WORKER_PID, str(os.getpid()))
+    for module in (torch.nn.parallel, torch.nn.parallel.distributed):
+        vars(module)["DistributedDataParallel"] = DistributedDataParallel
+    _replace("init_process_group", _init_process_group)
+    _replace("new_group", _new_group)
+    _replace("monitored_barrier", _monitored_barrier)
+    register_optimizer_step_post_hook(Watch().see_step)
+
+
+def _replace(name: str, replacement: Callable[..., Any]) -> None:
+    """Replace a function of torch.distributed. The replacement gets that function, and all arguments by name."""
+    original = getattr(dist, name)
+
+    @wraps(original)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return replacement(original, **inspect.signature(original).bind(*args, **kwargs).arguments)
+
+    for module in map(sys.modules.get, _MODULES):
+        if getattr(module, name, None) is original:
+            setattr(module, name, call)
+
+
+def _init_process_group(original: Callable[..., None], **arguments: Any) -> None:
+    """Connect to the run, whatever backend and rendezvous the script names."""
+    from lightning_decgan.ddp import worker
+    from lightning_decgan.peers.backend import BACKEND
+    from lightning_decgan.peers.open_run import refuse
+
+    if arguments.get("backend") == BACKEND or dist.is_initialized():  # torch refuses a second default group
+        original(**arguments)
+        return
+    advice = (
+        "decgan run starts the workers, as torchrun does (--workers N). Let the script call its training function"
+        " directly, with RANK, WORLD_SIZE and LOCAL_RANK from the environment"
+    )
+    if os.environ.get(_WORKER_PID, str(os.getpid())) != str(os.getpid()):
+        refuse(f"the script starts workers of its own, which cannot gossip: {advice}")
+    for name in ("rank", "world_size"):
+        if arguments.get(name, -1) not in (-1, valid := int(os.environ[name.upper()])):
+            refuse(f"{name} of init_process_group must be {valid} in this worker, found {arguments[name]}: {advice}")
+    worker.connect(arguments.get("timeout"))
+
+
+def _new_group(original: Callable[..., Any], **arguments: Any) -> Any:
+    """Make a group over the run's connections, because gloo and NCCL would open ports of their own, without a key."""
+    from lightning_decgan.ddp import worker
+
+    if worker.current is not None:
+        arguments.update(backend=None, pg_options=None)
+    return original(**arguments)
+
+
+def _monitored_barrier(original: Callable[..., None], **arguments: Any) -> None:
+    """Use a plain barrier, which here names the workers that it waits for. torch allows the other only with gloo."""
+    from lightning_decgan.peers.backend import BACKEND
+
+    if dist.get_backend(arguments.get("group")) == BACKEND:
+        dist.barrier(arguments.get("group"))
+    else:
+        original(**arguments)
+
+
+def refuse_sharding(module: ModuleType) -> None:
+    """Make `deepspeed` or `torch.distributed.fsdp` end the worker when it is used. Many libraries only import them."""
+    if module.__name__ == "deepspeed":
+        _forbid(module, "initialize", "DeepSpeed")
+    else:
+        _forbid(module, "fully_shard", "FSDP")
+        _forbid(module.FullyShardedDataParallel, "__init__", "FSDP")
+
+
+def _forbid(owner: Any, name: str, library: str) -> None:
+    def end(*_: Any, **__: Any) -> NoReturn:
+        from lightning_decgan.peers.open_run import refuse
+
+        refuse(
+            f"decgan run cannot use {library}: each of its workers holds the whole model. Wrap the model in"
+            " DistributedDataParallel, or start the script with torchrun"
+        )
+
+    if hasattr(owner, name):
+        setattr(owner, name, wraps(getattr(owner, name))(end))

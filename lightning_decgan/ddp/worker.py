@@ -1,0 +1,261 @@
+"""Turns what a script for torchrun does into calls of a `Node`.
+
+    init_process_group         connects to the run
+    DistributedDataParallel    gives a network the weights of rank 0
+    the first forward pass     makes one node for all wrapped networks
+    optimizer.step             gossips, once all optimizers have stepped
+
+Such a script reads its rank once, and counts its own steps. So nobody joins or skips, and a loss ends the run.
+"""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import logging
+import os
+import sys
+import threading
+from collections.abc import Collection
+from contextlib import ExitStack
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn import Module, ModuleList
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from lightning_decgan.ddp.tether import Tether
+from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model.edits import fingerprints
+from lightning_decgan.gossip.model.optimizers import held
+from lightning_decgan.gossip.run import plain_loop
+from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.run.sites import Data, Sites
+from lightning_decgan.gossip.run.turns import Turns
+from lightning_decgan.invitation import FIXED, run_options
+from lightning_decgan.node import Node
+from lightning_decgan.peers import WorkerLost
+from lightning_decgan.peers.meeting import Peers
+from lightning_decgan.peers.open_run import refuse, report_refusal
+
+_log = logging.getLogger("lightning_decgan")
+
+_SILENCE = timedelta(seconds=60)  # an eviction ends the run, so a line gets more time to come back than usual
+_UNSEEN_CHANGES = 5  # how often the weights may change before the first optimizer step, as when they are initialized
+_TOGETHER = "To train on several machines, start the first with decgan run --min-workers N, for N workers in all"
+
+current: Worker | None = None
+"""This process's worker, once the script has called `init_process_group`."""
+
+
+def connect(timeout: timedelta | None) -> None:
+    """Connect to the run and make torch's default group. A collective may take `timeout`, if that is long."""
+    global current
+    planned = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    settings = Settings(timeout=_SILENCE, world_timeout=max(timeout or timedelta(), Settings.world_timeout))
+    peers = plain_loop.connect(settings)
+    current = current or Worker(peers, settings, planned)
+
+
+class _Network(NamedTuple):
+    """A wrapped network's number, which is the same on all workers, and the parameters that DDP would average."""
+
+    number: int
+    trained: set[Tensor]
+
+
+class Worker:
+    """One process of a script. `planned` is the rank and the world size that it was started with."""
+
+    def __init__(self, peers: Peers, settings: Settings, planned: tuple[int, int]) -> None:
+        self._peers, self._settings, self._planned = peers, settings, planned
+        self._sites, self._tether = Sites(peers, settings), Tether(peers)
+        self._networks = WeakKeyDictionary[DistributedDataParallel, _Network]()
+        self._numbers = itertools.count()
+        self._training: _Training | None = None
+        self._is_fixed = False
+
+    def add(self, wrapper: DistributedDataParallel, kept: Collection[int]) -> None:
+        """Give a wrapper's network the weights of rank 0, but for the tensors whose id is in `kept`. A collective."""
+        self._fix_workers()
+        self._end_training(settle=True)
+        module, collectives = wrapper.module, self._peers.collectives
+        sameness.compare_workers(collectives, self._sites.describe_module(module, with_buffers=False))
+        sameness.start_from_first(collectives, module, self._sites.border(module), kept)
+        trained = {parameter for parameter in module.parameters() if parameter.requires_grad}
+        self._networks[wrapper] = _Network(next(self._numbers), trained)
+
+    @torch.compiler.disable
+    def before_forward(self, wrapper: DistributedDataParallel) -> None:
+        """Begin to gossip at the first forward pass with gradients. By then a script has loaded its checkpoint."""
+        if not dist.is_initialized():
+            return
+        if wrapper._join_config.enable and wrapper._join_config.throw_on_early_termination:
+            raise ValueError("throw_on_early_termination must be False under decgan run, found True")
+        if wrapper not in self._networks:  # a copy, as for a moving average
+            if any(parameter.grad is not None for parameter in wrapper.parameters()) and wrapper.training:
+                raise RuntimeError(
+                    "a copy of a DistributedDataParallel does not gossip under decgan run. To train it, copy its"
+                    " .module and wrap that; if it is not trained, call it under torch.no_grad()"
+                )
+            return
+        self._training = self._training or self._begin_training()
+        self._training.see_forward()
+
+    def average(self) -> None:
+        """Give all wrapped networks the exact mean of all workers. A collective."""
+        if self._training is not None:
+            self._training.node.average()
+
+    def warn_if_unwrapped(self) -> None:
+        """Warn unless a node has been made, by any front end. Call this when the script is seen to train."""
+        if self._peers.mesh.session:
+            return
+        self._fix_workers()
+        if os.environ.get("LOCAL_RANK", "0") == "0":
+            _log.warning(
+                "the script trains without calling a DistributedDataParallel, so nothing gossips. If it averages its"
+                " gradients by hand, every step waits until all of them have crossed the network; if not, each worker"
+                " trains a model of its own. To gossip, wrap the networks and remove the all_reduce of gradients"
+            )
+
+    def end(self) -> None:
+        """Stop gossiping because the script has ended. Unless it has failed, wait for the other workers."""
+        if self._peers.mesh.members.own.endpoint.pid != os.getpid():  # a loader's forked process ends
+            return
+        self._end_training(settle=False)
+        if getattr(sys, "last_value", None) is None:
+            self._tether.finish()
+
+    def _fix_workers(self) -> None:
+        """Close the run to other workers, and say so. `connect` does not, as a Trainer or a `Node` may follow it."""
+        if self._is_fixed:
+            return
+        mesh, world = self._peers.mesh, self._peers.world
+        if world.is_outside:
+            reason = f"nobody can join a script for torchrun after it has begun. {_TOGETHER}"
+            report_refusal(mesh, reason)
+            refuse(reason)
+        Path(os.environ["DECGAN_INVITATIONS"]).with_name(FIXED).touch()
+        if (world.rank, world.size) != self._planned:
+            refuse(
+                f"the script was started as rank {self._planned[0]} of {self._planned[1]}, but is rank {world.rank} of"
+                f" {world.size}: a worker has ended, or has not called init_process_group in time"
+            )
+        if run_options().get("pace") == "own":
+            refuse("--pace must be equal for a script that counts its own steps, found own: use Lightning or a Node")
+        self._is_fixed = True
+        # To the node this means no barrier in each step. Nobody skips, because nobody reads `Node.progress`.
+        self._settings.pace = "own"
+        # `atexit` would run too late, because Python first waits for the gossip thread.
+        threading._register_atexit(self.end)  # type: ignore[attr-defined]
+        if world.size == 1:
+            _log.warning("this is a script for torchrun, which nobody can join later: it trains alone. %s", _TOGETHER)
+        elif world.is_first:
+            _log.warning(
+                "this is a script for torchrun: its %d workers train every step at equal pace, nobody can join later,"
+                " and the run ends if one is lost",
+                world.size,
+            )
+
+    def _begin_training(self) -> _Training:
+        if self._peers.mesh.session:
+            gc.collect()  # the networks of an earlier training may be garbage by now
+        wrappers = {network.number: wrapper for wrapper, network in self._networks.items()}
+        what = "the first forward pass of a DistributedDataParallel"
+        numbers = self._peers.collectives.gather_values(what, [*wrappers]).values()
+        common = [wrappers[number] for number in sorted({*wrappers}.intersection(*numbers))]
+        trained = {parameter for wrapper in common for parameter in self._networks[wrapper].trained}
+        if len(devices := {str(parameter.device) for parameter in trained}) > 1:
+            raise ValueError(f"a worker's wrapped networks must be on one device, found {', '.join(sorted(devices))}")
+        modules = ModuleList(wrapper.module for wrapper in common)
+        return _Training(modules, trained, self._peers, self._settings, self._tether)
+
+    def _end_training(self, settle: bool) -> None:
+        training, self._training = self._training, None
+        if training is not None:
+            training.end(settle)
+
+
+class _Training:
+    """The gossip of a set of networks, driven by torch's hooks on the steps of all optimizers."""
+
+    def __init__(self, modules: Module, trained: set[Tensor], peers: Peers, settings: Settings, tether: Tether) -> None:
+        self._trained, self._tether = trained, tether
+        self._named: dict[str, Tensor] = {name: each for name, each in modules.named_parameters() if each in trained}
+        self._loop = plain_loop.PlainLoop(modules, [], [])  # the node finds the optimizers when they step
+        peers.begin_session()
+        self._loop.guard(Sites(peers, settings))
+        node = self.node = Node.of(self._loop, peers, settings, trained)
+        node.sites.publish(Data())
+        node.begin()
+        # As under torchrun, collectives are paired by their order and need all workers.
+        peers.collectives.is_by_moment = peers.collectives.outlive_losses = False
+        node.begin_batch((0, 1))
+        self._turns = Turns()
+        self._depth = 0  # the number of steps in progress: one optimizer may wrap another
+        self._weights, self._unseen_changes = fingerprints(self._named), 0
+        self._hooks = ExitStack()  # these run after the node's own hooks, which scale the learning rates
+        self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_step))
+        self._hooks.enter_context(register_optimizer_step_post_hook(self._after_step))
+
+    def see_forward(self) -> None:
+        """Raise a RuntimeError if the weights keep changing although no optimizer has been seen to step."""
+        self._depth = 0  # the script may have caught an error in a step
+        if self._loop.steps:
+            return
+        before, self._weights = self._weights, fingerprints(self._named)
+        self._unseen_changes += before != self._weights
+        if self._unseen_changes > _UNSEEN_CHANGES:
+            raise RuntimeError(
+                "the weights change, but no torch.optim.Optimizer that holds them has stepped, so the workers would"
+                " never gossip. Give the wrapped network's own parameters to such an optimizer"
+            )
+
+    @torch.compiler.disable
+    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._trains(optimizer):
+            if hasattr(optimizer, "consolidate_state_dict"):
+                refuse("decgan run cannot use ZeroRedundancyOptimizer, which shards: use the optimizer that it wraps")
+            self._depth += 1
+
+    @torch.compiler.disable
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if not self._trains(optimizer):
+            return
+        self._depth = max(self._depth - 1, 0)
+        if not self._depth and self._turns.ends_step(optimizer):
+            self._end_step()
+
+    def _trains(self, optimizer: Optimizer) -> bool:
+        return dist.is_initialized() and not self._trained.isdisjoint(held([optimizer]))
+
+    def _end_step(self) -> None:
+        node = self.node
+        self._loop.steps += 1
+        with ExitStack() as stack:
+            # Another network's backward pass may be still to come, so autograd must not see the parameters change.
+            for parameter in node.gossiper.vector.tensors:
+                stack.enter_context(torch.autograd._unsafe_preserve_version_counter(parameter))
+            node.gossip()
+        node.end_batch(samples=1)
+        self._tether.step()
+        if node.peers.world.is_outside:
+            raise WorkerLost(f"the others have given this worker up: {node.peers.mesh.members.own.reason}")
+        node.begin_batch((0, self._loop.steps + 1))
+
+    def end(self, settle: bool) -> None:
+        """Stop gossiping. With `settle`, first apply the swaps that are open, as the neighbours do."""
+        self._hooks.close()
+        if settle:
+            self.node.peers.swaps.close()
+            self.node.gossiper.settle()
+        self.node.release()
+        self.node.peers.mesh.limits.model_bytes = float("inf")  # the next network may be larger

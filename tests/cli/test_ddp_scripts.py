@@ -1,0 +1,73 @@
+"""`decgan run` takes torchrun's place for a script that knows nothing of this package."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.distributed.workers import free_port
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+TRAINS = """
+import os, sys, torch
+from torch.distributed import init_process_group, destroy_process_group, get_rank
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+init_process_group("nccl")
+rank, model = get_rank(), DDP(torch.nn.Linear(1, 1, bias=False))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
+call = torch.compile(model, backend="eager") if sys.argv[1] == "compiled" else model
+with model.join():
+    for step, batch in enumerate(torch.utils.data.DataLoader(torch.ones(50, 1), num_workers=1)):
+        optimizer.zero_grad()
+        (call(batch) - rank).square().sum().backward()
+        optimizer.step()
+        if (sys.argv[1], rank, step) == ("dies", 1, 20):
+            raise KeyError
+open(f"weight-{rank}", "w").write(str(model.module.weight.item()))
+destroy_process_group()
+"""
+ASKS_TOO_MUCH = """
+import multiprocessing, torch, deepspeed
+from torch.distributed import init_process_group
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+
+for call in (FullyShardedDataParallel, fully_shard, deepspeed.initialize, lambda _: init_process_group(world_size=8)):
+    try:
+        call(torch.nn.Linear(1, 1))
+    except SystemExit as error:
+        print("code", error.code)
+child = multiprocessing.get_context("fork").Process(target=init_process_group)
+child.start()
+child.join()
+print("code", child.exitcode)
+"""
+
+
+def run(folder, source, workers, *arguments):
+    (folder / "train.py").write_text(source)
+    flags = ["--address", "127.0.0.1", "--port", str(free_port()), "--workers", str(workers)]
+    command = [sys.executable, "-m", "lightning_decgan.cli.main", "run", *flags, "train.py", *arguments]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=250)
+
+
+def test_the_workers_of_a_compiled_script_train_one_model(tmp_path):
+    done = run(tmp_path, TRAINS, 2, "compiled")
+    assert done.returncode == 0, done.stderr
+    assert (tmp_path / "weight-0").read_text() == (tmp_path / "weight-1").read_text()
+
+
+def test_a_worker_that_dies_ends_the_run_and_is_not_started_again(tmp_path):
+    done = run(tmp_path, TRAINS, 2, "dies")
+    assert done.returncode == 1, done.stderr
+    assert "worker 1 was lost" in done.stderr
+    assert "started again" not in done.stderr
+
+
+def test_sharding_and_workers_of_the_scripts_own_are_refused(tmp_path):
+    (tmp_path / "deepspeed.py").write_text("def initialize(model): pass")
+    done = run(tmp_path, ASKS_TOO_MUCH, 1)
+    assert done.stdout.count("code 2") == 5, done.stderr
+    for words in ("cannot use FSDP", "cannot use DeepSpeed", "must be 1 in this worker, found 8", "workers of its own"):
+        assert words in done.stderr

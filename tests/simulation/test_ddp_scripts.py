@@ -1,0 +1,249 @@
+"""Scripts for torchrun under `decgan run`, on the virtual clock. tests/cli/test_ddp_scripts.py has real processes."""
+
+import copy
+import json
+import os
+import time
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DistributedSampler
+
+from lightning_decgan import Node
+from lightning_decgan.ddp import hooks, worker
+from lightning_decgan.ddp.tether import LEAD_STEPS
+from lightning_decgan.ddp.watch import Watch
+from lightning_decgan.ddp.wrapper import DistributedDataParallel
+from lightning_decgan.peers import PeerError
+from tests.simulation.runners import simulated
+
+
+def launch(script, rank, workers, options):
+    os.environ.update(RANK=str(rank), WORLD_SIZE=str(workers), DECGAN_OPTIONS=json.dumps(options))
+    hooks.install()
+    dist.init_process_group("nccl")
+    result = script(rank)
+    worker.current.end()
+    return result
+
+
+def start(lab, script, workers=2, **options):
+    machines = [lab.network.add(latency_seconds=0.02) for _ in range(workers)]
+    options["min_workers"] = workers
+    for rank, machine in enumerate(machines):
+        lab.run(partial(launch, script, rank, workers, options), machine, join=machines[0])
+    return [*lab.workers]
+
+
+def results(lab, script, workers=2, **options):
+    started = start(lab, script, workers, **options)
+    lab.finish(120)
+    assert all(each.has_succeeded for each in started)
+    return [each.result for each in started]
+
+
+def wrapped(optimizer=torch.optim.SGD, lr=0.02):
+    network = DistributedDataParallel(nn.Linear(1, 1, bias=False), find_unused_parameters=True)
+    return network, optimizer(network.parameters(), lr=lr)
+
+
+def pull(network, optimizer, target, steps, seconds=0.05):
+    """Train the one weight towards a target, and return it."""
+    for _ in range(steps):
+        optimizer.zero_grad()
+        (network(torch.ones(1)) - target).square().sum().backward()
+        time.sleep(seconds)
+        optimizer.step()
+    return network.module.weight.item()
+
+
+@simulated
+def test_two_networks_start_alike_and_learn_the_mean_of_all_targets(lab):
+    def script(rank):
+        (one, one_optimizer), (two, two_optimizer) = wrapped(), wrapped()
+        first = one.module.weight.item(), two.module.weight.item()
+        for _ in range(100):
+            kept = one(torch.ones(1, requires_grad=True))  # as a generator's output, over the other network's step
+            pull(two, two_optimizer, -rank, 1)
+            one_optimizer.zero_grad()
+            (kept - rank).square().sum().backward()
+            one_optimizer.step()
+        return first, (one.module.weight.item(), two.module.weight.item()), dist.get_rank()
+
+    firsts, lasts, ranks = zip(*results(lab, script, 3), strict=True)
+    assert (len({*firsts}), ranks) == (1, (0, 1, 2))
+    assert [*lasts] == [pytest.approx((1, -1), abs=0.25)] * 3
+    assert lab.workers[0].said("its 3 workers train every step at equal pace, nobody can join later")
+
+
+@simulated
+def test_collectives_stay_paired_if_a_scaler_skips_steps_on_one_worker(lab):
+    def script(rank):
+        network, optimizer = wrapped()
+        scaler, sums = torch.amp.GradScaler("cpu"), []
+        group = dist.new_group(backend="gloo")
+        for step in range(30):
+            optimizer.zero_grad()
+            with network.no_sync():
+                scaler.scale(network(torch.ones(1)).sum()).backward()
+            scaler.scale(network(torch.full((1,), torch.inf if rank and step < 8 else 1.0)).sum()).backward()
+            time.sleep(0.05)
+            scaler.step(optimizer)
+            scaler.update()
+            if step % 10 == 9:
+                dist.all_reduce(total := torch.tensor(step + rank), group=group)
+                sums.append(total.item())
+        dist.monitored_barrier()
+        shard = [*DistributedSampler(range(4), shuffle=False)]
+        return sums, shard, dist.get_backend(group), [*copy.deepcopy(network).state_dict()]
+
+    assert results(lab, script) == [([19, 39, 59], shard, "peers", ["module.weight"]) for shard in ([0, 2], [1, 3])]
+
+
+@pytest.mark.parametrize(("options", "factor"), [({}, 2**0.5), ({"lr_scale": 3}, 3)])
+@simulated
+def test_adam_gets_the_factor_from_its_first_step(lab, options, factor):
+    def script(rank):
+        network, optimizer = wrapped(torch.optim.Adam, lr=0.01)
+        first = network.module.weight.item()
+        return pull(network, optimizer, 100, 1) - first, optimizer.param_groups[0]["lr"]
+
+    assert results(lab, script, **options) == [pytest.approx((0.01 * factor, 0.01), rel=1e-3)] * 2
+
+
+@simulated
+def test_a_fast_worker_stays_a_few_steps_ahead_and_nobody_waits_for_the_lines_delay(lab):
+    steps, leads = [0, 0], []
+
+    def script(rank):
+        parts = wrapped()
+        pull(*parts, 0, 1)
+        began = time.perf_counter()
+        for steps[rank] in range(40):
+            pull(*parts, 0, 1, seconds=0.1 if rank else 0.01)
+            leads.append(steps[0] - steps[1])
+        return time.perf_counter() - began
+
+    assert results(lab, script)[1] == pytest.approx(4.0, rel=0.05)
+    assert 1 < max(leads) <= LEAD_STEPS
+
+
+@simulated
+def test_a_join_block_takes_uneven_inputs_and_ends_with_one_model(lab):
+    def script(rank):
+        network, optimizer = wrapped()
+        for _ in range(2):
+            with network.join():
+                pull(network, optimizer, rank, 10 + 20 * rank)
+        return network.module.weight.item()
+
+    first, second = results(lab, script)
+    assert first == second
+
+
+@simulated
+def test_a_script_may_train_one_model_after_another(lab):
+    def script(rank):
+        first = pull(*wrapped(), rank, 80)
+        dist.destroy_process_group()
+        dist.init_process_group("gloo")
+        return first, pull(*wrapped(), -rank, 80)
+
+    assert results(lab, script) == [pytest.approx((0.5, -0.5), abs=0.15)] * 2
+
+
+@pytest.mark.parametrize("fault", ["killed", "cut off", "asleep"])
+@simulated
+def test_a_lost_worker_ends_the_run(lab, fault):
+    first, second = start(lab, lambda rank: pull(*wrapped(), rank, 10_000, seconds=0.5))
+    lab.wait(5)
+    if fault == "killed":
+        first.kill()
+    else:
+        lab.network.cut([first.machine], 999) if fault == "cut off" else lab.suspend(first.machine, 80)
+    lab.finish(160)
+    assert "worker 0 was lost" in str(second.error)
+    assert fault == "killed" or isinstance(first.error, PeerError)
+
+
+@simulated
+def test_a_run_outlives_an_outage_and_a_latecomer(lab):
+    def script(rank):
+        return pull(*wrapped(), rank, 80, seconds=0.2)
+
+    first, second = start(lab, script)
+    lab.wait(3)
+    late = lab.run(partial(launch, script, 1, 2, {}), join=first.machine)
+    lab.wait(5)
+    lab.network.cut([first.machine], 25)
+    lab.finish(120)
+    assert late.error.code == 2
+    assert late.said("--min-workers")
+    assert [first.result, second.result] == pytest.approx([0.5, 0.5], abs=0.15)
+
+
+@simulated
+def test_nobody_waits_in_a_collective_for_a_script_that_has_ended(lab):
+    first, _ = start(lab, lambda rank: (pull(*wrapped(), rank, 3), rank or dist.barrier()))
+    lab.finish(20)
+    assert "worker 1 was lost" in str(first.error)
+
+
+@simulated
+def test_averaging_by_hand_works_and_is_named(lab):
+    def script(rank):
+        weight, watch = nn.Parameter(torch.zeros(())), Watch()
+        for _ in range(3):
+            weight.grad = torch.tensor(rank + 1.0)
+            dist.all_reduce(weight.grad)
+            weight.data -= weight.grad
+            watch.see_step()
+        return weight.item()
+
+    assert results(lab, script) == [-9, -9]
+    assert all(len(each.said("gradients by hand")) == 1 for each in lab.workers)
+
+
+@simulated
+def test_a_loop_that_connects_to_nothing_is_told_so_once(lab):
+    def script():
+        hooks.install()
+        optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
+        for _ in range(10):
+            optimizer.step()
+            time.sleep(0.5)
+
+    alone = lab.run(script)
+    lab.finish()
+    assert len(alone.said("without being connected")) == 1
+
+
+@simulated
+def test_a_node_may_follow_init_process_group(lab):
+    def script(rank):
+        network = nn.Linear(1, 1)
+        with Node(network, [optimizer := torch.optim.SGD(network.parameters())]) as node:
+            while node.progress < 5:
+                optimizer.step()
+                node.step()
+        return node.world_size
+
+    assert results(lab, script) == [2, 2]
+    assert not any(each.said("torchrun") for each in lab.workers)
+
+
+@simulated
+def test_updates_that_no_optimizer_makes_are_an_error(lab):
+    def script(rank):
+        network, _ = wrapped()
+        for _ in range(10):
+            network(torch.ones(1)).backward()
+            network.module.weight.data -= 0.1
+
+    (alone,) = start(lab, script, 1)
+    lab.finish()
+    assert "would never gossip" in str(alone.error)
+    assert alone.said("--min-workers")
