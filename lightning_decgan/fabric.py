@@ -39,7 +39,7 @@ from lightning_decgan.node import Node
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.objects import warn_of_old_torch
-from lightning_decgan.peers.open_run import OpenRun, refuse
+from lightning_decgan.peers.open_run import OpenRun, refuse, report_refusal
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.data import own_data
@@ -53,7 +53,7 @@ else:
 
 _SEED_SPACING = 1 << 20  # the distance between two workers' seeds; a sampler adds the epoch to its seed
 _TOO_LATE = (
-    "this worker cannot join a Fabric loop that has begun: the loop counts its own steps. To begin on several machines"
+    "a worker cannot join a Fabric loop that has begun: the loop counts its own steps. To begin on several machines"
     " together, start the first with decgan run --min-workers N. To join at any time, start it with --pace own, and let"
     " the loop go by fabric.strategy.progress"
 )
@@ -234,6 +234,7 @@ class DecentralizedGossipStrategy(Strategy):
             # With fewer than `min_workers`, training pauses until others join. Here none can, so never pause.
             settings.min_workers = 1
             if self._peers.world.is_outside:
+                report_refusal(self._peers.mesh, _TOO_LATE)
                 refuse(_TOO_LATE)
         set_rank_zero(self.global_rank)
 

@@ -375,7 +375,7 @@ class Node:
                 loop.move_to(skipped_records[-1])
                 self.gossiper.totals.steps = loop.steps
             self.wait_for_stragglers()
-            if self.roster.is_slower and not self._is_progress_read:
+            if self.roster.stays_slower and not self._is_progress_read:
                 detail = (
                     "all workers wait for this slower one, which cannot skip steps because the training loop counts"
                     " them itself. Read the step count from `node.progress` (or `fabric.strategy.progress`) instead"

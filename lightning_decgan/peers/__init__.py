@@ -15,6 +15,7 @@ world.py, collectives.py       provide ranks and collectives; averages.py applie
                                backend.py offers them to torch.distributed
 stop.py                        makes all workers stop at the same point
 transfer.py, objects.py        send the training state to a joining worker, and serialise objects
+results.py                     keeps the results of finished trainings for workers that join a later one
 meter.py                       logs the progress of a long transfer
 
 A worker has three identifiers. Its *name* is a random integer that identifies its process. Its *number* is what users

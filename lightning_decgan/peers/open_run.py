@@ -42,6 +42,7 @@ from lightning_decgan.peers.mesh import Mesh
 from lightning_decgan.peers.place import Place
 from lightning_decgan.peers.progress import Progress
 from lightning_decgan.peers.restart import Restart
+from lightning_decgan.peers.results import Results
 from lightning_decgan.peers.script import digest_script, warn_of_other_script
 from lightning_decgan.peers.security import Key
 
@@ -69,6 +70,7 @@ class OpenRun:
         progress: logs how far the training is.
         journal: the records of this machine's progress and checkpoints.
         restart: checks where the training goes on if this worker replaces one that has died.
+        results: this machine's results of the trainings that have finished.
     """
 
     def __init__(self, file: Path, seconds: float, may_begin: bool) -> None:
@@ -86,6 +88,7 @@ class OpenRun:
         self._script_digest = digest_script()
         self.journal = Journal(file.parent)
         self.restart = Restart(self.journal)
+        self.results = Results(file.parent)
         # Another command on this machine may have reserved the port, which is closed while it passes to its worker.
         self._has_port = may_begin and "DECGAN_PORT_IS_TAKEN" not in os.environ
         self.options: dict[str, Any] = run_options()
@@ -135,6 +138,7 @@ class OpenRun:
         mesh.tell(sibling=[command_id, local_rank], options=self.options, script=self._script_digest)
         mesh.tell(planned_rank=int(os.environ.get("RANK", "0")), gathers=max(founders, _planned("WORLD_SIZE")))
         mesh.on("refused", functools.partial(_hear_refusal, mesh))
+        self.results.serve(mesh)
         try:
             with mesh.changed:  # without the lock, the worker that was found could be gone again
                 self._find(mesh, founders)

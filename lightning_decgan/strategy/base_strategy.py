@@ -210,7 +210,8 @@ class WorkerStrategy(DDPStrategy):
     @property
     @override
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        if self.is_outside and not self.trainer.training:
+        is_solo = self._peers is not None and self._peers.world.participants is Participants.SOLO
+        if (self.is_outside or is_solo) and not self.trainer.training:
             return {"num_replicas": 1, "rank": 0}
         if self._peers is None or self.settings.mode.has_rounds:
             return {"num_replicas": self.world_size, "rank": self.global_rank}

@@ -40,6 +40,7 @@ from lightning_decgan.lightning_api import (
     Precision,
     TensorBoardLogger,
     _optimizers_to_device,
+    _TunerExitException,
     call_loading,
     reset_seed,
 )
@@ -50,6 +51,7 @@ from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import LAST, Participants
 from lightning_decgan.strategy import like_ddp, patches
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
+from lightning_decgan.strategy.checkpoints import best_model
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.data import resume
@@ -64,7 +66,7 @@ from lightning_decgan.strategy.loop.steps import Steps
 from lightning_decgan.strategy.outputs.gossip_stats import Monitoring
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
-from lightning_decgan.strategy.startup import start
+from lightning_decgan.strategy.startup import finished_fits, start
 from lightning_decgan.temporary import changed
 
 if TYPE_CHECKING:
@@ -160,6 +162,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     """
 
     strategy_name = "decentralized_gossip"
+    is_for_one_device = False  # whether `decgan run` has put this strategy into a Trainer for one device
     rounds, overlap, max_delay, compression = map(_setting, ("rounds", "overlap", "max_delay", "compression"))
     gossip_every, outer, buffers, seed, pace = map(_setting, ("gossip_every", "outer", "buffers", "seed", "pace"))
     on_failure, min_workers, world_timeout = map(_setting, ("on_failure", "min_workers", "world_timeout"))
@@ -280,6 +283,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             # A loader without a length is asked for its first batch before Lightning resets the batch counter.
             self.run.data_order = resume.DataOrder(lambda: 0 if progress.is_last_batch else progress.current.ready)
             self.evaluations.begin_fit()
+            best_model.restore_paths(trainer)
             self.run.reported_length = None
             if not self.settings.mode.has_rounds:
                 patches.watch_length(trainer)
@@ -402,6 +406,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
                 patches.complete_saved_batch(self.trainer)
         with changed(mesh, patience=math.inf if name == "pre_setup" else mesh.patience):  # a download may take hours
             self.gather_values(None, "barrier")
+        if name == "run-stage" and self.is_open and self.trainer.predicting:
+            self.evaluations.choose_predictions(self.is_for_one_device)
         world.asked.clear()
 
     @override
@@ -412,6 +418,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         assert steps is not None
         assert self._adapter is not None
         steps.edits.close()
+        if run.stage is Stage.TRAINING and finished_fits.take_result(run):
+            run.stage = Stage.OVER
+            raise _TunerExitException  # Lightning's way to return from `fit` without training
         if not self.is_outside:
             self.files.agree()
         run.is_training = True
@@ -529,6 +538,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             # If a resumed run had nothing left to train, Lightning has skipped the final hooks.
             if run.stage is Stage.TRAINING and trainer.fit_loop.max_batches and not trainer.interrupted:
                 steps.before_last_hooks()
+            if run.stage is Stage.OVER and not trainer.interrupted:
+                finished_fits.keep_result(run)
             trainer.callbacks = [
                 callback for callback in trainer.callbacks if not isinstance(callback, patches.FirstHooks)
             ]
@@ -538,6 +549,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             steps.close()
             node.release()
         self.evaluations.end()
+        self.evaluations.end_predictions()
         run.is_training = False  # the hooks that follow may save more checkpoints
         self.checkpoints.restored = self.checkpoints.rest_of_epoch = None
         self.checkpoints.finish()

@@ -39,6 +39,7 @@ from lightning_decgan.peers import backend, dial, meeting, mesh, open_run, place
 from lightning_decgan.strategy import gossip_strategy  # noqa: F401  # loads what is changed
 from lightning_decgan.strategy import launchers as launcher  # loads what is changed
 from lightning_decgan.strategy.checkpoints import each_machine  # loads what is changed
+from lightning_decgan.strategy.startup import takeover
 from tests.simulation import kernel
 from tests.simulation.network import Network
 
@@ -228,6 +229,7 @@ class Lab:
         separate(backend, "_store")
         separate(ddp_worker, "current")
         separate(launcher, "_launches")
+        separate(takeover, "_has_named_one")
         separate(each_machine, "_saved", dict)
         separate(rank_zero_only, "rank")
         separate(call, "_call_lightning_module_hook")

@@ -30,6 +30,7 @@ from lightning_decgan.peers.status import Status
 _log = logging.getLogger("lightning_decgan")
 
 _REPORT_SECONDS = 0.25  # the time between two reports of this worker's speed
+_LASTING_REPORTS = 5  # after this many reports in a row, a difference in speed is not due to an outdated report
 _NEARLY_ALL = 0.99  # the highest pace that `pace_of` returns for a worker that skips steps
 _AVERAGE_LATENCIES = 10  # an exact average is assumed to wait for this many one-way latencies
 
@@ -82,6 +83,7 @@ class Roster:
         self.lost: tuple[int, ...] = ()
         self.is_slower, self.may_skip, self.is_new = False, True, False
         self.slower = self.skipping = frozenset[int]()
+        self._reports_as_slower = 0
         self._view = mesh.view  # the members at the last call of `note_changes`
         self._last_report_time = -math.inf
         self._orders = _Orders(View(), frozenset(), (), ())
@@ -95,6 +97,11 @@ class Roster:
     def skips(self) -> bool:
         """Whether this worker is one of `skipping`."""
         return self._mesh.worker in self.skipping
+
+    @property
+    def stays_slower(self) -> bool:
+        """Whether this worker has been slower for a while. When all slow down, each notices that of itself first."""
+        return self._reports_as_slower >= _LASTING_REPORTS
 
     def pace_of(self, worker: int) -> float:
         """Return the fraction of the run's steps that a worker is expected to train; 1 unless it is `slower`."""
@@ -242,6 +249,7 @@ class Roster:
         """Decide and publish whether this worker skips steps, and update `skipping` and `slower`."""
         me, seconds = self._mesh.worker, self.stopwatch.least_seconds
         self.is_slower = is_clearly_slower(seconds, self.step_seconds, self.is_slower)
+        self._reports_as_slower = self._reports_as_slower + 1 if self.is_slower else 0
         self.is_new &= not seconds and len(self.works) > 1
         own_reason: Literal["", "slower", "new"] = ""
         if self.may_skip and (self.is_slower or self.is_new):

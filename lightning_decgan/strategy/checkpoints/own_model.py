@@ -20,6 +20,7 @@ from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import LAST
 from lightning_decgan.strategy import patches
+from lightning_decgan.strategy.checkpoints import best_model
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.program import has_hook
@@ -56,18 +57,21 @@ class OwnModel:
         self._before_validation = {}  # after an exception, `save_on_leaving` needs the copy
 
     def save_at_end(self) -> None:
-        """Save the final model, unless the run's last checkpoint is on this machine."""
+        """Save the final model, unless the run's last checkpoint is on this machine. All workers must call this."""
         if self._open_run is None:
             return
         is_first = self._run.peers.world.is_first
         if self.path is not None:
             if not is_first and self._run.trainer.checkpoint_callbacks:
                 self._checkpoints.save_alone(self.path)
-        elif self._checkpoints.last_saved is not None:
-            _, step = self._checkpoints.last_saved
-            self._save_unless_there(step)
-        elif not is_first and any(saver.best_model_path for saver in self._savers()):
-            self._save_unless_there(0)  # all checkpoints were written before this worker joined
+            return
+        if self._open_run.is_first_of_command(self._run.peers):
+            if self._checkpoints.last_saved is not None:
+                _, step = self._checkpoints.last_saved
+                self._save_unless_there(step)
+            elif not is_first and any(saver.best_model_path for saver in self._savers()):
+                self._save_unless_there(0)  # all checkpoints were written before this worker joined
+        best_model.bring_to_each_machine(self._run, self._checkpoints)
 
     def save_on_leaving(self, error: BaseException) -> None:
         """Save this worker's model if it leaves in good order. After an error its state cannot be trusted."""
@@ -99,8 +103,7 @@ class OwnModel:
             _log.error("this machine could not save its model: %s: %s", type(error).__name__, error)
 
     def _savers(self) -> list[ModelCheckpoint]:
-        callbacks = self._run.trainer.checkpoint_callbacks
-        return [each for each in callbacks if isinstance(each, ModelCheckpoint) and (each.save_top_k or each.save_last)]
+        return [saver for saver in best_model.savers_of(self._run.trainer) if saver.save_top_k or saver.save_last]
 
     def _folder(self) -> str | None:
         """Return the folder of the script's checkpoints, or None if it saves none."""

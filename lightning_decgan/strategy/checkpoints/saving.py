@@ -32,6 +32,7 @@ from lightning_decgan.peers.world import Participants
 from lightning_decgan.strategy import patches
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints import own_files
+from lightning_decgan.strategy.checkpoints.contents import Content
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
 from lightning_decgan.strategy.checkpoints.sending import StaysAtSite, at_hand
 from lightning_decgan.strategy.evaluation import means
@@ -73,6 +74,8 @@ class Checkpoints:
         last_saved: the path, as the script knows it, and the step of this `fit`'s last checkpoint.
         restored: this worker's shard of the checkpoint that is resumed.
         rest_of_epoch: the samples that are left in the resumed checkpoint's epoch, if it lists them.
+        contents: the model in each file, by its real path.
+        same_model: the stamps of the files for which `best_model.py` has found the same model on all machines.
     """
 
     def __init__(self, run: Run, files: Files, evaluations: Evaluations) -> None:
@@ -83,6 +86,8 @@ class Checkpoints:
         self._on_each_machine: dict[str, list[int]] = {}  # the stamps of the files that each machine has written itself
         self.restored: dict[str, Any] | None = None
         self.rest_of_epoch: dict[str, Any] | None = None
+        self.contents: dict[str, Content] = {}
+        self.same_model: dict[str, list[int]] = {}
         self._together: _Together | None = None
         self._saved_as: dict[str, str] = {}  # the real path for each path that this worker's callbacks know
         self._writers: dict[str, int] = {}  # the worker that wrote each file
@@ -140,6 +145,14 @@ class Checkpoints:
     def _file_of(self, mark: str) -> str:
         """Return this worker's file for a checkpoint's token, or "" if it has none."""
         return next((file for file, its_mark in self._marks.items() if its_mark == mark), "")
+
+    def file_for(self, path: str, mark: str = "") -> str:
+        """Return this worker's file for a checkpoint's token, or else for the path that its callbacks know."""
+        return self._file_of(mark) or self._saved_as.get(path) or (path and self._files.place(path))
+
+    def mark_of(self, file: str) -> str:
+        """Return the token of a file that the workers have saved together, or ""."""
+        return self._marks.get(file, "")
 
     def _meet(self, path: str | Path, is_users_call: bool) -> _Together | None:
         """Agree with the others on the checkpoint's name, model and writer. Return None if this worker saves alone."""
@@ -228,7 +241,11 @@ class Checkpoints:
                     save_on_each_machine(run.peers, file, self._step, partial(write, file))
                     own_files.remember(file)
                     self._on_each_machine[file] = stamp_of(file)
-        is_writer = self._is_in_charge_of(file)
+        # A worker on its way to a later `fit` saves for itself, as the script may read the file.
+        is_writer = self._is_in_charge_of(file) or (run.is_outside and run.stage is None and _is_missing(file))
+        if run.settings.mode.is_open:
+            has_model = is_writer or bool(together and together.has_mean)
+            self.contents[os.path.realpath(file)] = Content.of(checkpoint if has_model else {}, self._step, is_writer)
         if is_writer and together is None:
             write(file)
             self._note_on_disk(checkpoint, file)
@@ -400,6 +417,7 @@ class Checkpoints:
             self._removed.add(_renamed(path, file))
         self._writers.pop(file, None)
         self._marks.pop(file, None)
+        self.contents.pop(os.path.realpath(file), None)
 
     def _is_own(self, path: str) -> bool:
         """Whether this machine has saved a checkpoint under this name, in this run or in the one that it resumes."""
@@ -476,14 +494,15 @@ class Checkpoints:
         self.restored = None
         path = self._saved_as.get(str(path), self._files.on_this_machine(path))
         is_own_copy = bool(stamp := stamp_of(path)) and self._on_each_machine.get(path) == stamp
+        is_own_copy |= not run.is_fitting and self.same_model.get(path) == stamp  # its counters may differ
         is_private = self._is_private
         path_or_mark = self._marks.get(path, "") if is_private else path
         reports = run.gather_values([path_or_mark, is_private, is_own_copy], "load_checkpoint")
         (first_path, *_), are_private, are_own_copies = zip(*reports, strict=True)
         # With per-worker metrics, workers may disagree on which file is the best.
-        if any(are_private):
+        if any(are_private) and not all(are_own_copies):
             path = self._file_of(first_path) or path
-        elif not self._files.own_suffix:
+        elif not self._files.own_suffix and not all(are_own_copies):
             path = _renamed(path, first_path)
         source = nullcontext(path) if all(are_own_copies) else at_hand(path, run)
         trusted_digests = own_files.of_all_workers(run.peers) if run.connection else own_files.digests
@@ -534,7 +553,7 @@ class Checkpoints:
         for path_or_mark in self._run.gather_values(paths, "the end of the training")[0]:
             local_path = self._file_of(path_or_mark) if is_private else self._files.place(path_or_mark)
             try:
-                with at_hand(local_path, self._run, only_first=True) as file:
+                with at_hand(local_path, self._run, is_wanted=self._run.peers.world.is_first) as file:
                     if local_path and file != local_path:
                         with replaced(Path(local_path)) as temporary:
                             shutil.copyfile(file, temporary)
@@ -547,6 +566,10 @@ def _kept_paths(checkpoint: dict[str, Any]) -> Iterator[str]:
     for state in checkpoint.get("callbacks", {}).values():
         if isinstance(state, dict) and "best_k_models" in state:
             yield from (*state["best_k_models"], state.get("best_model_path"), state.get("last_model_path"))
+
+
+def _is_missing(file: str) -> bool:
+    return "://" not in file and not stamp_of(file)
 
 
 def _renamed(path: str | Path, other: str) -> str:

@@ -30,7 +30,7 @@ class StaysAtSite(PeerError):
 
 
 @contextmanager
-def at_hand(path: str, run: Run, only_first: bool = False) -> Iterator[str]:
+def at_hand(path: str, run: Run, is_wanted: bool = True) -> Iterator[str]:
     """Yield a path at which this worker can read the newest checkpoint of this name. All workers must call this.
 
     A worker that lacks the file receives a temporary copy, which is deleted after the block.
@@ -38,16 +38,16 @@ def at_hand(path: str, run: Run, only_first: bool = False) -> Iterator[str]:
     Args:
         path: the checkpoint's path on this machine.
         run: this worker's `Run`.
-        only_first: send the file only to the first worker. The others get `path` back unchanged.
+        is_wanted: whether this worker needs the file. If not, it gets `path` back unchanged.
 
     Raises:
         StaysAtSite: in a worker that lacks the file, if it cannot be sent.
     """
-    reports = run.gather_values([run.worker, *_time_and_checksum(path)], "load_checkpoint")
+    reports = run.gather_values([run.worker, is_wanted, *_time_and_checksum(path)], "load_checkpoint")
     # A machine that was lost may have an older file of this name.
-    _, newest = max((written_at, checksum) for _, written_at, checksum in reports)
-    checksums = {worker: checksum for worker, _, checksum in reports}
-    readers = [*checksums][:1] if only_first else [*checksums]
+    _, newest = max((written_at, checksum) for *_, written_at, checksum in reports)
+    checksums = {worker: checksum for worker, *_, checksum in reports}
+    readers = [worker for worker, wants, *_ in reports if wants]
     lacking = [worker for worker in readers if checksums[worker] != newest]
     source = next(worker for worker, checksum in checksums.items() if checksum == newest)
     if source == run.worker and lacking:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import ExitStack
 from typing import Any
 
 from lightning_decgan.gossip.model import sameness
@@ -12,6 +14,8 @@ from lightning_decgan.strategy.data import resume
 from lightning_decgan.strategy.evaluation.means import Means
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.temporary import changed
+
+_log = logging.getLogger("lightning_decgan")
 
 
 class Evaluations:
@@ -40,6 +44,10 @@ class Evaluations:
         self.last_state: dict[str, Any] = {}
         self._state_before_validation: dict[str, Any] = {}
         self._calls_before_batches = 0
+        self._until_predicted = ExitStack()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_until_predicted": ExitStack()}
 
     def begin_fit(self) -> None:
         """Save the script's random state and forget the last `fit`'s validations, at the start of a `fit`."""
@@ -74,6 +82,24 @@ class Evaluations:
             self.apply_mean()
         if self._follow_ranks():  # a worker was lost after this worker had taken its share of the data
             patches.validation_loop(run.trainer).reset()
+
+    def choose_predictions(self, is_for_one_device: bool) -> None:
+        """Let each worker predict all samples as rank 0 of 1, if the script expects that. All workers must call this.
+
+        Gathering shares instead would not reach the hooks, and would send predictions to other sites.
+        """
+        world = self._run.peers.world
+        if any(self._run.gather_values(is_for_one_device, "predict")):
+            if world.is_first and len(world.workers) > 1:
+                _log.warning(
+                    "the script's Trainer is for one device, so each worker predicts all samples. To give each a"
+                    " share, say Trainer(strategy='ddp')"
+                )
+            self._until_predicted.enter_context(world.among(Participants.SOLO))
+
+    def end_predictions(self) -> None:
+        """Undo `choose_predictions`."""
+        self._until_predicted.close()
 
     def see_batch(self, is_first: bool) -> None:
         """Record the number of collectives so far, if this is the first batch of a validation in `fit`."""

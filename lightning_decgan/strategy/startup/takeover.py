@@ -11,6 +11,9 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+import torch
+
+from lightning_decgan.peers.meeting import is_connected
 from lightning_decgan.peers.open_run import OpenRun, refuse
 from lightning_decgan.strategy.startup.devices import choose_gpu
 
@@ -47,8 +50,14 @@ def take_over(arguments: dict[str, Any], make_strategy: Callable[..., Any]) -> N
             f"decgan run cannot use the strategy {names[0]}: each of its workers holds the whole model. Name"
             f" '{_NAME}', 'ddp' or 'auto', or start the script with python"
         )
-    if is_single and _has_named_one and _count(devices) == 1:
-        return  # leave it as it is: under DDP such a Trainer tests the model on the first worker alone
+    has_ended_group = is_connected() and not torch.distributed.is_initialized()
+    if is_single and _count(devices) == 1 and (_has_named_one or has_ended_group):
+        # Under DDP such a Trainer tests the model, often on the first worker alone.
+        if not _has_named_one:
+            _log.warning("the script has ended its process group, so what it runs on one device now does not gossip")
+        return
+    available = 1 if arguments.get("accelerator") == "cpu" else torch.cuda.device_count()
+    is_for_one_device = is_single and arguments["num_nodes"] == 1 and (_count(devices) or available) <= 1
     _has_named_one |= not is_single or _count(devices) > 1
     if listed := _listed(devices):
         arguments["devices"] = [choose_gpu(listed)]
@@ -60,6 +69,8 @@ def take_over(arguments: dict[str, Any], make_strategy: Callable[..., Any]) -> N
     timeout = getattr(strategy, "_timeout", None)
     options = {"world_timeout": timeout} if timeout else {}
     arguments["strategy"] = gossip = make_strategy(**options)
+    if is_for_one_device:
+        gossip.is_for_one_device = True
     vars(gossip).update({name: part for name in _PARTS if (part := getattr(strategy, name, None)) is not None})
     if os.environ.get("LOCAL_RANK") == "0":
         _log.warning("decgan run uses the strategy '%s' in the place of the script's %r", _NAME, names[0])

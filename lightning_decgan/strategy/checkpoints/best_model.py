@@ -1,0 +1,109 @@
+"""Makes `best_model_path` and `last_model_path` open on every machine of `decgan run` when `fit` returns.
+
+The first worker has these files. Another machine uses them if it shares that disk, or else the final model that it has
+saved itself (`own_model.py`) if that is the same model. Only otherwise is the file sent.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import secrets
+import shutil
+from pathlib import Path
+from typing import Any
+
+from lightning_decgan.files import replaced, stamp_of
+from lightning_decgan.lightning_api import ModelCheckpoint
+from lightning_decgan.peers import WorkerLost
+from lightning_decgan.peers.open_run import OpenRun
+from lightning_decgan.strategy.checkpoints.contents import own_file_like
+from lightning_decgan.strategy.checkpoints.saving import Checkpoints
+from lightning_decgan.strategy.checkpoints.sending import StaysAtSite, at_hand
+from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.temporary import changed
+
+_log = logging.getLogger("lightning_decgan")
+
+PATHS = ("best_model_path", "last_model_path")
+"""The attributes of a `ModelCheckpoint` that scripts open after `fit`."""
+
+_REDIRECTED = "_paths_of_the_run"  # an attribute of the callback, as that may move on to another Trainer
+_WHAT = "the best checkpoint"
+
+
+def savers_of(trainer: Any) -> list[ModelCheckpoint]:
+    """Return a Trainer's `ModelCheckpoint` callbacks."""
+    return [callback for callback in trainer.checkpoint_callbacks if isinstance(callback, ModelCheckpoint)]
+
+
+def redirect(saver: ModelCheckpoint, attribute: str, file: str) -> None:
+    """Point one of a callback's `PATHS` at a file on this machine, until `restore_paths`."""
+    vars(saver).setdefault(_REDIRECTED, {})[attribute] = getattr(saver, attribute), file
+    setattr(saver, attribute, file)
+
+
+def restore_paths(trainer: Any) -> None:
+    """Undo `redirect` before a `fit`, in which the callbacks of all workers must decide alike by these paths."""
+    for saver in savers_of(trainer):
+        for attribute, (path, file) in vars(saver).pop(_REDIRECTED, {}).items():
+            if getattr(saver, attribute) == file:
+                setattr(saver, attribute, path)
+
+
+def bring_to_each_machine(run: Run, checkpoints: Checkpoints) -> None:
+    """Give each machine the checkpoints that `PATHS` name. All workers must call this."""
+    checkpoints.finish()
+    for saver in savers_of(run.trainer):
+        best_content, best_file = None, ""
+        for attribute in PATHS:
+            path = getattr(saver, attribute)
+            file = path and checkpoints.file_for(path)
+            content = checkpoints.contents.get(os.path.realpath(file))
+            is_best = content is not None and content == best_content  # the last often is, under another name
+            report = stamp_of(file), checkpoints.mark_of(file), is_best
+            (stamp, mark, is_best), *_ = run.gather_values(report, _WHAT)
+            if not stamp:  # there is no such checkpoint, or it is at a URL
+                continue
+            if not is_best:
+                # With per-worker metrics, workers may disagree on which file is the best.
+                file = _bring(run, checkpoints, checkpoints.file_for(path, mark), stamp)
+                best_content, best_file = content, file
+            elif stamp_of(file) != stamp:
+                file = best_file
+            if file:
+                redirect(saver, attribute, file)
+                checkpoints.same_model[file] = stamp_of(file)
+
+
+def _bring(run: Run, checkpoints: Checkpoints, file: str, stamp: list[int]) -> str:
+    """Return this machine's file for the first worker's, which has this stamp; "" if it could not get one."""
+    open_run, mesh, is_first = OpenRun.of_this_process(), run.peers.mesh, run.peers.world.is_first
+    assert open_run is not None
+    found = file if stamp_of(file) == stamp else own_file_like(file, checkpoints.contents)
+    is_wanted = bool(file) and not found and open_run.is_first_of_command(run.peers)
+    if any(run.gather_values(is_wanted, _WHAT)):
+        size_bytes, _ = stamp
+        if is_wanted or is_first:
+            text = "the training is done. %s (%.1f MB) is sent to the machines that lack it, as the script may open it"
+            _log.warning(text, os.path.basename(file), size_bytes / 1e6)
+        target = file if is_first else _free_name(file)
+        try:
+            with at_hand(target, run, is_wanted=is_wanted) as received:
+                if is_wanted:
+                    with replaced(Path(target)) as temporary:
+                        shutil.copyfile(received, temporary)
+                    found = target
+        except (StaysAtSite, WorkerLost, OSError) as error:  # the script may not need the file
+            _log.warning("%s does not open on this machine: %s", file, error)
+        # The first worker must stay until the file has arrived. Only it sees the transfer, so it keeps the deadline.
+        with changed(mesh, patience=mesh.patience if is_first else math.inf):
+            run.gather_values(None, _WHAT)
+    return run.sites.from_first_of_machine(_WHAT, found)
+
+
+def _free_name(file: str) -> str:
+    """Return `file`, or a name beside it if an earlier run has left such a file."""
+    name, ending = os.path.splitext(file)
+    return f"{name}-{secrets.token_hex(3)}{ending}" if os.path.lexists(file) else file

@@ -1,0 +1,157 @@
+"""Lets a machine join a script's second or later `fit` under `decgan run`.
+
+The machine runs the script from the top, and so comes to fits that the run has finished. The script may go on to test,
+save or build on their models. So each machine keeps the result of every `fit`, and the late one loads it instead of
+training. Nobody knows yet who will ask, so a result holds only what may leave a site.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import tempfile
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+from lightning_decgan.files import replaced
+from lightning_decgan.gossip.model.border import Border, completed, is_single_number
+from lightning_decgan.gossip.run.sites import Data, data_of
+from lightning_decgan.lightning_api import ModelCheckpoint
+from lightning_decgan.peers import results
+from lightning_decgan.peers.mesh import Mesh
+from lightning_decgan.peers.objects import unpack
+from lightning_decgan.peers.open_run import OpenRun, refuse, report_refusal
+from lightning_decgan.peers.transfer import is_over
+from lightning_decgan.strategy import patches
+from lightning_decgan.strategy.checkpoints.best_model import PATHS, redirect, savers_of
+from lightning_decgan.strategy.fit_state import Run
+
+_log = logging.getLogger("lightning_decgan")
+
+_NEXT_FIT_SECONDS = 60.0  # how long a worker that has just missed a `fit` waits for the run to begin another
+
+
+class _QuietBorder(Border):
+    """A border that logs nothing, as most results are never sent. The worker that loads one names what it lacks."""
+
+    def name_in_log(self, paths: object) -> None:
+        """Do nothing."""
+
+
+def keep_result(run: Run) -> None:
+    """Keep the result of the `fit` that has just ended, once on each machine."""
+    open_run, trainer, mesh = OpenRun.of_this_process(), run.trainer, run.peers.mesh
+    if open_run is None or not open_run.is_first_of_command(run.peers):
+        return
+    try:
+        border = _QuietBorder(run.border.declarations, lambda: True, set())
+        weights, savers = border.select(run.module.state_dict()), savers_of(trainer)
+        monitors = [saver.monitor for saver in savers]
+        _, logged = patches.last_logged(trainer)
+        result = {
+            "work": mesh.members.own.status["work"],
+            "digests": [*data_of(mesh.members.own).digests],
+            "weights": weights,
+            "savers": [_describe_saver(saver, weights, border) for saver in savers],
+            "logged": {
+                name: float(value)
+                for name, value in logged.items()
+                if is_single_number(value) and border.allows("" if name in monitors else name, value)
+            },
+        }
+        tensors = {leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)}
+        if sum(tensor.numel() * tensor.element_size() for tensor in tensors) <= open_run.results.free_bytes:
+            with replaced(open_run.results.file(mesh.session), flush=False) as file:
+                torch.save(result, file)
+    except Exception as error:  # the script has not asked for this, and must go on without it
+        _log.warning("this machine cannot keep the model for machines that join a later fit: %r", error)
+
+
+def _describe_saver(saver: ModelCheckpoint, final: Mapping[str, Any], border: Border) -> dict[str, Any]:
+    """Return a callback's best score, and the weights at each of its `PATHS`; None for a file that cannot be read."""
+    described: dict[str, Any] = {"score": None if saver.best_model_score is None else float(saver.best_model_score)}
+    known = final
+    for attribute in (attribute for attribute in PATHS if getattr(saver, attribute)):
+        described[attribute] = None
+        with suppress(Exception):  # it may be at a URL, hold pickled objects, or have a plugin's format
+            checkpoint = torch.load(getattr(saver, attribute), "cpu", weights_only=True, mmap=True)
+            weights = border.select(checkpoint["state_dict"])
+            for other in (known, final):  # `torch.save` writes a tensor once, however often it occurs
+                weights.update({name: other[name] for name, it in weights.items() if _is_same(it, other.get(name))})
+            described[attribute] = known = weights
+    return described
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    are_dense = all(isinstance(each, Tensor) and each.layout == torch.strided for each in (one, other))
+    return are_dense and one.dtype == other.dtype and torch.equal(one.cpu(), other.cpu())
+
+
+def take_result(run: Run) -> bool:
+    """If the run has gone on to a later `fit`, load its result of this one. Return whether that was so.
+
+    Raises:
+        SystemExit: the run has no such result; the log says why.
+    """
+    open_run, mesh = OpenRun.of_this_process(), run.peers.mesh
+    if open_run is None or not run.is_outside or not is_over(mesh) or not (later := _wait_for_later_fit(mesh)):
+        return False
+    _log.warning("the run has finished this fit and is in a later one, so this worker copies the finished model")
+    with tempfile.TemporaryFile() as file:
+        if not results.fetch(mesh, file):
+            _refuse(mesh, f"no machine has sent its model (each keeps {results.MOST_BYTES / 1e9:g} GB of such models)")
+        file.seek(0)
+        result = unpack(file)
+    digests = [*data_of(mesh.members.own).digests]
+    has_later_data = digests and digests != result["digests"] and any(digests == [*data.digests] for data in later)
+    if result["work"] != mesh.members.own.status["work"] or has_later_data:
+        _refuse(mesh, "it had another model, other settings or other data. All scripts must make the same calls of fit")
+    _load(result, run, os.path.join(open_run.journal.folder, f"fit-{mesh.session}-of-worker-{mesh.worker}"))
+    open_run.restart.note_begin()  # after a death, a checkpoint of the next fit must not be taken for this one's
+    return True
+
+
+def _wait_for_later_fit(mesh: Mesh) -> list[Data]:
+    """Return the data of the workers that are in a later `fit`; nothing if the run does not begin one soon."""
+
+    def later() -> list[Data]:
+        rows = (row for row in mesh.members.living if row.number in mesh.view.workers)
+        return [data_of(row) for row in rows if data_of(row).session > max(mesh.session, row.status.get("over", 0))]
+
+    with mesh.changed:
+        mesh.changed.wait_for(lambda: later() or not mesh.view.workers, _NEXT_FIT_SECONDS)
+        return later()
+
+
+def _load(result: dict[str, Any], run: Run, folder: str) -> None:
+    """Give the module and the Trainer a result, and write the checkpoints that the script may open into `folder`."""
+    trainer, own = run.trainer, run.module.state_dict()
+    lacking = [name for name in own if name not in result["weights"]]
+    run.module.load_state_dict(completed(result["weights"], own), strict=False)  # `state_dict` may leave some out
+    trainer.callback_metrics.update({name: torch.tensor(value) for name, value in result["logged"].items()})
+    for number, (saver, described) in enumerate(zip(savers_of(trainer), result["savers"], strict=False)):
+        saver.best_model_score = None if described["score"] is None else torch.tensor(described["score"])
+        for attribute in (attribute for attribute in PATHS if attribute in described):
+            if described[attribute] is None:
+                lacking.append(attribute)
+                continue
+            checkpoint = patches.dump_checkpoint(trainer) | {"state_dict": completed(described[attribute], own)}
+            file = os.path.join(folder, f"{attribute}-{number}{saver.FILE_EXTENSION}")
+            trainer.strategy.checkpoint_io.save_checkpoint(checkpoint, file)
+            patches.wait_until_written(trainer.strategy.checkpoint_io)
+            redirect(saver, attribute, file)
+    _log.warning(
+        "fit returns with the run's weights and scores. This worker has run none of its batches, and lacks %s",
+        ", ".join(["the optimizers' state", "the step count", "what hooks have computed", *lacking]),
+    )
+
+
+def _refuse(mesh: Mesh, why: str) -> NoReturn:
+    reason = f"the run is in a later fit, and this worker cannot pass over the finished one: {why}"
+    report_refusal(mesh, reason)
+    refuse(reason)
