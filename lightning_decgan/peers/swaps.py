@@ -3,6 +3,8 @@
 When one end begins a swap, the other end always responds: with its own message, with a refusal, or with a later swap.
 So both ends agree on whether the swap took place, and they add opposite increments or none. An end abandons a swap on
 its own only if a message may have been lost, as when a link breaks.
+
+Without rounds an end may post a second swap ahead, while it waits for the answer to the first. They end in that order.
 """
 
 from __future__ import annotations
@@ -44,6 +46,8 @@ class _Mailbox:
     heard: int = -1  # the last swap that the other end has posted to, or refused
     count: int = 0  # the neighbour's `Collectives.count` when it sent its latest message
     open: int | None = None  # the swap whose answer this end waits for
+    ahead: int | None = None  # the swap that this end has posted while that one was open
+    awaited: int = -1  # the other end's `open` when it sent its latest message
     arrived: dict[int, Arrived] = field(default_factory=dict)  # by swap number
 
 
@@ -104,22 +108,27 @@ class Swaps:
         with self._mesh.changed:
             return [worker for worker in [*self._mailboxes] if not self._is_over(worker)]
 
-    def post(self, neighbor: int, head: Any, payload: Tensor) -> threading.Event:
-        """Begin a swap, or answer one. The payload must not change until the returned event is set."""
+    def post(self, neighbor: int, head: Any, payload: Tensor, is_ahead: bool = False) -> threading.Event:
+        """Begin a swap, or answer one. The payload must not change until the returned event is set.
+
+        If the swap `is_ahead`, it follows the open one; otherwise it replaces it.
+        """
         with self._mesh.changed:
             box = self._mailbox(neighbor)
-            number = self._round if self._has_rounds else max(box.next, box.heard)
+            number = self._round if self._has_rounds else max(box.next, box.awaited)
             self._partners.discard(neighbor)
             # Since `begin`, the neighbour may have been lost, or the swap abandoned.
-            if box.connection is None or number < box.next:
-                box.open = None
+            is_possible = box.connection is not None and number >= box.next and not (is_ahead and box.open is None)
+            posted = number if is_possible else None
+            box.open, box.ahead = (box.open, posted) if is_ahead else (posted, None)
+            if not is_possible:
                 already_set = threading.Event()
                 already_set.set()
                 return already_set
-            box.open, box.next = number, number + 1
+            box.next = number + 1
             limits = self._mesh.limits
             limits.sent_swap_bytes = max(limits.sent_swap_bytes, payload.nbytes)
-            fields = [number, head, self._collectives.count]
+            fields = [number, head, self._collectives.count, box.open]
             return self._mesh.send(neighbor, "swap", fields, payload.numpy(), Lane.SWAPS)
 
     def wait_for_any(self, neighbors: list[int], is_hurried: Callable[[], bool]) -> list[int]:
@@ -146,7 +155,7 @@ class Swaps:
         self._mesh.wait(lambda: self._is_over(neighbor), lambda: [neighbor], _PURPOSE)
         with self._mesh.changed:
             box = self._mailbox(neighbor)
-            number, box.open = box.open, None
+            number, box.open, box.ahead = box.open, box.ahead, None
             return None if number is None else box.arrived.pop(number, None)
 
     def wait_until_sent(self, neighbor: int, sent: threading.Event) -> None:
@@ -164,10 +173,12 @@ class Swaps:
         box = self._mailboxes.get(neighbor)
         if box is None or (connection and connection.name != box.name):
             box = self._mailboxes[neighbor] = _Mailbox(connection.name if connection else 0, connection)
-        if box.connection != connection:  # a message may be lost, so end all swaps except one whose answer has arrived
+        if box.connection != connection:  # a message may be lost, so end all swaps whose answer has not arrived
             box.connection = connection
             if box.open not in box.arrived:
                 box.open = None
+            if box.ahead not in box.arrived:
+                box.ahead = None
             self._refuse(neighbor, box, max(box.heard, box.next - 1))
         if box.name not in self._mesh.members.rows:
             del self._mailboxes[neighbor]
@@ -176,7 +187,7 @@ class Swaps:
     def _refuse(self, neighbor: int, box: _Mailbox, last: int) -> None:
         """Tell a neighbour that this worker refuses all swaps up to `last` that it has not already posted to."""
         _skip_up_to(box, last)
-        self._mesh.send(neighbor, "swap", [last, None, 0], NOTHING, Lane.SWAPS)  # a head of None marks a refusal
+        self._mesh.send(neighbor, "swap", [last, None, 0, last], NOTHING, Lane.SWAPS)  # a refusal has no head
 
     def _is_wanted(self, number: int, neighbor: int) -> bool:
         """Whether to keep a swap that a neighbour has begun, rather than refuse it."""
@@ -190,19 +201,20 @@ class Swaps:
 
     def _refuse_unwanted(self) -> None:
         for neighbor, box in self._mailboxes.items():
-            for number in sorted(box.arrived.keys() - {box.open}):
+            for number in sorted(box.arrived.keys() - {box.open, box.ahead}):
                 if number < box.next:  # the neighbour has already been told of a later swap
                     box.arrived.pop(number, None)
                 elif not self._is_wanted(number, neighbor):
                     self._refuse(neighbor, box, number)
 
     def _hear(self, message: Message) -> None:
-        number, head, count = message.head
+        number, head, count, awaited = message.head
         box = self._mailbox(message.worker)
         box.heard = max(box.heard, number)
+        box.awaited = max(box.awaited, awaited)
         if head is None:  # the neighbour refuses
             _skip_up_to(box, number)
-        elif number >= box.next or number == box.open:
+        elif number >= box.next or number in (box.open, box.ahead):
             box.arrived[number] = Arrived(head, as_tensor(message.body))
             box.count = count
             self._refuse_unwanted()
@@ -214,7 +226,7 @@ class Swaps:
 
         If this end has posted to that swap already, the neighbour discards it as well, because the models differ.
         """
-        number, _, _ = message.head
+        number, *_ = message.head
         box = self._mailbox(message.worker)
         box.heard = max(box.heard, number)
         self._refuse(message.worker, box, number)
@@ -227,4 +239,5 @@ def _session_of(swap_number: int) -> int:
 def _skip_up_to(box: _Mailbox, last: int) -> None:
     """Skip all swaps up to `last`. A swap that both ends have posted to still counts."""
     box.next = max(box.next, last + 1)
-    box.arrived = {number: message for number, message in box.arrived.items() if number > last or number == box.open}
+    posted = box.open, box.ahead
+    box.arrived = {number: message for number, message in box.arrived.items() if number > last or number in posted}

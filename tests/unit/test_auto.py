@@ -67,7 +67,7 @@ class Workers:
 
     def _watch(self, worker, post):
         def watched(neighbor, head, payload):
-            round = self.exchanges[worker]._links[neighbor]._number
+            round = self.exchanges[worker]._links[neighbor].posted.number
             self.sent[round, min(worker, neighbor), max(worker, neighbor)].append(len(payload))
             return post(neighbor, head, payload)
 
@@ -239,7 +239,7 @@ def test_the_work_of_an_exchange_follows_the_message_and_not_the_model() -> None
 def test_a_message_that_has_not_left_is_not_written_over() -> None:
     vector = FlatVector([("x", torch.ones(10))])
     link = Link(1, vector, lambda: Auto().codec(vector, (0, 1), 0, 0), 0)
-    first = link.message(0, vector.write(vector.new_buffer()), Head(0, 1.0, 0.5))
+    first = link.message(0, vector.write(vector.new_buffer()), Head(0, 1.0, 0.5)).message
     link.is_sent, sent = threading.Event(), first.clone()
     link.message(1, vector.new_buffer(), Head(0, 1.0, 0.5))
     assert torch.equal(first, sent)
@@ -373,7 +373,7 @@ def test_a_link_lasts_while_a_swap_is_open_and_for_many_steps_of_its_slower_end(
     vector, everybody = FlatVector([("x", torch.ones(8))]), Neighborhood(0, build_topology("complete", 2))
     weighting = Weighting({0: Weight(), 1: Weight(pace)})
     exchange = OwnPaceExchange(lambda: weighting, everybody, vector, everybody, SimulatedSwaps(0, {}), 1, Auto())
-    link, exchange._open = exchange._link(1), {1: 1.0} if is_open else {}
+    link, exchange._open = exchange._link(1), {1: [1.0]} if is_open else {}
     for _ in range(3000):
         exchange.plan(is_due=False)
     assert (exchange._link(1) is link) == is_kept

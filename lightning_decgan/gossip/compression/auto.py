@@ -14,13 +14,13 @@ from torch import Tensor
 from lightning_decgan.checks import check_number
 from lightning_decgan.gossip.compression.base import Codec, check_state
 from lightning_decgan.gossip.compression.levels import quantize, unpack
-from lightning_decgan.gossip.compression.line import Line, Size, choose
+from lightning_decgan.gossip.compression.line import Line, Size, choose, choose_streamed
 from lightning_decgan.gossip.model.device import CPU, copy_, move
 from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Fragments, Span
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
 
-_HEADER = struct.Struct("<QQQqdQdQ")  # the fields of `_Header`, with `size` and `request` flattened
+_HEADER = struct.Struct("<QQQqdQdII")  # the fields of `_Header`, with `size` and `request` flattened
 _FIRST_BYTES = 8_500  # the size of the first messages: just enough to measure the bandwidth of a slow link
 _TINY_BLOCKS = 16  # a model this small is hardly larger than that, and is sent exactly until the link is measured
 _FEW_BLOCKS = 1024  # this many blocks are always allowed, as they take little time to process
@@ -89,6 +89,7 @@ class SizeRequest(NamedTuple):
     blocks: int
     step_seconds: float
     may_keep_point: bool = True
+    may_send_ahead: bool = False
 
 
 class _Header(NamedTuple):
@@ -105,11 +106,18 @@ def _read_header(message: Tensor) -> _Header:
     return _Header(first, Size(blocks, bits), checksum, SizeRequest(*request))
 
 
+def _split(body: Tensor, size: Size) -> tuple[Tensor, Tensor]:
+    """Split a message's body into the quantization step of each block and the packed levels."""
+    steps_bytes = size.blocks * torch.bfloat16.itemsize
+    return body[:steps_bytes].view(torch.bfloat16), body[steps_bytes:].view(size.blocks, BLOCK * size.bits // 8)
+
+
 class AutoCodec(Codec):
     """The codec of `Auto` at one end of a link. Snapshots and differences are whole buffers or `Fragments`.
 
     Attributes:
         size: the blocks and bits of the next message.
+        ahead: those of the message after it, if that may be encoded before the next one is decoded; else None.
         is_measured: whether both ends have measured the link's speed.
         allowed_delay: the number of steps by which an exchange may be late.
         origin: the weights at which the public point starts; with None it starts at zero.
@@ -134,6 +142,7 @@ class AutoCodec(Codec):
         self._first = self._start  # the first block of the next message
         self._last_span = Span(0, 0)
         self.passes = 0.0
+        self.ahead: Size | None = None
         self._agree(self._first_request, self._first_request)
 
     def _agree(self, *requests: SizeRequest) -> None:
@@ -146,7 +155,8 @@ class AutoCodec(Codec):
         else:
             room_bytes = min(request.room_bytes for request in requests)
         exact_bits = 8 * self.blocks.dtype.itemsize
-        self.size = choose(room_bytes, min(request.blocks for request in requests), exact_bits)
+        blocks = min(request.blocks for request in requests)
+        self.size = choose(room_bytes, blocks, exact_bits)
         # If there is bandwidth for 8 bits but only a part of the model is sent, compute time is the limit. Use 4 bits
         # then, so that there are fewer bytes to encrypt.
         if self.size.bits == 8 and self.size.blocks < self.blocks.count:
@@ -159,12 +169,24 @@ class AutoCodec(Codec):
             self._public = None
             fitting_blocks = max(room_bytes // Size(1, exact_bits).bytes, 1)
             self.size = Size(int(min(fitting_blocks, self.size.blocks)), exact_bits)
+        streamed = None
+        if all(request.may_keep_point and request.may_send_ahead for request in requests):
+            streamed = choose_streamed(room_bytes, blocks, self.blocks.count, exact_bits)
+        # A size that was agreed ahead stays, as its message may be under way.
+        self.size, self.ahead = self.ahead or streamed or self.size, streamed
         self.message_bytes = _HEADER.size + self.size.bytes
 
     @property
     def has_point(self) -> bool:
         """Whether this end keeps a public point."""
         return self._public is not None
+
+    @property
+    def span_ahead(self) -> Span:
+        """The blocks that `encode_ahead` takes, which follow those of `span`."""
+        return Span(
+            (self._first + self.size.blocks) % max(self.blocks.count, 1), self.ahead.blocks if self.ahead else 0
+        )
 
     @property
     def span(self) -> Span:
@@ -176,31 +198,40 @@ class AutoCodec(Codec):
         pieces = () if self._public is None else self.blocks.pieces(Span(0, self.blocks.count), self._public)
         return {index: values[elements] for index, elements, values in pieces}
 
-    def follow(self, line: Line, blocks: float = math.inf, links: float = 1) -> None:
+    def follow(self, line: Line, blocks: float = math.inf, links: float = 1, may_send_ahead: bool = False) -> None:
         """Request a message size that suits `line`, of at most `blocks` blocks; `max_mbit` is divided among `links`."""
         line = line._replace(bytes_a_second=min(line.bytes_a_second, self._most_bytes_a_second / links))
         blocks = int(min(max(blocks, _FEW_BLOCKS), self.blocks.count))
-        self._request = SizeRequest(line.room_bytes, blocks, line.step_seconds)
+        self._request = SizeRequest(line.room_bytes, blocks, line.step_seconds, may_send_ahead=may_send_ahead)
         self._steps = line.steps
         self._transfer_steps = line._replace(busy_seconds=0.0).steps
 
     def encode(self, number: int, snapshot: FlatBuffer | Fragments, message: Tensor) -> None:
         """Write the header and the next fragment of the snapshot to `message`."""
-        span = self.span
+        self._encode(self.span, self.size, snapshot, message)
+
+    def encode_ahead(self, snapshot: FlatBuffer | Fragments) -> Tensor:
+        """Return the message that `encode` would write after the next `decode`."""
+        assert self.ahead is not None
+        message = torch.empty(_HEADER.size + self.ahead.bytes, dtype=torch.uint8, device=CPU)
+        self._encode(self.span_ahead, self.ahead, snapshot, message)
+        return message
+
+    def _encode(self, span: Span, size: Size, snapshot: FlatBuffer | Fragments, message: Tensor) -> None:
         if isinstance(snapshot, Fragments):
             values = dict(snapshot.parts)[span]
         else:
             values = self.blocks.read(snapshot.views, span)
         body = message[_HEADER.size :]
         checksum = 0
-        if self.size.is_exact:
+        if size.is_exact:
             copy_(body, values.view(-1).view(torch.uint8))
         else:
-            checksum = self._round(values, body)
+            checksum = self._round(span, size, values, body)
         request = self._request._replace(may_keep_point=self.may_keep_point)
-        _HEADER.pack_into(message.numpy().data, 0, self._first, *self.size, checksum, *request)
+        _HEADER.pack_into(message.numpy().data, 0, span.first, *size, checksum, *request)
 
-    def _round(self, values: Tensor, body: Tensor) -> int:
+    def _round(self, span: Span, size: Size, values: Tensor, body: Tensor) -> int:
         """Write the quantized `values - public point` to `body`; returns the checksum of that part of the point."""
         if self._public is None and self.may_keep_point:
             self._public = torch.zeros(
@@ -208,9 +239,9 @@ class AutoCodec(Codec):
             )
             if self.origin is not None:
                 self.origin.write(self.blocks, self._public)
-        steps, levels = self._split(body)
+        steps, levels = _split(body, size)
         checksum = torch.zeros((), dtype=torch.int64, device=values.device)
-        for rows, point_rows in self._chunks(self.span, values.device):
+        for rows, point_rows in self._chunks(span, values.device):
             if point_rows is None:
                 public = torch.zeros_like(values[rows], dtype=torch.bfloat16)
             else:
@@ -218,7 +249,7 @@ class AutoCodec(Codec):
             checksum += public.view(torch.int64).sum()  # the sum overflows in the same way on every device
             errors = public.to(values.dtype)
             torch.sub(values[rows], errors, out=errors)
-            chunk_steps, chunk_levels = quantize(errors, self.size.bits)
+            chunk_steps, chunk_levels = quantize(errors, size.bits)
             copy_(steps[rows], chunk_steps)
             copy_(levels[rows], chunk_levels)
         return int(move(checksum, CPU))
@@ -230,11 +261,14 @@ class AutoCodec(Codec):
         mine, theirs = _read_header(sent), _read_header(received)
         span = self.span
         device = CPU if isinstance(difference, FlatBuffer) else difference.device
-        have_same_blocks = (mine.first, mine.size) == (theirs.first, theirs.size) and span.blocks > 0
+        expected = span.first, self.size
+        have_same_blocks = (mine.first, mine.size) == (theirs.first, theirs.size) == expected and span.blocks > 0
         if not have_same_blocks or mine.checksum != theirs.checksum:
             if have_same_blocks:  # the points differ: these blocks are sent again, from zero
                 self._last_span = span
                 self.reset()
+                if self.ahead:  # in the next pass, as the following blocks may be under way
+                    self._first = self.span_ahead.first
                 self._agree(mine.request, theirs.request)
             else:  # one end has reset its link
                 self._begin()
@@ -272,8 +306,8 @@ class AutoCodec(Codec):
         """Do what `_subtract_exact` does for two quantized messages, and move the public point by their mean."""
         dtype, device, bits = values.dtype, values.device, self.size.bits
         norms = torch.empty(self.size.blocks, 1, dtype=dtype, device=device)
-        own_steps, own_levels = self._split(sent)
-        their_steps, their_levels = self._split(received)
+        own_steps, own_levels = _split(sent, self.size)
+        their_steps, their_levels = _split(received, self.size)
         own_steps = move(own_steps, device).to(torch.float32)[:, None]
         their_steps = move(their_steps, device).to(torch.float32)[:, None]
         # A block's difference counts in full from this squared norm on.
@@ -292,14 +326,6 @@ class AutoCodec(Codec):
                 theirs.addcmul_(mine, own_steps[rows])
                 copy_(point_rows, mine.copy_(move(point_rows, device)).add_(theirs, alpha=0.5))
         return float(move(torch.linalg.vector_norm(norms), CPU))
-
-    def _split(self, body: Tensor) -> tuple[Tensor, Tensor]:
-        """Split a message's body into the quantization step of each block and the packed levels."""
-        blocks = self.size.blocks
-        steps_bytes = blocks * torch.bfloat16.itemsize
-        steps = body[:steps_bytes].view(torch.bfloat16)
-        levels = body[steps_bytes:].view(blocks, BLOCK * self.size.bits // 8)
-        return steps, levels
 
     def _chunks(self, span: Span, device: torch.device = CPU) -> Iterator[tuple[slice, Tensor | None]]:
         """Yield a fragment's rows in chunks that suit the device, each with its part of the public point or None."""
@@ -320,7 +346,7 @@ class AutoCodec(Codec):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state without the public point, which takes half a model; a resumed link starts a new point."""
-        room_bytes, blocks, step_seconds, _ = self._request  # checkpoints hold the size request under the key "wish"
+        room_bytes, blocks, step_seconds, *_ = self._request  # checkpoints hold the size request under the key "wish"
         return {"first": self._first, "size": [*self.size], "wish": [room_bytes, blocks, step_seconds]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -9,10 +9,14 @@ from lightning_decgan.gossip.compression.levels import BITS
 from lightning_decgan.gossip.model.fragments import BLOCK
 
 _FILL = 0.8  # the fraction of the time to use: a link is sometimes slower, and carries other messages too
+_STREAM_FILL = 0.94  # the same if the next message need not wait for a late one
 _LEAST_FILL = 0.5  # if latency would leave a smaller fraction for sending, an exchange takes one more step
 # A message is sent unrounded only if the link could carry this many times its size in the available time. Without that
 # margin it might arrive late, and would then be no better than a message in 8 bits.
 _EXACT_ROOM = 4
+# One swap at a time gets through in about two of three steps. So half of the model in each step is more, unless one
+# message could hold this part of it.
+_MOST_STREAMED = 0.75
 _LEAST_BYTES = 512  # a smaller message would not arrive any sooner
 
 
@@ -104,6 +108,25 @@ def choose(room_bytes: float, blocks: int, exact_bits: int) -> Size:
             return Size(blocks, bits)
     fitting_blocks = int(room_bytes // Size(blocks=1, bits=1).bytes)
     return Size(fitting_blocks, bits=1)
+
+
+def choose_streamed(room_bytes: float, blocks: int, all_blocks: int, exact_bits: int) -> Size | None:
+    """Return the size for messages of which two may be under way at once, or None if one at a time is better.
+
+    Two such messages must not share a block, so each holds at most half of `all_blocks`.
+
+    Example: the line is the limit; the time for 2,000 blocks is the limit; the whole model fits.
+        >>> [choose_streamed(room, blocks, 10_000, 32) for room, blocks in [(1e5, 10_000), (1e5, 2000), (1e6, 10_000)]]
+        [Size(blocks=3455, bits=1), Size(blocks=1780, bits=2), None]
+    """
+    single = choose(room_bytes, blocks, exact_bits)
+    if single.bits >= 8 or single.blocks >= _MOST_STREAMED * all_blocks:
+        return None
+    room_bytes *= _STREAM_FILL / _FILL
+    size = choose(room_bytes, min(blocks, all_blocks // 2), exact_bits)
+    if size == (blocks, 1):  # a second bit helps training about as much as a second number does, and takes less time
+        return Size(int(room_bytes // Size(blocks=1, bits=2).bytes), bits=2)
+    return size
 
 
 def short(value: float) -> str:

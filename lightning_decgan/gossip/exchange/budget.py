@@ -53,13 +53,14 @@ class Budget:
         every: the number of batches from one exchange to the next.
         has_rounds: whether a swap begins only after the previous one has ended. Otherwise latencies overlap, and do not
             reduce the message size.
+        may_send_ahead: whether a link may have a second open swap.
     """
 
     def __init__(self, events: EventLog, rounds: int, device_bytes: int | None = None) -> None:
         self._events, self._rounds, self._device_bytes = events, rounds, device_bytes
         self.step_seconds = 0.0
         self.every = 1
-        self.has_rounds = True
+        self.has_rounds, self.may_send_ahead = True, False
         self._costs = deque[_Cost](maxlen=_EXCHANGES)
         self._spent_seconds, self._blocks, self._links = 0.0, 0, 0  # summed since the last entry in `_costs`
         self._logged_sizes: list[int] = []  # the last two message sizes that were logged, in bytes
@@ -70,9 +71,10 @@ class Budget:
         """Add CPU time that the training thread has spent on an exchange."""
         self._spent_seconds += core_seconds
 
-    def count_post(self, codec: AutoCodec | None) -> None:
+    def count_post(self, codec: AutoCodec | None, is_ahead: bool = False) -> None:
         """Count a message that is about to be encoded, and its blocks."""
-        self._blocks += codec.size.blocks if codec else 0
+        if codec:
+            self._blocks += (codec.span_ahead if is_ahead else codec.span).blocks
         self._links += 1
 
     def end_exchange(self, core_seconds: float, busy_seconds: float) -> None:
@@ -104,6 +106,8 @@ class Budget:
             block_seconds = max(cost.busy_seconds / cost.blocks for cost in costs)
             blocks_in_time = _MOST_PART * period_seconds / block_seconds / links if block_seconds else math.inf
             blocks_in_memory = self._device_bytes / all_links / (BLOCK * codec.blocks.dtype.itemsize)
+            if self.may_send_ahead and blocks_in_memory < codec.blocks.count:  # two swaps may end in one exchange
+                blocks_in_memory /= 2
             most_blocks = min(blocks_in_time, blocks_in_memory)
         line = Line(speed.bytes_a_second, speed.latency_seconds, self.step_seconds, busy_seconds, self.every)
         usable_line = line._replace(
@@ -111,7 +115,7 @@ class Budget:
             latency_seconds=self._rounds * speed.latency_seconds if self.has_rounds else 0.0,
             busy_seconds=busy_seconds if self.has_rounds else 0.0,
         )
-        codec.follow(usable_line, most_blocks, links)
+        codec.follow(usable_line, most_blocks, links, self.may_send_ahead)
 
         size_bytes = codec.size.bytes
         has_changed = all(not 1 / _LOG_RATIO < size_bytes / logged < _LOG_RATIO for logged in self._logged_sizes)

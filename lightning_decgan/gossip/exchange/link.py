@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from threading import Event
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -13,7 +14,7 @@ from torch import Tensor
 from lightning_decgan.gossip.compression.auto import AutoCodec
 from lightning_decgan.gossip.compression.base import check_state
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
-from lightning_decgan.gossip.model.fragments import Buffer
+from lightning_decgan.gossip.model.fragments import Buffer, Span
 from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ class Head(NamedTuple):
             (`own_pace.py`).
         swaps: how many swaps the sender has counted on this link. If the two ends differ, both reset the link.
         amount, tolerance, is_stale: how much training the snapshot holds, in an asynchronous run (`run/freshness.py`).
+        is_ahead: whether the sender's previous swap was still open. `swaps` then counts that one too.
     """
 
     version: int
@@ -42,13 +44,25 @@ class Head(NamedTuple):
     amount: float = 0.0
     tolerance: float = 0.0
     is_stale: bool = False
+    is_ahead: bool = False
+
+
+@dataclass(eq=False)
+class Posted:
+    """This end's half of a swap. `number` identifies the swap, and is the same at both ends."""
+
+    number: int
+    head: Head
+    message: Tensor = _NOTHING
 
 
 class Link:
     """This worker's end of the link to one neighbour.
 
     Attributes:
-        sent: the header of the last message.
+        posted: this end's half of the swap that is read next.
+        ahead: its half of a second swap, which it has begun while the first was open.
+        is_open: whether `posted` waits for its answer beyond the exchange that has sent it, as it may at own pace.
         is_sent: an event that is set when the last message has been sent.
         last: the round of the last swap.
         gap: by how much the training in the two snapshots of that swap differed.
@@ -58,8 +72,9 @@ class Link:
     def __init__(self, neighbor: int, vector: FlatVector, make_codec: Callable[[], Codec | None], round: int) -> None:
         self.neighbor, self._vector, self._make_codec = neighbor, vector, make_codec
         self.last, self.gap = round, 0.0
-        self.sent = Head(version=0, norm=0.0, stake=0.0)
-        self._message = _NOTHING
+        self.posted = Posted(0, Head(version=0, norm=0.0, stake=0.0))
+        self.ahead: Posted | None = None
+        self.is_open = False
         self.is_sent = Event()
         self.begin_anew()
 
@@ -67,12 +82,29 @@ class Link:
         """Forget all swaps so far."""
         self._codec = self._make_codec()
         self.swaps = 0
+        self._has_read_last = False  # whether the last swap was read, so that both ends have the same state
         self.outliers = OutlierFilter()
         self.auto = self._codec if isinstance(self._codec, AutoCodec) else None
 
     @property
+    def sent(self) -> Head:
+        """This end's header in the swap that is read next."""
+        return self.posted.head
+
+    @property
+    def may_post(self) -> bool:
+        """Whether this end may post a swap: none is open, or the two ends have agreed on a message ahead of it."""
+        return not self.is_open or (self.ahead is None and self._has_read_last and bool(self.auto and self.auto.ahead))
+
+    @property
+    def next_span(self) -> Span:
+        """The blocks that the next call of `message` encodes, with `compression="auto"`."""
+        assert self.auto is not None
+        return self.auto.span_ahead if self.is_open else self.auto.span
+
+    @property
     def message_bytes(self) -> int:
-        """The size of the next message."""
+        """The size of a message in the swap that is read next."""
         return self._vector.size_bytes if self._codec is None else self._codec.message_bytes
 
     @property
@@ -80,20 +112,43 @@ class Link:
         """How often the link has carried as much as it takes to replace all parameters."""
         return self.auto.passes if self.auto else self.swaps * self.message_bytes / max(self._vector.size_bytes, 1)
 
-    def message(self, number: int, point: Buffer, head: Head) -> Tensor:
-        """Return the message for a snapshot; `number` identifies the swap, and is the same at both ends."""
-        self.sent = head._replace(swaps=self.swaps)
-        self._number = number
-        if not math.isfinite(head.norm):
-            return _NOTHING
+    def message(self, number: int, point: Buffer, head: Head) -> Posted:
+        """Encode a snapshot for the swap with this number."""
+        posted = Posted(number, head._replace(swaps=self.swaps + self.is_open, is_ahead=self.is_open))
+        if math.isfinite(head.norm):
+            posted.message = self._encode(number, point)
+        if self.is_open:
+            self.ahead = posted
+        else:
+            self.posted = posted
+        return posted
+
+    def _encode(self, number: int, point: Buffer) -> Tensor:
         whole = cast(FlatBuffer, point)  # only `AutoCodec` gets fragments
         if self._codec is None:
             return whole.bytes
+        if self.auto and self.is_open:
+            return self.auto.encode_ahead(point)
+        message = self.posted.message
         # At own pace the neighbour's message may complete a swap while this end's message is still being sent.
-        if len(self._message) != self.message_bytes or not self.is_sent.is_set():
-            self._message = torch.zeros(self.message_bytes, dtype=torch.uint8, device="cpu")
-        self._codec.encode(number, whole, self._message)
-        return self._message
+        if len(message) != self.message_bytes or not self.is_sent.is_set():
+            message = torch.zeros(self.message_bytes, dtype=torch.uint8, device="cpu")
+        self._codec.encode(number, whole, message)
+        return message
+
+    def is_in_step(self, head: Head) -> bool:
+        """Whether both messages of a swap fit the codec's state. If one end has missed a swap, both begin anew."""
+        if head.swaps == self.sent.swaps == self.swaps:
+            return True
+        if not (head.is_ahead or self.sent.is_ahead):  # otherwise it was made for a state that has not come about
+            self.begin_anew()
+        return False
+
+    def end_swap(self) -> None:
+        """Close the open swap, whether or not it was read. The swap ahead of it, if any, takes its place."""
+        self._has_read_last = self.swaps > self.sent.swaps
+        self.is_open = self.ahead is not None
+        self.posted, self.ahead = self.ahead or self.posted, None
 
     def read_difference(self, head: Head, payload: Tensor, point: Buffer, target: Buffer, weight: float) -> float:
         """Write `weight * (s_neighbour - s_own)` to `target`; returns the norm of the difference."""
@@ -103,7 +158,7 @@ class Link:
         own, difference = cast(FlatBuffer, point), cast(FlatBuffer, target)
         if self._codec is None:
             return difference.set_difference_(self._vector.over(payload), own, weight)
-        return self._codec.decode(self._number, self._message, payload, difference, weight)
+        return self._codec.decode(self.posted.number, self.posted.message, payload, difference, weight)
 
     def reject(self) -> None:
         """Reset the codec after both ends have rejected the difference."""

@@ -5,6 +5,10 @@ batches later; the swap stays open until then. The slower of two workers begins,
 fresh. Fast workers swap along the topology. A slow worker swaps with a fast one, and waits briefly for the answer,
 because otherwise its next gradient would be two of its long steps old.
 
+On a thin line a message takes most of a step, so its answer often comes just too late for the next one. A worker that
+finds no free neighbour then posts the next fragment ahead, which keeps its uplink busy. A link has at most two open
+swaps, and they never carry the same parameters.
+
 A worker's mass m is its weight in the mean (`run/pace.py`). Each end puts a stake s into a swap, which is normally its
 whole mass. If a worker swaps the same parameters with two neighbours at once, each swap gets half of its mass, and so
 on. Worker i then moves by
@@ -34,6 +38,7 @@ from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
 from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport, Tamper, _Tally
+from lightning_decgan.gossip.model.fragments import Fragments
 from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness
 from lightning_decgan.gossip.run.pace import Weight, Weighting
 from lightning_decgan.peers.swaps import Arrived
@@ -65,8 +70,9 @@ class OwnPaceExchange(Exchange):
         # Even exact messages need a codec here: it copies the snapshot, so that a swap can stay open.
         self._compression = self._compression or Exact()
         self.budget.has_rounds = False
+        self.budget.may_send_ahead = isinstance(self.snapshot, Fragments)
         self._planned: dict[int, float] = {}  # the stake of each swap that is about to be posted, by neighbour
-        self._open: dict[int, float] = {}  # this worker's mass when it posted each unanswered swap, by neighbour
+        self._open: dict[int, list[float]] = {}  # this worker's mass when it posted each unanswered swap, by neighbour
         self._mass = 1.0
         self._is_hurried = False
         self._round = 0  # the last round of the topology in which this worker has looked for a neighbour
@@ -109,7 +115,7 @@ class OwnPaceExchange(Exchange):
         self._plans += 1
         self._follow_members(self._plans)
         self._fast.update()
-        self._open = {neighbor: mass for neighbor, mass in self._open.items() if neighbor in self._links}
+        self._open = {neighbor: masses for neighbor, masses in self._open.items() if neighbor in self._links}
         weighting = self._weighting()
         worker, members = self.neighborhood.worker, self.neighborhood.workers
         self._planned = {}
@@ -117,12 +123,15 @@ class OwnPaceExchange(Exchange):
         if not is_due or worker not in members:
             return False
         # First answer the swaps that neighbours have begun, then begin new ones.
-        partners = [other for other in self._messenger.waiting() if other in members and other not in self._open]
+        full = [other for other in self._open if not self._links[other].may_post]
+        partners = [other for other in self._messenger.waiting() if other in members and other not in full]
         if worker in weighting.slow:
-            taken = (*partners, *self._open)
+            taken = (*partners, *full)
             partners += [other for other in members if other == weighting.fast_partner and other not in taken]
         else:
-            partners += self._next_neighbors(weighting, partners)
+            partners += self._next_neighbors(weighting, partners, [*self._open])
+            if not partners and len(full) < len(self._open):
+                partners = self._next_neighbors(weighting, [], full)
         self._mass = weighting.weights.get(worker, Weight()).mass
         own = self._freshness
         self._head = self._head._replace(amount=own.amount, tolerance=own.tolerance, is_stale=own.is_stale)
@@ -134,26 +143,29 @@ class OwnPaceExchange(Exchange):
         # A slow neighbour hardly moves a fast one, so its swap does not reduce the stakes of fast swaps.
         for partner in partners:
             is_slow = partner in weighting.slow
-            alike = [other for other in (*partners, *self._open) if (other in weighting.slow) == is_slow]
-            self._planned[partner] = self._mass / sum(self._overlap(partner, other) for other in alike)
+            alike = [other for other in {*partners, *self._open} if (other in weighting.slow) == is_slow]
+            self._planned[partner] = self._mass / sum(
+                self._overlap(partner, other, other in partners) for other in alike
+            )
         return bool(self._planned)
 
-    def _overlap(self, partner: int, other: int) -> float:
+    def _overlap(self, partner: int, other: int, is_planned: bool) -> float:
         """Return the fraction of the parameters in the next message to `partner` that are also sent to `other`.
 
-        With `compression="auto"` a message may hold only a slice of the parameters, called a fragment.
+        With `compression="auto"` a message may hold only a slice of the parameters, called a fragment. The open
+        swaps with `other` count, and the next one if it `is_planned`.
         """
-        codec = self._link(partner, self._plans).auto
-        other_codec = self._link(other, self._plans).auto
-        if not (codec and other_codec):
+        link, codec = self._link(partner, self._plans), self._link(other, self._plans).auto
+        if codec is None:
             return 1.0  # only `Auto` sends fragments
-        return codec.blocks.overlap(codec.span, other_codec.span)
+        spans = (codec.span, codec.span_ahead)[: len(self._open.get(other, ())) + is_planned]
+        return sum(codec.blocks.overlap(link.next_span, span) for span in spans)
 
-    def _next_neighbors(self, weighting: Weighting, answered: list[int]) -> list[int]:
+    def _next_neighbors(self, weighting: Weighting, answered: list[int], busy: list[int]) -> list[int]:
         """Return the neighbours with which this worker begins a swap, besides those that it answers.
 
         A topology lists a worker's neighbours round by round. Each worker goes through that list by itself, and passes
-        over neighbours with which it already has a swap. Of two workers of different pace the slower one begins.
+        over the `busy` ones, with which it has a swap. Of two workers of different pace the slower one begins.
         Between equals, answering a swap replaces beginning one.
         """
         paces = {worker: weight.pace for worker, weight in weighting.weights.items()}
@@ -173,7 +185,7 @@ class OwnPaceExchange(Exchange):
         for _ in range(_LOOK_AHEAD):
             self._round += 1
             candidates = self._fast.weights(self._round)
-            free = [other for other in candidates if other not in (*self._open, *answered, *neighbors)]
+            free = [other for other in candidates if other not in (*busy, *answered, *neighbors)]
             if chosen := [*filter(begins_with, free)]:
                 neighbors += chosen
                 rounds_left -= 1
@@ -211,10 +223,11 @@ class OwnPaceExchange(Exchange):
         norm = self._check(self.snapshot, tally.step, tamper) if self._planned else 0.0
         for neighbor, stake in self._planned.items():
             link = self._link(neighbor, self._plans)
-            self._open[neighbor] = self._mass
+            self._open.setdefault(neighbor, []).append(self._mass)
             # On a thin line one snapshot may always be much older than the other, so only a sudden gap counts.
             head = self._head._replace(norm=norm, stake=stake, tolerance=self._head.tolerance + 2 * link.gap)
             self._post(link, link.swaps, self.snapshot, head)
+            link.is_open = True
         self._free_snapshot()
         while self._open:
             began = time.perf_counter()
@@ -222,11 +235,14 @@ class OwnPaceExchange(Exchange):
             tally.waited_seconds += time.perf_counter() - began
             for neighbor in answered:
                 link = self._links[neighbor]
-                mass = self._open.pop(neighbor)
+                mass = self._open[neighbor][0]
                 arrived = self._messenger.take(neighbor)
                 link.last = self._plans
                 if arrived is not None:  # otherwise the neighbour has refused, or is gone
                     self._complete(link, arrived, mass, tally)
+                link.end_swap()
+                if later_masses := self._open.pop(neighbor)[1:]:
+                    self._open[neighbor] = later_masses
             if not answered:
                 break
         return self._finish(tally, has_snapshot=bool(self._planned))
@@ -246,13 +262,15 @@ class OwnPaceExchange(Exchange):
             link.outliers = OutlierFilter()
         weight = 1 / (1 / own.stake + 1 / theirs.stake) / mass  # c / m_i in the module's docstring
         passes_before = link.passes
+        # Two open swaps see the same gap in training, so each closes half of it. A stale worker has only one.
+        share = 0.5 if link.auto and link.auto.ahead and not own.is_stale else 1.0
         if not self._add(link, arrived, self.snapshot, weight, tally):
             return
         self._accepted_gap = link.gap
         if own.is_stale:
             self._replaced[link.neighbor] += link.passes - passes_before
         if not own.is_stale or self._replaced[link.neighbor] >= 1:
-            self._amount_increment += weight * (theirs.amount - own.amount)
+            self._amount_increment += share * weight * (theirs.amount - own.amount)
 
 
 class OwnPaceGossiper(Gossiper):
@@ -271,10 +289,11 @@ class OwnPaceGossiper(Gossiper):
         # Steps may be skipped, so an exchange is due when a multiple of `every` has been passed.
         self._is_due |= self.totals.steps // self.every != self._started_step // self.every
         if self.exchange.plan(self._is_due):
+            are_answers_late = self.exchange.has_open_swaps
             self._start(has_snapshot=True)
             if not self.overlap:
                 patience_seconds = _NO_OVERLAP_WAIT_SECONDS
-            elif self.exchange.is_slow:
+            elif self.exchange.is_slow and not are_answers_late:
                 patience_seconds = _SLOW_WAIT * step_seconds
             else:
                 patience_seconds = 0.0

@@ -177,7 +177,7 @@ class Exchange:
         if has_snapshot:
             self._write_codebooks()
         if isinstance(self.snapshot, Fragments):
-            self.snapshot.take(link.auto.span for link in partners if link.auto)
+            self.snapshot.take(link.next_span for link in partners if link.auto)
             self._beside_training = self._vector.beside_training()
         elif has_snapshot:
             self._vector.write(self.snapshot)
@@ -278,15 +278,16 @@ class Exchange:
 
     def _post(self, link: Link, number: int, point: Buffer, head: Head) -> None:
         """Encode this worker's message for a swap, and start sending it."""
-        self.budget.count_post(link.auto)
+        self.budget.count_post(link.auto, link.is_open)
         if link.auto is not None and not link.auto.has_point:
             kept_points = sum(other.auto.has_point for other in self._links.values() if other.auto)
             link.auto.may_keep_point = kept_points < most_points(self._vector.size_bytes)
             link.auto.origin = self._origin
+        posted = link.message(number, point, head)
         for codebook in self._vector.codebooks.values():
-            codebook.note_post(link)
-        payload = link.message(number, point, head)
-        link.is_sent = self._messenger.post(link.neighbor, link.sent, payload)
+            codebook.note_post(posted)
+        post = partial(self._messenger.post, is_ahead=True) if link.is_open else self._messenger.post
+        link.is_sent = post(link.neighbor, posted.head, posted.message)
 
     def _free_snapshot(self) -> None:
         """Free the snapshot's fragments once their messages are encoded, because the differences need the memory."""
@@ -299,8 +300,7 @@ class Exchange:
         if head.version != link.sent.version:
             self._drift.see_failure(tally.step, link.neighbor, "the two do not train the same parameters")
             return False
-        if head.swaps != link.sent.swaps:  # one end has missed a swap, so the states of the two codecs differ
-            link.begin_anew()
+        if not link.is_in_step(head):
             return False
         tally.swaps += 1
         tally.bytes_sent += link.message_bytes
@@ -321,7 +321,7 @@ class Exchange:
                 carried = [slice(0, len(codebook.rows))]
                 if link.auto and span:
                     carried = link.auto.blocks.elements_in(span, self._vector.names.index(name))
-                codebook.note_swap(link, link.last, weight, carried, has_outer=self._outer is not None)
+                codebook.note_swap(link.posted, link.last, weight, carried, has_outer=self._outer is not None)
             if not tally.is_empty:
                 self.increments.add_(target)
             tally.is_empty = False

@@ -69,7 +69,7 @@ class Codebook:
         self._sent = table.new_zeros(counts.numel(), table.shape[-1] + 1, dtype=dtype)
         self.rows = self._sent.flatten().clone()
         self._vacant = torch.zeros(len(self._sent), 1, dtype=torch.bool, device=table.device)
-        self._posted = WeakKeyDictionary[object, Tensor]()  # `_sent` as it was for the open swap of each link
+        self._posted = WeakKeyDictionary[object, Tensor]()  # `_sent` as it was for each open swap
         self._swaps: list[_Swap] = []
         self.begin()
         self.write()
@@ -123,13 +123,13 @@ class Codebook:
         self._swaps = []
         self.rows.copy_(self._sent.flatten())
 
-    def note_post(self, link: object) -> None:
-        """Remember the rows that a link sends. At own pace, newer ones may be written before its answer comes."""
-        self._posted[link] = self._sent
+    def note_post(self, swap: object) -> None:
+        """Remember the rows that a swap sends. At own pace, newer ones may be written before its answer comes."""
+        self._posted[swap] = self._sent
 
-    def note_swap(self, link: object, round: int, weight: float, carried: list[slice], has_outer: bool) -> None:
-        """Record that a link's swap, which has `carried` these elements of the rows, is part of the next increments."""
-        sent = self._posted.pop(link, self._sent)  # the program may have replaced the layer during the swap
+    def note_swap(self, swap: object, round: int, weight: float, carried: list[slice], has_outer: bool) -> None:
+        """Record that a swap, which has `carried` these elements of the rows, is part of the next increments."""
+        sent = self._posted.pop(swap, self._sent)  # the program may have replaced the layer during the swap
         if not has_outer or weight >= _USUAL_WEIGHT:  # what an outer step adds must not be divided by a small weight
             self._swaps += [_Swap(round, weight, part.start, part.stop, sent) for part in carried]
 

@@ -1,0 +1,111 @@
+"""At own pace a link has up to two open swaps, so that a thin line is never idle."""
+
+import pytest
+import torch
+
+from lightning_decgan import Node
+from lightning_decgan.gossip.exchange.link import Link
+from tests.simulation import kernel
+from tests.simulation.runners import simulated
+
+MBIT, STEP_SECONDS = 0.4, 0.4  # a message holds a quarter of the model
+
+
+class Idlers:
+    """Workers that begin apart and learn nothing, so that only gossip moves their weights."""
+
+    def __init__(self, lab, mbits=(MBIT, MBIT), seconds=(STEP_SECONDS,) * 2, offset=0.5, size=500_000):
+        self.nodes, self.weights, self.is_over = {}, {}, False
+        self.between_steps = lambda node: None
+        self.machines = [lab.network.add(mbit=mbit) for mbit in mbits]
+
+        def idle():
+            module = torch.nn.ParameterList([torch.zeros(size)])
+            optimizer = torch.optim.SGD(module.parameters())
+            node = Node(module, [optimizer], pace="own")
+            self.nodes[node.rank], self.weights[node.rank] = node, module[0].data.normal_()
+            kernel.sleep(offset * STEP_SECONDS * node.rank)
+            while not self.is_over and node.progress < 1000:
+                kernel.sleep(seconds[node.rank])
+                optimizer.step()
+                node.step()
+                self.between_steps(node)
+            node.peers.swaps.close()
+            node.gossiper.settle()
+            kernel.sleep(60)
+
+        self._lab = lab
+        lab.torchrun(idle, self.machines)
+        lab.wait(8)
+
+    def mbits(self, seconds):
+        before = {rank: node.gossiper.totals.bytes_sent for rank, node in sorted(self.nodes.items())}
+        self._lab.wait(seconds)
+        return [8e-6 * (self.nodes[rank].gossiper.totals.bytes_sent - sent) / seconds for rank, sent in before.items()]
+
+    def end(self):
+        """Finish all swaps, and return the two ends of the link."""
+        self.is_over = True
+        self._lab.wait(5)
+        assert not any(worker.error for worker in self._lab.workers)
+        return [self.nodes[rank].gossiper.exchange._link(1 - rank) for rank in (0, 1)]
+
+
+@pytest.mark.parametrize("offset", [0.0, 0.5])
+@simulated
+def test_gossip_fills_the_uplink_wherever_the_steps_of_two_workers_end(lab, offset):
+    assert min(Idlers(lab, offset=offset).mbits(12)) > 0.85 * MBIT
+
+
+@simulated
+def test_both_ends_read_the_same_swaps_and_keep_their_point_when_some_are_refused(lab):
+    read, read_difference = {0: [], 1: []}, Link.read_difference
+
+    def read_and_note(link, head, payload, point, target, weight):
+        distance = read_difference(link, head, payload, point, target, weight)
+        [(span, values)] = target.parts
+        read[link.neighbor].append((span, float(values.sum()) / weight, head.is_ahead))
+        return distance
+
+    def refuse_now_and_then(node):
+        if lab.random.random() < 0.2:
+            node.peers.swaps.close()
+            kernel.sleep(lab.random.uniform(0, 2 * STEP_SECONDS))
+            node.peers.swaps.open(has_rounds=False)
+
+    Link.read_difference = read_and_note
+    idlers = Idlers(lab)
+    idlers.between_steps = refuse_now_and_then
+    lab.wait(40)
+    one, other = idlers.end()
+    assert sum(is_ahead for *_, is_ahead in read[0] + read[1]) > 20
+    for (span, change, _), (its_span, its_change, _) in zip(read[0], read[1], strict=True):
+        assert span == its_span
+        assert span.blocks > 0
+        assert change == pytest.approx(-its_change, abs=1e-2)
+    assert one.swaps == other.swaps == len(read[0]), "the link has never begun anew"
+    assert torch.equal(one.auto._public, other.auto._public)
+    assert (idlers.weights[0] - idlers.weights[1]).std() < 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["the connection breaks", "one end forgets", "the points differ"])
+@simulated
+def test_a_link_with_two_open_swaps_recovers(lab, fault):
+    def strike(node):
+        idlers.between_steps = lambda node: None
+        if fault == "the connection breaks":
+            lab.network.reset(idlers.machines[0])
+        elif fault == "one end forgets":
+            node.gossiper.forget()
+        else:
+            node.gossiper.exchange._link(1 - node.rank).auto._public.add_(1)
+
+    idlers = Idlers(lab)
+    for _ in range(3):
+        idlers.between_steps = strike
+        lab.wait(9.3)
+        assert min(idlers.mbits(8)) > 0.8 * MBIT
+    one, other = idlers.end()
+    assert torch.equal(one.auto._public, other.auto._public)
+    assert (idlers.weights[0] - idlers.weights[1]).std() < 0.1
