@@ -3,24 +3,37 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator
-from lightning_decgan.gan.sampling import seeded
+from lightning_decgan.gan.sampling import evaluating, seeded
 
 if TYPE_CHECKING:
     from lightning_decgan.gan.step import Game
 
+_RESHAPING = ("View", "UnsafeView", "Reshape", "Squeeze", "Unsqueeze", "Permute", "Transpose", "Clone", "ToCopy")
 
-def check_networks(generator: nn.Module, discriminator: nn.Module) -> None:
+
+def each_of(discriminator: nn.Module) -> list[nn.Module]:
+    """The discriminators in a plain ``nn.ModuleList``, or the only one."""
+    return [*discriminator] if type(discriminator) is nn.ModuleList else [discriminator]
+
+
+def check_networks(generator: nn.Module, discriminator: nn.Module, with_classes: bool = True) -> None:
     """Refuse networks that know of different classes or share parameters."""
-    classes, others = (getattr(network, "num_classes", None) for network in (generator, discriminator))
-    if classes != others and (classes is not None or isinstance(discriminator, ImageDiscriminator)):
-        raise ValueError(f"generator and discriminator must have the same num_classes, found {classes} and {others}")
+    classes = getattr(generator, "num_classes", None)
+    if not each_of(discriminator):
+        raise ValueError("discriminator must be a network or a list of networks, found an empty list")
+    for network in each_of(discriminator) if with_classes else ():
+        others = getattr(discriminator, "num_classes", getattr(network, "num_classes", None))
+        if classes != others and (classes is not None or isinstance(network, ImageDiscriminator)):
+            raise ValueError(
+                f"generator and discriminator must have the same num_classes, found {classes} and {others}"
+            )
     held = set(generator.parameters())
     shared = [name for name, parameter in discriminator.named_parameters() if parameter in held]
     if shared:
@@ -58,15 +71,21 @@ def check_classes(num_classes: int | None, data: object) -> None:
     raise ValueError(f"num_classes must be {classes}, the classes of {type(data).__name__}, found {num_classes}")
 
 
-def image_batch(batch: Any) -> Tensor:
-    """The images of a batch: the batch itself, or the first element of a sequence such as ``(images, labels)``."""
-    images = batch[0] if isinstance(batch, Sequence) and len(batch) else batch
-    if not isinstance(images, Tensor) or images.ndim != 4 or not images.is_floating_point():
-        raise TypeError(
-            "batch must be floating-point images (n, C, H, W) in [-1, 1], or begin with them, found"
-            f" {_described(images)}"
-        )
-    return images
+def real_samples(batch: Any, must_be_images: bool) -> Tensor:
+    """The samples of a batch: the batch itself, or the first element of a sequence such as ``(images, labels)``."""
+    samples = batch[0] if isinstance(batch, Sequence) and len(batch) else batch
+    is_float = isinstance(samples, Tensor) and samples.is_floating_point()
+    if not is_float or samples.ndim < 2 or (must_be_images and samples.ndim != 4):
+        wanted = "images (n, C, H, W) in [-1, 1]" if must_be_images else "samples with two or more dimensions (n, ...)"
+        raise TypeError(f"batch must be floating-point {wanted}, or begin with them, found {_described(samples)}")
+    return samples
+
+
+def check_inputs(inputs: Any, count: int) -> Tensor:
+    """Return what ``generator_input`` has returned, if it is one input for each of ``count`` real samples."""
+    if not isinstance(inputs, Tensor) or inputs.shape[:1] != (count,):
+        raise TypeError(f"generator_input must return a tensor ({count}, ...), found {_described(inputs)}")
+    return inputs
 
 
 def class_labels(batch: Any, num_classes: int) -> Tensor:
@@ -87,13 +106,31 @@ def slots_of(labels: Tensor, slots: Sequence[int]) -> Tensor:
     return torch.tensor(slots).to(labels.device, non_blocking=True)[labels % len(slots)]
 
 
-def check_range(images: Tensor) -> None:
-    """Refuse images that are not scaled to [-1, 1], as generators draw them, and warn of images in [0, 1]."""
+def _ends_in_tanh(game: Game, latent: Tensor, labels: Tensor | None) -> bool:
+    """Whether the last operation of the generator, apart from reshaping, is a tanh."""
+    with evaluating(game.generator), torch.enable_grad(), torch.compiler.set_stance("force_eager"):
+        operation = game.generate(latent, labels).grad_fn
+    while operation is not None and operation.name().startswith(_RESHAPING):
+        operation = operation.next_functions[0][0]
+    return operation is not None and operation.name().startswith("Tanh")
+
+
+@torch.compiler.disable
+def check_range(game: Game, images: Tensor, labels: Tensor | None, sample_latent: Callable[[int], Tensor]) -> None:
+    """If the generator ends in a tanh, refuse samples outside [-1, 1], and warn of samples in [0, 1]."""
     low, high = (float(value) for value in images.aminmax())
-    if low < -1.01 or high > 1.01:  # interpolation and half precision may leave the range a little
+    is_outside = low < -1.01 or high > 1.01  # interpolation and half precision may leave the range a little
+    if not is_outside and not (low >= 0 and high > 0):
+        return
+    with seeded(0, images.device):
+        if not isinstance(game.generator, ImageGenerator) and not _ends_in_tanh(
+            game, sample_latent(len(images)), labels
+        ):
+            return
+    if is_outside:
         raise ValueError(
-            f"images must have values in [-1, 1], as a generator draws them, found {low:.4g} to {high:.4g}: scale them"
-            " where they are loaded, or in a subclass's real_images"
+            f"images must have values in [-1, 1], as the generator ends in a tanh, found {low:.4g} to {high:.4g}:"
+            " scale them where they are loaded, or in a subclass's real_images"
         )
     if low >= 0 and high > 0:
         warnings.warn(
@@ -116,7 +153,7 @@ def treats_samples_independently(game: Game, images: Tensor, labels: Tensor | No
     buffers and the random state are left as they were. Of ``images`` only shape, type and device count.
     """
     count = 4
-    labels = None if labels is None else labels[:1].expand(count)
+    labels = None if labels is None else labels[:1].repeat_interleave(count, 0)
     buffers = [(buffer, buffer.clone()) for buffer in game.discriminator.buffers()]
     noise = torch.arange(count * images[0].numel(), device=images.device).sin().view(count, *images.shape[1:])
     noise = noise.to(images.dtype).requires_grad_()

@@ -23,18 +23,29 @@ from lightning_decgan.gan.augment import DiffAugment
 from lightning_decgan.gan.checks import (
     check_classes,
     check_images,
+    check_inputs,
     check_networks,
     check_range,
     class_labels,
-    image_batch,
+    each_of,
+    real_samples,
     slots_of,
     treats_samples_independently,
 )
 from lightning_decgan.gan.ema import averaged_copy, precisely, update_average
 from lightning_decgan.gan.losses import LossSpec, get_loss
+from lightning_decgan.gan.networks.base import ImageGenerator
 from lightning_decgan.gan.penalties import LazyPenalty, Penalty, r1, r2
 from lightning_decgan.gan.sampling import Sampling, seeded
-from lightning_decgan.gan.step import Game, Losses, alternating_step, extragradient_step, simultaneous_step
+from lightning_decgan.gan.step import (
+    Game,
+    Losses,
+    adversarial_loss,
+    alternating_step,
+    extragradient_step,
+    paired_loss,
+    simultaneous_step,
+)
 from lightning_decgan.lightning_api import LightningModule, OptimizerLRScheduler
 from lightning_decgan.malloc import keep_freed_memory
 from lightning_decgan.optim import OptimisticAdam, get_optimizer
@@ -58,15 +69,21 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
     """A GAN whose two players move at once, by default with optimistic Adam, under whatever strategy the Trainer has.
 
     Override one method to change one thing: :meth:`discriminator_loss`, :meth:`generator_loss`, :meth:`penalty`,
-    :meth:`sample_latent`, :meth:`real_images`, :meth:`real_labels`.
+    :meth:`sample_latent`, :meth:`real_images`, :meth:`real_labels`. For a generator that maps an input to a sample, as
+    in pix2pix or a vocoder, there are :meth:`generator_input`, :meth:`paired_loss` and :meth:`discriminator_input`.
+
+    The "images" below may be any floating-point samples ``(n, ...)``, such as rows of a table or waveforms. Their
+    values must be in [-1, 1] only if the generator ends in a tanh, as this package's do.
 
     Args:
-        generator: Maps latents ``(n, latent_dim)`` to images ``(n, C, H, W)`` in [-1, 1]. With an attribute
+        generator: Maps latents ``(n, latent_dim)`` to images in the shape of the data. With an attribute
             ``num_classes`` that is not None it is called with labels ``(n,)`` as well, and so is the discriminator,
             which must have as many; batches are then ``(images, labels)``, and in training as many images of each
             class are generated.
-        discriminator: Maps images to logits ``(n,)`` (no sigmoid). The two networks share no parameter.
-        latent_dim: Length of a latent vector; ``generator.latent_dim`` by default.
+        discriminator: Maps images to logits ``(n, ...)`` (no sigmoid). The two networks share no parameter. With a list
+            of discriminators, losses and penalties are computed for each and summed; they share one optimizer.
+        latent_dim: Length of a latent vector; ``generator.latent_dim`` by default, or no latents at all for a
+            generator with an input.
         loss: A name of :data:`~lightning_decgan.gan.losses.LOSSES`, an object with its two methods, or a pair of
             callables ``(discriminator, generator)``.
         penalty: A name of :data:`~lightning_decgan.gan.penalties.PENALTIES`, a callable
@@ -125,12 +142,12 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
 
     # What the gossip strategy may copy between sites, and what it never copies between workers.
     shared_attributes: Sequence[str] = ("batches_seen", "given_as_objects", "same_for_all")
-    own_attributes: Sequence[str] = ("own_slots", "_averaged_at", "_losses", "_last_finite")
+    own_attributes: Sequence[str] = ("own_slots", "_averaged_at", "_losses", "_last_finite", "_logit_shapes")
 
     def __init__(
         self,
         generator: nn.Module,
-        discriminator: nn.Module,
+        discriminator: nn.Module | Sequence[nn.Module],
         *,
         latent_dim: int | None = None,
         loss: LossSpec = "non_saturating",
@@ -165,10 +182,17 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
         for name, value in self.hparams.items():
             if isinstance(value, np.generic):  # a checkpoint with one is not loaded by default
                 self.hparams[name] = value.item()
-        check_networks(generator, discriminator)
-        latent_dim = getattr(generator, "latent_dim", None) if latent_dim is None else latent_dim
-        self.latent_dim = check_integer("latent_dim", latent_dim, 1)
-        self.num_classes = getattr(generator, "num_classes", None)
+        if isinstance(discriminator, Sequence):
+            discriminator = discriminator[0] if len(discriminator) == 1 else nn.ModuleList(discriminator)
+        self._takes_input = type(self).generator_input is not DecentralizedGANModule.generator_input
+        check_networks(generator, discriminator, with_classes=not self._takes_input)
+        if self._takes_input:  # in an autoencoder or a U-Net, attributes of these two names mean something else
+            self.latent_dim = 0 if latent_dim is None else check_integer("latent_dim", latent_dim, 0)
+            self.num_classes = None
+        else:
+            latent_dim = getattr(generator, "latent_dim", None) if latent_dim is None else latent_dim
+            self.latent_dim = check_integer("latent_dim", latent_dim, 1)
+            self.num_classes = getattr(generator, "num_classes", None)
         check_choice("schedule", schedule, SCHEDULES)
         self.schedule = schedule
         self.generator_every_steps = check_integer("generator_every_steps", generator_every_steps, 1)
@@ -233,28 +257,69 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
         Args:
             real: Real images.
             fake: Generated images, without a graph.
-            labels: The classes of both, if the GAN is conditional.
+            labels: The classes of both, if the GAN is conditional; or the generator's inputs.
         """
-        plain = self.augment is None and not labels
-        discriminator: Any = self.discriminator if plain else _Judge(self, labels)
-        others = [penalty for penalty in self._due_penalties() if penalty.function not in (r1, r2)]
-        terms = [penalty(discriminator, real, fake) for penalty in others]
+        due = self._due_penalties()
+        judges: list[Any]
+        if self._has_several_discriminators:  # each gets its own R1 and R2 too: in a sum their slopes could cancel
+            judges = [
+                _Judge(each, functools.partial(self._logits_of, each), labels or (None,))
+                for each in each_of(self.discriminator)
+            ]
+        else:
+            plain = self.augment is None and not labels
+            judges = [self.discriminator if plain else _Judge(self.discriminator, self.discriminate, labels)]
+            due = [penalty for penalty in due if penalty.function not in (r1, r2)]
+        terms = [penalty(judge, real, fake) for judge in judges for penalty in due]
         return functools.reduce(torch.add, terms) if terms else None
 
     @override
     def slope_weights(self) -> tuple[float, float]:
         """The weights of R1 and R2 in this step."""
-        due = self._due_penalties()
+        due = [] if self._has_several_discriminators else self._due_penalties()
         first, second = (sum(each.factor for each in due if each.function is function) for function in (r1, r2))
         return first, second
+
+    @property
+    def _has_several_discriminators(self) -> bool:
+        """Whether there is a list of discriminators, which a subclass does not combine in a way of its own."""
+        return type(self.discriminator) is nn.ModuleList and type(self).discriminate is Game.discriminate
 
     def _due_penalties(self) -> list[LazyPenalty]:
         step = self.batches_seen // self.discriminator_every_steps
         return [penalty for penalty in self._penalties if penalty.is_due(step)]
 
     def real_images(self, batch: Any) -> Tensor:
-        """The real images ``(n, C, H, W)`` of a batch: the batch itself or the first element of a sequence."""
-        return image_batch(batch)
+        """The real samples ``(n, ...)`` of a batch: the batch itself or the first element of a sequence."""
+        must_be_images = isinstance(self.generator, ImageGenerator) or isinstance(self.augment, DiffAugment)
+        return real_samples(batch, must_be_images)
+
+    def generator_input(self, batch: Any) -> Tensor | None:
+        """Override this to return the inputs ``(n, ...)`` from which the generator should make a batch's real samples.
+
+        It is then called as ``generator(inputs)``, or as ``generator(latent, inputs)`` if ``latent_dim`` was given.
+        """
+        return None
+
+    def discriminator_input(self, samples: Tensor, inputs: Tensor) -> Tensor | tuple[Tensor, ...]:
+        """What the discriminator sees if the generator has an input: by default only the real or generated samples.
+
+        A tuple gives it several arguments. ``augment`` is applied to the first.
+        """
+        return samples
+
+    @override
+    def generate(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
+        """Samples by the generator in training; its inputs, if it has any, take the place of ``labels``."""
+        return super().generate(latent, labels) if self.latent_dim or labels is None else self.generator(labels)
+
+    @override
+    def _discriminator_arguments(self, images: Tensor, labels: Tensor | None) -> tuple[Tensor, ...]:
+        if not self._takes_input or labels is None:
+            return super()._discriminator_arguments(images, labels)
+        seen = self.discriminator_input(images, labels)
+        first, *others = (seen,) if isinstance(seen, Tensor) else seen
+        return *super()._discriminator_arguments(first, None), *others
 
     def real_labels(self, batch: Any) -> Tensor:
         """The classes ``(n,)`` of the real images: the second element of a batch; for conditional GANs only."""
@@ -306,7 +371,8 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
             )
         if self.compile_networks and stage == "fit":  # in each worker: compiled code does not travel
             self.generator.compile()
-            self.discriminator.compile()
+            for network in each_of(self.discriminator):
+                network.compile()
         data = None if self._trainer is None else getattr(self._trainer, "datamodule", None)
         if data is not None:
             self.check_data(data)
@@ -382,9 +448,10 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
     @override
     def training_step(self, batch: Any, batch_idx: int) -> None:
         """One step of both players; logs the losses, the penalty and the mean logits of this worker."""
-        real, labels = self.real_images(batch), self._labels(batch)
+        real = self.real_images(batch)
+        labels = self._conditions(batch, len(real))
         if not self._has_checked_range:
-            check_range(real)
+            check_range(self, real, labels, self.sample_latent)
             if self.trainer.ckpt_path and not self.batches_seen:  # a subclass's hooks have not saved or loaded it
                 self.batches_seen = self.trainer.fit_loop.total_batch_idx
             if self._joint is None:  # in each fit anew, as layers may be in another mode
@@ -424,15 +491,19 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
         """Log both losses on a batch, without penalty, as ``val/...``."""
         real = self.real_images(batch)
         with seeded(batch_idx + (self.global_rank << 32), self._sampling_device):
-            labels = self._labels(batch)
+            labels = self._conditions(batch, len(real))
             fake = self.generate(self.sample_latent(len(real)), labels)
             real_logits, fake_logits = self.discriminate(real, labels), self.discriminate(fake, labels)
         losses = {
-            "val/d_loss": self.discriminator_loss(real_logits, fake_logits),
-            "val/g_loss": self.generator_loss(fake_logits, *([real_logits] if self.relative else [])),
+            "val/d_loss": adversarial_loss(self, "discriminator_loss", real_logits, fake_logits),
+            "val/g_loss": adversarial_loss(
+                self, "generator_loss", fake_logits, *([real_logits] if self.relative else [])
+            ),
             "val/d_real": real_logits.mean(),
             "val/d_fake": fake_logits.mean(),
         }
+        if (paired := paired_loss(self, real, fake, labels)) is not None:
+            losses["val/paired_loss"] = paired
         self.log_dict(losses, batch_size=len(real), sync_dist=True)
 
     @override
@@ -473,6 +544,10 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
             average._apply(precisely(fn))
         return self
 
+    def _conditions(self, batch: Any, count: int) -> Tensor | None:
+        """What the networks are conditioned on: the generator's inputs, the classes of a batch, or nothing."""
+        return check_inputs(self.generator_input(batch), count) if self._takes_input else self._labels(batch)
+
     def _labels(self, batch: Any) -> Tensor | None:
         """The classes of a batch, if the GAN is conditional."""
         return None if self.num_classes is None else self.real_labels(batch)
@@ -511,14 +586,14 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
 class _Judge:
     """The discriminator of augmented images of these classes; all but the call is the network's."""
 
-    def __init__(self, gan: DecentralizedGANModule, labels: tuple[Tensor, ...]) -> None:
-        self._gan, self._labels = gan, labels
+    def __init__(self, network: nn.Module, call: Callable[..., Tensor], labels: tuple[Tensor | None, ...]) -> None:
+        self._network, self._call, self._labels = network, call, labels
 
     def __call__(self, images: Tensor) -> Tensor:
-        return self._gan.discriminate(images, *self._labels)
+        return self._call(images, *self._labels)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._gan.discriminator, name)
+        return getattr(self._network, name)
 
 
 def _is_plain(value: object) -> bool:

@@ -79,6 +79,7 @@ class Sampling:
     ema_generator: nn.Module | None
     latent_dim: int
     num_classes: int | None
+    _takes_input = False  # whether the generator maps an input to a sample
     class_table: ClassTable | None = None  # where sites have data of their own; `num_classes` then counts its slots
 
     def sample_latent(self, n: int) -> Tensor:
@@ -108,7 +109,7 @@ class Sampling:
             ema: Use the averaged generator, if there is one.
 
         Returns:
-            ``(n, C, H, W)`` in [-1, 1], on the module's device.
+            Samples in the shape of the data, on the module's device. This package's networks draw images in [-1, 1].
 
         Raises:
             TypeError: ``n`` is not an integer.
@@ -121,10 +122,40 @@ class Sampling:
     @torch.no_grad()
     def render(self, latent: Tensor, *, labels: Tensor | int | None = None, ema: bool = True) -> Tensor:
         """The images of latents ``(n, latent_dim)``; the other arguments and the result are those of :meth:`sample`."""
+        if self._takes_input:
+            raise ValueError(
+                "this generator needs an input: call translate(inputs), and give callbacks that draw samples a function"
+                " that does so, as sample=..."
+            )
+        return self._run_generator(
+            ema, latent if latent.is_floating_point() else latent.float(), *self._classes(len(latent), labels)
+        )
+
+    @torch.no_grad()
+    def translate(self, inputs: Tensor, *, seed: int | None = None, ema: bool = True) -> Tensor:
+        """Generate one sample for each input in evaluation mode, with a generator that takes an input.
+
+        Args:
+            inputs: ``(n, ...)``, like those that ``generator_input`` returns.
+            seed: Of the latents, if the generator takes any. None draws from the global state.
+            ema: Use the averaged generator, if there is one.
+
+        Raises:
+            ValueError: The generator takes no input.
+        """
+        if not self._takes_input:
+            raise ValueError("translate needs a subclass that overrides generator_input: call sample(n)")
+        with seeded(seed, self._sampling_device):
+            latent = [self.sample_latent(len(inputs))] if self.latent_dim else []
+            return self._run_generator(ema, *latent, inputs.to(self._sampling_device))
+
+    def _run_generator(self, ema: bool, *arguments: Tensor) -> Tensor:
         network = self.ema_generator if ema and self.ema_generator is not None else self.generator
-        classes = self._classes(len(latent), labels)
+        dtype = next(network.parameters()).dtype
         with evaluating(network):
-            return full_precision(network(latent.to(next(network.parameters()).dtype), *classes))
+            return full_precision(
+                network(*(each.to(dtype) if each.is_floating_point() else each for each in arguments))
+            )
 
     @property
     def _sampling_device(self) -> torch.device:

@@ -25,7 +25,7 @@ from lightning_decgan.gan.sampling import full_precision
 Losses: TypeAlias = dict[str, Tensor]
 """Detached scalars: ``d_loss`` (without the penalty), ``g_loss``, ``penalty``, and mean logits ``d_real``, ``d_fake``.
 
-What a step has not computed is missing."""
+What a step has not computed is missing. ``paired_loss`` is there if the game has one, and is no part of ``g_loss``."""
 
 
 class Game:
@@ -33,7 +33,8 @@ class Game:
 
     Attributes:
         generator: Maps latents, and labels if it is conditional, to images.
-        discriminator: Maps images, and labels if it is conditional, to logits.
+        discriminator: Maps images, and labels if it is conditional, to logits. An ``nn.ModuleList`` holds several
+            discriminators; each player's loss is then the sum of its losses with each of them.
         augment: What real and generated images go through before the discriminator sees them; None leaves them.
         relative: Whether the generator's loss needs the real logits as well.
         joint: Whether real and generated images may share a batch
@@ -62,6 +63,7 @@ class Game:
     joint: bool = False
     discriminator_clip_norm: float | None = None
     generator_clip_norm: float | None = None
+    _logit_shapes: tuple[torch.Size, ...] = ()  # with several discriminators: of each one's last logits
 
     @property
     def scaler(self) -> torch.amp.GradScaler | None:
@@ -73,10 +75,29 @@ class Game:
         return self.generator(latent) if labels is None else self.generator(latent, labels)
 
     def discriminate(self, images: Tensor, labels: Tensor | None = None) -> Tensor:
-        """The discriminator's logits of augmented images, in float32 or better."""
+        """The discriminator's logits of augmented images, in float32 or better.
+
+        Those of several discriminators are flattened and put side by side, ``(n, all logits of an image)``.
+        """
+        if type(self.discriminator) is not nn.ModuleList:
+            return self._logits_of(self.discriminator, images, labels)
+        logits = [self._logits_of(network, images, labels) for network in self.discriminator]
+        self._logit_shapes = tuple(each.shape for each in logits)
+        return torch.cat([each.reshape(len(images), -1) for each in logits], 1)
+
+    def _logits_of(self, network: nn.Module, images: Tensor, labels: Tensor | None) -> Tensor:
+        logits = network(*self._discriminator_arguments(images, labels))
+        if not isinstance(logits, Tensor):
+            raise TypeError(
+                f"a discriminator must return one tensor of logits, found {type(logits).__name__}: give several"
+                " discriminators as a list, and compute features in another method"
+            )
+        return full_precision(logits)
+
+    def _discriminator_arguments(self, images: Tensor, labels: Tensor | None) -> tuple[Tensor, ...]:
         augment = getattr(self, "augment", None)
         images = images if augment is None else augment(images)
-        return full_precision(self.discriminator(images) if labels is None else self.discriminator(images, labels))
+        return (images,) if labels is None else (images, labels)
 
     def more_labels(self, labels: Tensor) -> Tensor | None:
         """The classes of a second batch of generated images, on which only the generator trains; None for no such.
@@ -93,6 +114,14 @@ class Game:
     def generator_loss(self, fake_logits: Tensor, *real_logits: Tensor) -> Tensor:
         """The scalar that the generator minimises; the real logits are given if the game is ``relative``."""
         raise NotImplementedError
+
+    def paired_loss(self, real: Tensor, fake: Tensor, inputs: Tensor | None) -> Tensor | None:
+        """A scalar added to the generator's loss that compares its samples with the real ones, or None.
+
+        This is the place for a reconstruction loss. It may run the discriminator, as feature matching does, and trains
+        only the generator. ``inputs`` are the generator's inputs or labels, if it has any.
+        """
+        return None
 
     def penalty(self, real: Tensor, fake: Tensor, *labels: Tensor) -> Tensor | None:
         """A scalar added to the discriminator's loss besides R1 and R2, or None.
@@ -123,11 +152,12 @@ def simultaneous_step(
 
     Args:
         game: The networks, losses and penalty.
-        real: Real images, ``(n, C, H, W)``.
+        real: Real samples ``(n, ...)``, such as images.
         latent: Latents, ``(n, latent_dim)``.
         discriminator_optimizer: Of the discriminator's parameters; None if it does not move in this step.
         generator_optimizer: Of the generator's parameters; None if it does not move. One of the two must.
         labels: The classes ``(n,)`` of the real images, if the game is conditional; as many are generated of each.
+            Any other tensor ``(n, ...)`` that both networks take will do as well.
 
     Returns:
         The losses at the point where the step began.
@@ -269,13 +299,13 @@ def _take_gradients(
                 real_logits, fake_logits = _discriminate_together(game, real, fake, labels).split(len(real))
             else:
                 real_logits, fake_logits = game.discriminate(real, labels), game.discriminate(fake, labels)
-            objective = _scalar("discriminator_loss", game.discriminator_loss(real_logits, fake_logits))
+            objective = adversarial_loss(game, "discriminator_loss", real_logits, fake_logits)
             losses = {"d_loss": objective, "d_real": real_logits, "d_fake": fake_logits}
         elif discriminator_optimizer is None:
             with torch.no_grad():
                 others = [game.discriminate(real, labels)] if game.relative else []
             fake_logits = game.discriminate(fake, labels)
-            objective = _scalar("generator_loss", game.generator_loss(fake_logits, *others))
+            objective = adversarial_loss(game, "generator_loss", fake_logits, *others)
             losses = {"g_loss": objective, "d_fake": fake_logits}
         elif game.joint and torch.float16 not in (fake.dtype, _autocast_dtype(fake)):
             objective, losses = _joint_objective(game, real, fake, labels)
@@ -291,6 +321,9 @@ def _take_gradients(
         if generator_optimizer is not None and fakes.more is not None:
             objective = objective + _loss_of_more(game, real, labels, *fakes.more)
 
+        if generator_optimizer is not None and (paired := paired_loss(game, real, fake, labels)) is not None:
+            objective, losses["paired_loss"] = objective + paired, paired
+
         moving = [optimizer for optimizer in (discriminator_optimizer, generator_optimizer) if optimizer is not None]
         for optimizer in moving:
             optimizer.zero_grad()
@@ -300,13 +333,33 @@ def _take_gradients(
         return {name: loss.detach().mean() if loss.ndim else loss.detach() for name, loss in losses.items()}
 
 
+def adversarial_loss(game: Game, name: str, *logits: Tensor) -> Tensor:
+    """Call the game's loss of this name with results of ``discriminate``, and sum it over the discriminators."""
+    loss, shapes = getattr(game, name), game._logit_shapes
+    if len(shapes) < 2:
+        return _scalar(name, loss(*logits))
+    sizes = [shape.numel() // len(logits[0]) for shape in shapes]
+    parts = zip(shapes, *(each.split(sizes, 1) for each in logits), strict=True)
+    return torch.stack([_scalar(name, loss(*(each.reshape(shape) for each in own))) for shape, *own in parts]).sum()
+
+
+def paired_loss(game: Game, real: Tensor, fake: Tensor, inputs: Tensor | None) -> Tensor | None:
+    """Return the game's paired loss, which has no gradient in the discriminator."""
+    if getattr(game.paired_loss, "__func__", None) is Game.paired_loss:
+        return None
+    with _resting(game.discriminator):
+        torch.clear_autocast_cache()  # its weights have a gradient
+        loss = game.paired_loss(real, fake.to(real.dtype), inputs)
+    return None if loss is None else _scalar("paired_loss", loss)
+
+
 def _loss_of_more(game: Game, real: Tensor, labels: Tensor | None, images: Tensor, their_labels: Tensor) -> Tensor:
     """The generator's loss on its second batch, without a gradient in the discriminator."""
     with _resting(game.discriminator):
         torch.clear_autocast_cache()  # its weights have a gradient
         with torch.no_grad():
             others = [game.discriminate(real, labels)] if game.relative else []
-        return _scalar("generator_loss", game.generator_loss(game.discriminate(images, their_labels), *others))
+        return adversarial_loss(game, "generator_loss", game.discriminate(images, their_labels), *others)
 
 
 @torch.compiler.disable
@@ -328,7 +381,7 @@ def _separate_objective(game: Game, real: Tensor, fake: Tensor, labels: Tensor |
     real_logits = game.discriminate(real, labels)
     with functorch_config.patch(donated_buffer=False):  # a compiled discriminator must allow two backwards
         fake_logits = game.discriminate(constant, labels)
-    d_loss = _scalar("discriminator_loss", game.discriminator_loss(real_logits, fake_logits))
+    d_loss = adversarial_loss(game, "discriminator_loss", real_logits, fake_logits)
     g_loss, slopes = _generator_loss(game, fake_logits, real_logits)
     scale = _loss_scale(game, real)  # half precision loses small slopes
     with torch.autocast(real.device.type, enabled=False):  # as for the backward of the objective
@@ -360,7 +413,7 @@ def _joint_objective(game: Game, real: Tensor, fake: Tensor, labels: Tensor | No
     logits = _discriminate_together(game, real, fake, labels)
     real_logits, fake_logits = logits.detach().split(len(real))
     real_points, fake_points = (logits.detach().requires_grad_() for logits in (real_logits, fake_logits))
-    d_loss = _scalar("discriminator_loss", game.discriminator_loss(real_points, fake_points))
+    d_loss = adversarial_loss(game, "discriminator_loss", real_points, fake_points)
     real_slopes, a = torch.autograd.grad(d_loss, [real_points, fake_points], retain_graph=True, materialize_grads=True)
     g_loss, b = _generator_loss(game, fake_logits, real_logits)
 
@@ -394,7 +447,7 @@ def _penalized_objective(
         else:
             logits = tuple(game.discriminate(each, labels) for each in points)
         slopes = torch.autograd.grad([each.sum() for each in logits], points, create_graph=True)
-        d_loss = _scalar("discriminator_loss", game.discriminator_loss(*logits))
+        d_loss = adversarial_loss(game, "discriminator_loss", *logits)
         penalty = sum(weight * mean_square(slope) for weight, slope in zip(weights, slopes, strict=True) if weight)
     losses = {"d_loss": d_loss, "penalty": penalty, "d_real": logits[0], "d_fake": logits[1]}
     if not fake.requires_grad:
@@ -410,7 +463,9 @@ def _penalized_objective(
 
 def _discriminate_together(game: Game, real: Tensor, fake: Tensor, labels: Tensor | None) -> Tensor:
     """The logits of the real images, then those of the generated ones, from one forward."""
-    logits = game.discriminate(torch.cat([real, fake.to(real.dtype)]), None if labels is None else labels.repeat(2))
+    logits = game.discriminate(
+        torch.cat([real, fake.to(real.dtype)]), None if labels is None else torch.cat([labels, labels])
+    )
     if logits.numel() != 2 * len(real):
         raise ValueError(
             f"joint=True needs one logit an image, found logits of shape {tuple(logits.shape)} for {2 * len(real)}"
@@ -422,8 +477,7 @@ def _generator_loss(game: Game, fake_logits: Tensor, real_logits: Tensor) -> tup
     """The generator's loss at constant logits, and its derivative with respect to the generated images' logits."""
     points = fake_logits.detach().requires_grad_()
     with _resting(game.discriminator):  # a user's own term may go through it, as feature matching does
-        loss = game.generator_loss(points, *([real_logits.detach()] if game.relative else []))
-    loss = _scalar("generator_loss", loss)
+        loss = adversarial_loss(game, "generator_loss", points, *([real_logits.detach()] if game.relative else []))
     (slopes,) = torch.autograd.grad(loss, points, retain_graph=True, materialize_grads=True)
     return loss, slopes
 
