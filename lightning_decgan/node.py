@@ -43,6 +43,7 @@ from lightning_decgan.gossip.model.lr_scale import LearningRateScale
 from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, whole_model_bytes
 from lightning_decgan.gossip.model.optimizers import Optimizers
 from lightning_decgan.gossip.model.origin import Origin
+from lightning_decgan.gossip.model.weight_copies import moving_along
 from lightning_decgan.gossip.run import entry, plain_loop
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock, Position
 from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness, FreshnessWatch
@@ -256,10 +257,9 @@ class Node:
             self.take_average()
         # On a thin line the mean reaches some workers much later. They would not get it from one that has exited.
         self.peers.collectives.gather_values("the end of an average", None)
-        self.consensus.apply()
+        with moving_along(self.optimizers.copies):
+            self.consensus.apply()
         self.consensus.forget()
-        for parameter, master_weight in self.optimizers.copies.items():
-            master_weight.copy_(parameter.detach())
 
     def state_dict(self) -> dict[str, Any]:
         """Return what this worker needs to resume: the state of the module, optimizers, schedulers and gossip.

@@ -50,7 +50,7 @@ def test_workers_with_other_memory_formats_mean_the_same_numbers() -> None:
 def test_fragments_are_moved_by_offsets_and_reach_master_weights() -> None:
     weight, master = torch.ones(600, dtype=torch.bfloat16), torch.ones(600)
     vector = vector_of([weight], lambda tensor: torch.full_like(tensor, 2.0))
-    vector.copies, fragments = {weight: master}, Fragments(vector)
+    vector.copies, fragments = [{weight: master}], Fragments(vector)
     fragments.take([Span(1, 1)])
     fragments.add_to_vector()
     assert weight.tolist() == master.tolist() == [1.0] * 256 + [4.0] * 256 + [1.0] * 88

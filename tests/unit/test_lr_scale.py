@@ -45,9 +45,10 @@ def adam(parameters, kind=torch.optim.Adam, **settings):
 class Unknown(torch.optim.Optimizer):
     def __init__(self, parameters):
         super().__init__(parameters, {"lr": RATE})
+        self.weight = lambda: self.param_groups[0]["params"][0]  # leads to the model, so a stand-in does not get it
 
     def step(self, closure=None):
-        self.param_groups[0]["params"][0].data -= self.param_groups[0]["lr"]
+        self.weight().data -= self.param_groups[0]["lr"]
 
 
 class Wrapper(torch.optim.Optimizer):
@@ -104,8 +105,8 @@ def test_an_unknown_optimizer_keeps_its_rate_and_the_log_says_so_once(worker, ca
     one = worker(Unknown)
     with caplog.at_level(logging.WARNING):
         assert [one.step(), one.step()] == [1, 1]
-    assert [line.partition(":")[0] for line in caplog.messages] == [
-        "Unknown is not known, so its learning rate is not scaled"
+    assert [line.partition(" (")[0] for line in caplog.messages] == [
+        "Unknown could not be tried on a stand-in parameter"
     ]
 
 

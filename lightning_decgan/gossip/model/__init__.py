@@ -4,6 +4,8 @@ layout.py, codebooks.py            which tensors gossip
 vector.py, buffer.py               those tensors as one flat vector; fragments.py holds parts of it
 device.py, staging.py, memory.py   timing, copies and memory on a GPU
 optimizers.py, lr_scale.py         the optimizers that step, and the factor on their learning rates
+behaviour.py, stand_in.py          what an optimizer does, found out on a tiny parameter
+weight_copies.py, unsharded.py     optimizers that keep copies of the weights, or that shard their step
 optimizer_state.py                 loads an optimizer's state from another kind of machine
 sameness.py, origin.py, edits.py   all workers begin with the same weights, and get the changes that hooks make
 consensus.py, short_mean.py        the average of all workers; how a slow line carries it

@@ -127,11 +127,11 @@ class Fragments:
 
     def add_to_vector(self) -> None:
         """Add all parts to the vector's tensors and to their master weights, then release the parts."""
-        tensors, copies = self._vector.tensors, self._vector.copies
+        tensors = self._vector.tensors
         for span, values in self.parts:
             values = values.to(self._vector.device)
             self.blocks.add_(tensors, span, values)
-            if copies:
+            for copies in self._vector.copies:
                 self.blocks.add_([copies.get(tensor) for tensor in tensors], span, values)
         self.parts = []
 

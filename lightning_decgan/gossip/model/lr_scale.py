@@ -2,7 +2,7 @@
 
 Adam divides its step by the size of the gradients. One worker's gradients are mostly noise, so the mean of N workers'
 steps is about 1/√N of the step that DDP takes with the mean gradient. A factor of √N on each worker's step undoes that.
-It is only for optimizers whose step does not grow with the gradient; `benchmarks/optimizers.py` finds out which.
+It is only for optimizers whose step does not grow with the gradient; `behaviour.py` finds out which.
 
 SGD needs no factor. But clipping cuts a worker's noisy gradients more than DDP's, so there the limit gets the factor.
 """
@@ -11,10 +11,14 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping
-from typing import Any, Literal, NamedTuple
+from collections.abc import Callable
+from typing import Any, Literal
 
+from torch import Tensor
 from torch.optim import Optimizer
+
+from lightning_decgan.gossip.model.behaviour import Behaviour, behaviours
+from lightning_decgan.gossip.model.stand_in import is_third_party, with_inner
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -27,37 +31,11 @@ MOST_WORKERS = 16
 # A key in an optimizer's first parameter group, so that checkpoints and joining workers get it too.
 _GROUP_KEY = "gossip_lr_scale"
 _LOG_RATIO = 1.2  # the factor is logged again when it has grown or shrunk by this ratio
-
-
-class _Kind(NamedTuple):
-    """Whether optimizers of a class need the factor, and whether their weight decay is proportional to the rate."""
-
-    is_scaled: bool
-    has_decoupled_decay: bool = False
-
-
-# By the names of classes and their bases, so that no other package is imported.
-_KINDS = {
-    **dict.fromkeys(
-        ["Adam", "Adamax", "NAdam", "RAdam", "SparseAdam", "OptimisticAdam", "ExtraAdam", "RMSprop", "Adagrad"],
-        _Kind(is_scaled=True),
-    ),
-    **dict.fromkeys(
-        ["AdamW", "AdamW8bit", "PagedAdamW", "PagedAdamW8bit", "Lion", "Muon", "Adafactor", "AdamWScheduleFree"],
-        _Kind(is_scaled=True, has_decoupled_decay=True),
-    ),
-    **dict.fromkeys(["SGD", "OptimisticSGD", "ExtraSGD", "Prodigy"], _Kind(is_scaled=False)),
+_WHY_NOT = {
+    "proportional": "its steps grow with the gradient",
+    "own rate": "it chooses the size of its steps",
+    "no rate": "its steps do not follow lr. It may learn more slowly than under DDP: give it a rate, if it takes one",
 }
-
-
-def _kind(optimizer: Optimizer) -> _Kind | None:
-    return next((_KINDS[cls.__name__] for cls in type(optimizer).__mro__ if cls.__name__ in _KINDS), None)
-
-
-def has_decoupled_decay(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
-    """Whether a group's weights shrink by `lr * weight_decay` in a step, as with AdamW."""
-    kind = _kind(optimizer)
-    return bool(group.get("decoupled_weight_decay", kind is not None and kind.has_decoupled_decay))
 
 
 class LearningRateScale:
@@ -76,18 +54,43 @@ class LearningRateScale:
         self._setting, self._should_log = setting, should_log
         self.workers = 1.0
         self._logged_factors: dict[type, float] = {}  # the factor that was last logged for each optimizer class
+        self._logged_lines: set[str] = set()
 
-    def factor(self, optimizer: Optimizer) -> float:
-        """Return the factor for the step that an optimizer is about to take."""
+    def factors(self, optimizer: Optimizer) -> list[float]:
+        """Return the factor for each group, for the step that an optimizer is about to take."""
         if isinstance(self._setting, int | float):
-            return float(self._setting)
-        root = self._root
-        kind, name = _kind(optimizer), type(optimizer).__name__
-        if kind is None:
-            advice = f"if it divides its steps by the size of the gradients, as Adam does, set lr_scale={root:.2g}"
-            line = f"{name} is not known, so its learning rate is not scaled: {advice}"
-            return self._log_if_changed(optimizer, 1.0, line)
-        if not kind.is_scaled:
+            return [float(self._setting)] * len(optimizer.param_groups)
+        # An optimizer inside this one gets the factor when it steps.
+        inner_groups = (group for inner in with_inner(optimizer)[1:] for group in inner.param_groups)
+        passed_on = {parameter for group in inner_groups for parameter in group["params"]}
+        return [
+            1.0 if passed_on.issuperset(group["params"]) else self._factor(optimizer, behaviour)
+            for group, behaviour in zip(optimizer.param_groups, behaviours(optimizer), strict=True)
+        ]
+
+    def log_once(self, line: str) -> None:
+        """Log a line about an optimizer, as soon as there are other workers."""
+        if self.workers > 1 and line not in self._logged_lines:
+            self._logged_lines.add(line)
+            if self._should_log():
+                _log.warning("%s", line)
+
+    def _factor(self, optimizer: Optimizer, behaviour: Behaviour) -> float:
+        root, name = self._root, type(optimizer).__name__
+        if behaviour.step == "unknown":
+            self.log_once(
+                f"{name} could not be tried on a stand-in parameter ({behaviour.failure}), so its learning rate is not"
+                " scaled: if it divides its steps by the size of the gradients, as Adam does, set lr_scale to the"
+                " square root of the number of workers, and divide a decoupled weight decay by that"
+            )
+        elif behaviour.failure:
+            self.log_once(
+                f"{name} could not be tried on a stand-in parameter ({behaviour.failure}), so it is treated like its"
+                " base class; lr_scale sets another factor on its learning rate"
+            )
+        elif behaviour.step in _WHY_NOT and is_third_party(optimizer):
+            self.log_once(f"the learning rate of {name} is not scaled, as {_WHY_NOT[behaviour.step]}")
+        if behaviour.step != "normalized":
             return 1.0
         if not self._wants_factor(optimizer):
             advice = "to scale it, set lr_scale='auto', and undo any rise that you have made by hand"
@@ -97,8 +100,8 @@ class LearningRateScale:
 
     def limit_factor(self, optimizer: Optimizer) -> float:
         """Return the factor on the clipping threshold for an optimizer's gradients."""
-        kind = _kind(optimizer)
-        if isinstance(self._setting, int | float) or kind is None or kind.is_scaled:
+        steps = {behaviour.step for each in with_inner(optimizer) for behaviour in behaviours(each)}
+        if isinstance(self._setting, int | float) or steps - {"unknown"} != {"proportional"}:
             return 1.0
         if not self._wants_factor(optimizer):
             return 1.0
@@ -134,4 +137,8 @@ class LearningRateScale:
 
 def _has_stepped(state: Any) -> bool:
     """Whether a parameter's optimizer state has seen a step; Adagrad creates the state before the first step."""
+    if isinstance(state, Tensor):
+        return bool(state.any())
+    if isinstance(state, dict) and all(isinstance(value, bool) for value in state.values()):
+        return False  # flags from the constructor
     return bool(state) and (not isinstance(state, dict) or bool(state.get("step", 1)))

@@ -1,12 +1,13 @@
-"""Tracks which optimizers step, finds their master weights, and scales their learning rates during a step.
+"""Tracks which optimizers step, finds their copies of the weights, and scales their learning rates during a step.
 
 torch calls `_before_step` and `_after_step` around the step of every optimizer of the process.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+import math
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -17,17 +18,14 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.gossip.model.lr_scale import LearningRateScale, has_decoupled_decay
+from lightning_decgan.gossip.model.behaviour import behaviours
+from lightning_decgan.gossip.model.lr_scale import LearningRateScale
+from lightning_decgan.gossip.model.stand_in import DECAY_NAMES, is_dense, is_third_party, with_inner
+from lightning_decgan.gossip.model.unsharded import GroupOfOne, default_group, sharding_error
+from lightning_decgan.gossip.model.weight_copies import CopyFinder, OverwriteDetector
 
-# Optimizers from these packages keep no master weights.
-_KNOWN_PACKAGES = ("torch.", "lightning_decgan.", "lightning.", "pytorch_lightning.")
-_WATCHED_STEP = 10  # in this step, third-party optimizers are checked for overwriting their parameters
-_DEPTH = 5  # master weights are searched for this deep in an optimizer's attributes
-_COMPARED = 64  # about this many values of a candidate are compared with the parameter
-_FIRST_SEARCHES = 4  # the search runs after this many batches in a row, and then at powers of two
+_WATCHED_STEP = 10  # in this step, optimizers in doubt are checked for overwriting their parameters
 
 
 @dataclass
@@ -38,15 +36,18 @@ class _Step:
         optimizer: the optimizer that steps.
         is_prepared: whether the learning rates have been scaled yet.
         undo: callbacks that restore the optimizer's settings after the step.
-        rates: the scaled learning rates that are set for this step.
-        factor: the ratio of these rates to the user's.
+        rates: the scaled learning rates that are set for this step, each with its ratio to the user's.
     """
 
     optimizer: Optimizer
     is_prepared: bool = False
-    undo: list[Callable[[], None]] = field(default_factory=list)
-    rates: list[Any] = field(default_factory=list)
-    factor: float = 1.0
+    undo: list[Callable[[], Any]] = field(default_factory=list)
+    rates: list[tuple[Any, float]] = field(default_factory=list)
+
+    def enter(self, context: AbstractContextManager[Any]) -> None:
+        """Stay in a context until this step ends."""
+        context.__enter__()
+        self.undo.append(partial(context.__exit__, None, None, None))
 
     def set(self, group: dict[str, Any], name: str, value: Any) -> None:
         """Change a setting of a group for this step."""
@@ -60,7 +61,7 @@ class Optimizers:
     Attributes:
         given: the optimizers that the user has declared.
         found: other optimizers that have stepped and hold parameters of the module.
-        copies: the master weights, by parameter: the tensor that an optimizer copies into it after each step.
+        copies: the optimizers' copies of the weights, by parameter. A parameter's second copy is in a second mapping.
         pace_factor: scales the whole step of every optimizer, so that a slow worker makes up for taking fewer steps.
         scale: provides a second factor, which applies to learning rates but not to weight decay.
         is_training: whether a batch is in progress; optimizer steps outside a batch are ignored.
@@ -73,15 +74,14 @@ class Optimizers:
     ) -> None:
         self._module, self._given, self.scale = module, given, scale or LearningRateScale(1.0)
         self.found: list[Optimizer] = []
-        self.copies: dict[Tensor, Tensor] = {}
+        self.copies: list[dict[Tensor, Tensor]] = []
         self.pace_factor = 1.0
         self.is_training = False
         self.steps = 0
         self.stepped: set[Optimizer] = set()
         self._trains_module = WeakKeyDictionary[Optimizer, bool]()  # has an entry for each optimizer that has stepped
         self._steps: list[_Step] = []  # the steps in progress, outermost first
-        # The size of each optimizer's state, and the number of checks since that size changed.
-        self._sizes: dict[Optimizer, tuple[int, int]] = {}
+        self._finders: dict[Optimizer, CopyFinder] = {}
         self._hooks = [
             register_optimizer_step_pre_hook(self._before_step),
             register_optimizer_step_post_hook(self._after_step),
@@ -101,21 +101,38 @@ class Optimizers:
                 self._after_step(self._steps[-1].optimizer)
 
     def look_for_copies(self) -> None:
-        """Find the master weights of third-party optimizers.
+        """Find the copies of the weights that third-party optimizers keep, and warn of what gossip cannot reach.
 
         Call this after a batch and before increments are added, when each master weight equals its parameter.
         """
-        for optimizer in filter(_is_third_party, (*self.given, *self.found)):
-            last_size, checks = self._sizes.get(optimizer, (-1, 0))
-            size = len(getattr(optimizer, "state", ()))
-            checks = checks + 1 if size == last_size else 1
-            self._sizes[optimizer] = size, checks
-            # Repeat the search: a weight that is still zero cannot be told from a moment.
-            is_power_of_two = checks.bit_count() == 1
-            if checks <= _FIRST_SEARCHES or is_power_of_two:
-                for parameter in held([optimizer]):
-                    self.copies.pop(parameter, None)
-                self.copies |= _find_copies(optimizer, self._module)
+        optimizers = [each for each in (*self.given, *self.found) if any(map(is_third_party, with_inner(each)))]
+        self._finders = {each: self._finders.get(each) or CopyFinder(each, self._module) for each in optimizers}
+        by_parameter: dict[Tensor, dict[int, Tensor]] = {}
+        for optimizer, finder in self._finders.items():
+            pairs = [(parameter, copy) for parameter, copy in finder.find() if copy.data_ptr() != parameter.data_ptr()]
+            for parameter, copy in pairs:
+                by_parameter.setdefault(parameter, {})[copy.data_ptr()] = copy
+            self._warn(optimizer, has_copies=bool(pairs))
+        self.copies[:] = [{} for _ in range(max(map(len, by_parameter.values()), default=0))]
+        for parameter, copies in by_parameter.items():
+            for mapping, copy in zip(self.copies, copies.values(), strict=False):
+                mapping[parameter] = copy
+
+    def _warn(self, optimizer: Optimizer, has_copies: bool) -> None:
+        name = type(optimizer).__name__
+        for behaviour in behaviours(optimizer):
+            # The stand-in knows only the copies in the state. Master weights elsewhere are found by their values.
+            if behaviour.loses_increments and (behaviour.copy_names or not has_copies):
+                self.scale.log_once(
+                    f"{name} keeps only {max(behaviour.kept, 0):.0%} of what gossip adds to the weights, so the workers"
+                    " may stay apart. If it has a copy of the weights, keep that in optimizer.state[parameter], in the"
+                    " parameter's shape; or use another optimizer"
+                )
+        if not any(hasattr(type(each).step, "hooked") for each in with_inner(optimizer)):
+            self.scale.log_once(
+                f"the learning rate of {name} cannot be scaled, as torch does not report its steps: call"
+                " Optimizer.__init__ in its constructor"
+            )
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
         """Scale the learning rates now, or return new arguments for `step` whose closure does so when it has run."""
@@ -158,108 +175,45 @@ class Optimizers:
         optimizer = step.optimizer
         step.is_prepared = True
         # An optimizer inside another may share its groups, or have been given its rate.
-        outer_factors = {id(rate): other.factor for other in self._steps if other is not step for rate in other.rates}
-        scale = self.scale.factor(optimizer)
-        step.factor = self.pace_factor * scale
-        for group in optimizer.param_groups:
-            rate = group.get("lr")
+        outer_factors = {id(rate): factor for other in self._steps if other is not step for rate, factor in other.rates}
+        self._turn_off_sharding(step)
+        scales = self.scale.factors(optimizer)
+        for group, behaviour, scale in zip(optimizer.param_groups, behaviours(optimizer), scales, strict=True):
+            rate, factor = group.get("lr"), self.pace_factor * scale
             outer_factor = outer_factors.get(id(rate))
-            is_scaled_already = outer_factor is not None and (scale == 1.0 or outer_factor == step.factor)
-            if rate is not None and step.factor != 1.0 and not is_scaled_already:
-                step.set(group, "lr", rate * (step.factor / (outer_factor or 1.0)))
-                step.rates.append(group["lr"])
-                if group.get("weight_decay") and has_decoupled_decay(optimizer, group):
-                    step.set(group, "weight_decay", group["weight_decay"] / scale)
-        if self.steps == _WATCHED_STEP and _is_third_party(optimizer) and optimizer in (*self.given, *self.found):
-            trained = (tensor for tensor in held([optimizer]) if tensor.grad is not None and tensor not in self.copies)
-            if (largest := max(trained, key=Tensor.numel, default=None)) is not None:
-                detector = _OverwriteDetector(largest).__enter__()
-                step.undo.append(partial(detector.end, optimizer))
+            is_scaled_already = outer_factor is not None and (scale == 1.0 or outer_factor == factor)
+            if rate is None or factor == 1.0 or is_scaled_already:
+                continue
+            step.set(group, "lr", rate * (factor / (outer_factor or 1.0)))
+            step.rates.append((group["lr"], factor))
+            # A rate that is a tensor belongs to a compiled step, which is compiled again for each new weight decay.
+            divisor = 2 ** (round(8 * math.log2(scale)) / 8) if isinstance(rate, Tensor) else scale
+            for name in DECAY_NAMES:
+                if behaviour.has_decoupled_decay and group.get(name):
+                    step.set(group, name, group[name] / divisor)
+        if self.steps == _WATCHED_STEP and optimizer in self._finders:
+            self._watch_for_overwriting(step)
 
+    def _turn_off_sharding(self, step: _Step) -> None:
+        name = type(step.optimizer).__name__
+        sharding = {behaviour.sharding for behaviour in behaviours(step.optimizer)}
+        if "fixed" in sharding and self.scale.workers > 1:
+            raise sharding_error(name)
+        if "optional" in sharding:
+            self.scale.log_once(f"{name} shards its step under DDP; here each worker steps all parameters")
+            step.enter(default_group(GroupOfOne(name)))
 
-class _OverwriteDetector(TorchDispatchMode):
-    """Detects a step that overwrites a parameter without reading it, which would discard the gossip's increments."""
-
-    def __init__(self, parameter: Tensor) -> None:
-        super().__init__()
-        self._parameter = parameter
-        self._memory = parameter.untyped_storage().data_ptr()
-        self._is_read = self._is_written = False
-
-    def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        # An operation overwrites its `out` argument, and `copy_` its first one. All other arguments are read.
-        other_kwargs = dict(kwargs or {})
-        out = other_kwargs.pop("out", None)
-        written_args, read_args = (args[:1], args[1:]) if "copy_." in f"{operation}" else ((), args)
-        self._is_written |= self._is_among([out, *written_args])
-        self._is_read |= not operation.is_view and self._is_among([read_args, other_kwargs])
-        return operation(*args, **(kwargs or {}))
-
-    def _is_among(self, things: Any) -> bool:
-        tensors = (leaf for leaf in tree_leaves(things) if isinstance(leaf, Tensor) and leaf.layout == torch.strided)
-        return any(tensor.untyped_storage().data_ptr() == self._memory for tensor in tensors)
-
-    def end(self, optimizer: Optimizer) -> None:
-        """Stop watching, and raise a RuntimeError if the step has overwritten the parameter without reading it."""
-        self.__exit__(None, None, None)
-        is_replaced = self._parameter.untyped_storage().data_ptr() != self._memory
-        if (self._is_written or is_replaced) and not self._is_read:
-            raise RuntimeError(
-                f"the optimizer {type(optimizer).__name__} writes over its parameters in each step, from a copy that"
-                " the gossip cannot reach, so the workers would not come together. Keep that copy in"
-                " optimizer.state[parameter], in the parameter's shape; or use an optimizer of torch.optim with float32"
-                ' parameters and precision="bf16-mixed"'
-            )
+    def _watch_for_overwriting(self, step: _Step) -> None:
+        """Watch a real step of an optimizer whose stand-in has not shown that it keeps increments."""
+        if not any(each.failure or each.loses_increments for each in behaviours(step.optimizer)):
+            return
+        trained = (tensor for tensor in held([step.optimizer]) if tensor.grad is not None and is_dense(tensor))
+        without_copy = (tensor for tensor in trained if not any(tensor in copies for copies in self.copies))
+        if (largest := max(without_copy, key=Tensor.numel, default=None)) is not None:
+            step.enter(torch.compiler.set_stance("force_eager"))  # compiled code cannot be watched
+            step.undo.append(partial(OverwriteDetector(largest).__enter__().end, step.optimizer))
 
 
 def held(optimizers: Sequence[Optimizer]) -> list[Tensor]:
     """Return all parameters that the optimizers hold."""
     return [parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"]]
-
-
-def _is_third_party(optimizer: Optimizer) -> bool:
-    return not type(optimizer).__module__.startswith(_KNOWN_PACKAGES)
-
-
-@torch.no_grad()
-def _find_copies(optimizer: Optimizer, module: Module) -> dict[Tensor, Tensor]:
-    """Map each parameter to a tensor in the optimizer that has its shape and, up to rounding, its values."""
-    taken = {tensor.data_ptr() for tensor in module.parameters()}
-    by_shape: dict[torch.Size, list[Tensor]] = {}
-    for tensor in _tensors_in(vars(optimizer), _DEPTH, {id(module)}):
-        by_shape.setdefault(tensor.shape, []).append(tensor)
-    copies = {}
-    for parameter in held([optimizer]):
-        if not parameter.is_floating_point():
-            continue
-        values = _sample(parameter)
-        in_state = [*_tensors_in(getattr(optimizer, "state", {}).get(parameter), 1, set())]
-        rounding = torch.finfo(parameter.dtype).eps * values.abs()
-        if not values.any():
-            continue  # a weight that is still zero cannot be told from a moment
-        for tensor in in_state + by_shape.get(parameter.shape, []):
-            is_free = tensor.shape == parameter.shape and tensor.data_ptr() not in taken
-            if is_free and ((_sample(tensor) - values).abs() <= rounding).all():
-                copies[parameter] = tensor.detach()
-                taken.add(tensor.data_ptr())
-                break
-    return copies
-
-
-def _sample(tensor: Tensor) -> Tensor:
-    return tensor.reshape(-1)[:: max(tensor.numel() // _COMPARED, 1)].to("cpu").double()
-
-
-def _tensors_in(thing: Any, depth: int, seen: set[int]) -> Iterator[Tensor]:
-    """Yield the dense floating-point tensors within `depth` levels of an object's containers and attributes."""
-    if id(thing) in seen:
-        return
-    seen.add(id(thing))
-    if isinstance(thing, Tensor):
-        if thing.is_floating_point() and thing.layout == torch.strided:
-            yield thing
-    elif depth and not callable(thing):
-        values = thing.values() if isinstance(thing, dict) else getattr(thing, "__dict__", {}).values()
-        children = thing if isinstance(thing, list | tuple) else values
-        for child in children:
-            yield from _tensors_in(child, depth - 1, seen)

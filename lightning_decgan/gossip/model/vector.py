@@ -65,7 +65,7 @@ class FlatVector:
         named = list(named_tensors)
         self.tensors: tuple[Tensor, ...] = tuple(tensor for _, tensor in named)
         self.names = tuple(name for name, _ in named)
-        self.copies: Mapping[Tensor, Tensor] = {}  # the master weights of some tensors, which get the increments too
+        self.copies: Sequence[Mapping[Tensor, Tensor]] = ()  # optimizers' copies of tensors, which get increments too
         self.codebooks: Mapping[str, Codebook] = {}  # the codebooks whose rows are among the tensors
         self.layout = tuple(describe_tensors(named, "tensor"))
         self.device = self.tensors[0].device if self.tensors else torch.device("cpu")
@@ -145,10 +145,10 @@ class FlatVector:
         with on_device as source:
             if self.tensors:
                 torch._foreach_add_(self.tensors, source.views)
-            if self.copies:
+            for copies in self.copies:
                 for tensor, view in zip(self.tensors, source.views, strict=True):
-                    if (master_weight := self.copies.get(tensor)) is not None:
-                        master_weight.add_(view.to(master_weight.device))
+                    if (copy := copies.get(tensor)) is not None:
+                        copy.add_(view.to(copy.device))
 
     def free_device_memory(self) -> None:
         """Free the staging buffer on the device; the next `write` allocates a new one."""

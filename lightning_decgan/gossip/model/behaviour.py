@@ -1,0 +1,317 @@
+"""Finds out what an optimizer does, by letting a copy of it train a tiny parameter on made-up gradients.
+
+Two runs that differ in one thing answer each question: larger gradients, a larger learning rate, weight decay, or an
+increment like those of gossip. Weights, gradients and rates are fixed, so all workers come to the same result.
+"""
+
+from __future__ import annotations
+
+import inspect
+import io
+import math
+import random
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, redirect_stdout, suppress
+from dataclasses import dataclass, replace
+from enum import Enum
+from itertools import product
+from types import FunctionType
+from typing import Any, Literal, NamedTuple, get_args
+from weakref import WeakKeyDictionary
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_decgan.gossip.model.stand_in import (
+    DECAY_NAMES,
+    SIZE,
+    Keeps,
+    StandIn,
+    is_third_party,
+    resembles,
+    with_inner,
+)
+from lightning_decgan.gossip.model.unsharded import CollectiveCalled, GroupOfOne, ListeningGroup, default_group
+from lightning_decgan.temporary import changed
+
+_STEPS = 24  # only the second half of a run counts: RAdam, for example, begins as SGD
+_MANY_STEPS = 160  # for second moments that start at 1 and not at 0
+_RATE = 0.004
+_GRADIENT = 0.02  # far above the usual epsilons; the weights are about 1
+_LARGER = 4.0  # gradients that are so much larger still have a norm below 1, where some optimizers clip
+_DECAY = 0.02  # if this is added to the gradient, neither of the two drowns the other
+_INCREMENT = 0.05
+
+StepKind = Literal["normalized", "proportional", "own rate", "no rate", "unknown"]
+
+
+@dataclass(frozen=True)
+class Behaviour:
+    """What an optimizer does to the parameters of one group.
+
+    Attributes:
+        step: `"proportional"` to the gradient as with SGD, `"normalized"` as with Adam, `"own rate"` if the
+            optimizer chooses the size of its steps, as Prodigy does, or `"no rate"` if they hardly depend on `lr`.
+        has_decoupled_decay: whether a normalized step shrinks the weights by `lr * weight_decay`, as with AdamW.
+        state_names: the entries of a parameter's state.
+        copy_names: those of them that hold weights to which the optimizer returns, so that they need increments too.
+        kept: the share of an increment that is left some steps later, if those entries get it too.
+        sharding: `"optional"` if the optimizer divides its step among the ranks but also works alone, and `"fixed"`
+            if it does not work alone.
+        failure: why the optimizer could not be tried. The other attributes are then those of a base class, if any.
+    """
+
+    step: StepKind = "unknown"
+    has_decoupled_decay: bool = False
+    state_names: frozenset[str] = frozenset()
+    copy_names: frozenset[str] = frozenset()
+    kept: float = 1.0
+    sharding: Literal["none", "optional", "fixed"] = "none"
+    failure: str = ""
+
+    @property
+    def loses_increments(self) -> bool:
+        """Whether the optimizer takes back a clear part of what gossip adds."""
+        return self.kept < 0.8
+
+
+_by_settings: dict[tuple[Any, ...], Behaviour] = {}  # a model may have hundreds of groups that differ only in rate
+_one_trial = threading.RLock()  # a trial replaces some of torch's globals
+_by_optimizer = WeakKeyDictionary[Optimizer, list[Behaviour]]()
+
+
+def behaviours(optimizer: Optimizer) -> list[Behaviour]:
+    """Return what an optimizer does to each of its groups. Only the first call takes time."""
+    if len(_by_optimizer.get(optimizer, ())) != len(optimizer.param_groups):
+        _by_optimizer[optimizer] = [
+            torch.compiler.disable(_look_up)(optimizer, each) for each in optimizer.param_groups
+        ]
+    return _by_optimizer.get(optimizer, [])
+
+
+def _look_up(optimizer: Optimizer, group: Mapping[str, Any]) -> Behaviour:
+    if not group["params"]:
+        return Behaviour()
+    parameter = max(group["params"], key=Tensor.numel)
+    parts = [
+        (type(each), _settings(vars(each)), _settings(getattr(each, "defaults", {}))) for each in with_inner(optimizer)
+    ]
+    key = (
+        *parts,
+        _settings(group),
+        group.get("lr") is None,
+        any(map(group.get, DECAY_NAMES)),
+        parameter.ndim,
+        dist.is_available() and dist.is_initialized(),
+    )
+    if key not in _by_settings:
+        device = parameter.device if is_third_party(optimizer) else torch.device("cpu")  # a kernel may need its GPU
+        with _one_trial, _without_traces(device):
+            _by_settings[key] = _judge(optimizer, parameter, device)
+    return _by_settings[key]
+
+
+def _settings(values: Mapping[str, Any]) -> tuple[Any, ...]:
+    """Return the values that may change what a trial finds."""
+    ignored = ("lr", "initial_lr", "lr_scale", "name", *DECAY_NAMES)
+    kinds = (int, float, str, Enum, FunctionType)
+    return tuple((name, value) for name, value in values.items() if isinstance(value, kinds) and name not in ignored)
+
+
+@contextmanager
+def _without_traces(device: torch.device) -> Iterator[None]:
+    """Keep a trial from using up the program's random numbers, calling its global hooks, compiling and printing."""
+    python_state, numpy_state = random.getstate(), np.random.get_state()
+    try:
+        with (
+            torch.random.fork_rng([device] if device.type == "cuda" else []),
+            torch.compiler.set_stance("force_eager"),
+            torch.autocast("cuda" if device.type == "cuda" else "cpu", enabled=False),
+            warnings.catch_warnings(action="ignore"),
+            redirect_stdout(io.StringIO()),
+            changed(
+                sys.modules["torch.optim.optimizer"], _global_optimizer_pre_hooks={}, _global_optimizer_post_hooks={}
+            ),
+        ):
+            yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+
+
+def _judge(optimizer: Optimizer, parameter: Tensor, device: torch.device) -> Behaviour:
+    """Try an optimizer as if there were two workers, and again as the only worker if it shards its step."""
+    if hasattr(optimizer, "consolidate_state_dict"):  # ZeRO: its constructor has divided the parameters
+        return Behaviour(sharding="fixed")
+    try:
+        with default_group(ListeningGroup()):
+            return _first_that_works(optimizer, parameter, device)
+    except CollectiveCalled as collective:
+        if not collective.spreads_weights:
+            as_base = Behaviour()
+            with suppress(CollectiveCalled), default_group(ListeningGroup()):
+                as_base = _first_that_works(optimizer, parameter, device, first_class=1)
+            return replace(as_base, failure="its step calls a collective")
+    with default_group(GroupOfOne(type(optimizer).__name__)):
+        alone = _first_that_works(optimizer, parameter, device)
+    has_own_group = any(isinstance(value, dist.ProcessGroup) for value in vars(optimizer).values())
+    return replace(alone, sharding="fixed" if alone.failure or has_own_group else "optional")
+
+
+def _first_that_works(optimizer: Optimizer, parameter: Tensor, device: torch.device, first_class: int = 0) -> Behaviour:
+    """Try the ways to run a stand-in. If the optimizer's own step fails in all, try those of its base classes."""
+    classes = [cls for cls in type(optimizer).__mro__ if "step" in vars(cls) and cls is not Optimizer]
+    failure = ""
+    for cls, is_sparse, keeps in product(classes[first_class:], (False, True), get_args(Keeps)):
+        try:
+            found = _Trial(optimizer, parameter, device, vars(cls)["step"], is_sparse, keeps).judge()
+            return found if cls is classes[0] else replace(found, failure=failure)
+        except Exception as error:  # the step is anybody's code
+            failure = failure or f"{type(error).__name__}: {error!s:.100}"
+    return Behaviour(failure=failure)
+
+
+class _Run(NamedTuple):
+    """A stand-in after its steps, and how its weights have moved in the second half of them."""
+
+    stand_in: StandIn
+    move: Tensor
+
+    @property
+    def distance(self) -> float:
+        return float(self.move.norm())
+
+
+@dataclass
+class _Trial:
+    """Runs of stand-ins that all begin with the same weights and get the same gradients."""
+
+    optimizer: Optimizer
+    parameter: Tensor
+    device: torch.device
+    step: Callable[..., Any]
+    is_sparse: bool
+    keeps: Keeps
+
+    def __post_init__(self) -> None:
+        ndim = self.parameter.ndim
+        shape = (SIZE,) if ndim < 2 else (4, SIZE // 4, *[1] * (ndim - 2))
+        noise = torch.from_numpy(np.random.default_rng(0).standard_normal((_MANY_STEPS + 2, *shape), np.float32))
+        noise = noise.to(self.device)
+        self._start, self._increment = noise[0], _INCREMENT * noise[1]
+        # AdamP decays less where gradients are orthogonal to the weights, so these are far from that.
+        self._gradients = _GRADIENT * (self._start.sign() + 0.7 * noise[2:])
+        self._rate, self._steps = _RATE, _STEPS
+        self._takes_closure = not {"closure", "kwargs"}.isdisjoint(inspect.signature(self.step).parameters)
+
+    def judge(self) -> Behaviour:
+        plain = self._run()
+        if plain.distance < 0.1 * _RATE:  # a long warm-up, or an optimizer that expects a rate of 1
+            self._rate = 0.5
+            plain = self._run()
+        elif plain.distance > 0.5:  # the weights should stay near their start
+            self._rate *= 0.25 / plain.distance
+            plain = self._run()
+        if not plain.distance:
+            raise ValueError("its steps change nothing")
+        step = self._kind_of_step(plain)
+        if step == "own rate":  # these gradients never turn round, so at a high rate its steps explode
+            self._rate = _RATE
+            plain = self._run()
+        state, weight = plain.stand_in.state(), plain.stand_in.weight
+        copies = {name: value for name, value in state if resembles(value, weight) or resembles(value, self._start)}
+        kept = self._kept(plain, ())
+        if copies and kept < 0.98:
+            kept = self._kept(plain, copies)
+        elif step == "own rate":  # it only measures how far it has come
+            copies = {}
+        else:  # A moving average needs no increments. An untouched copy may be used later, as by a slow Lookahead.
+            copies = {name: value for name, value in copies.items() if value.equal(self._start)}
+        is_decoupled = step == "normalized" and self._is_decay_decoupled()
+        return Behaviour(step, is_decoupled, frozenset(dict(state)), frozenset(copies), kept)
+
+    def _kind_of_step(self, plain: _Run) -> StepKind:
+        """Fit `step ~ gradient^a * rate^b`. To move as under DDP, N workers need `√N^((1 - a) / b)` times the rate."""
+        b = math.log2(self._run(rate=2.0).distance / plain.distance)
+        if not 0.3 < b < 1.5:
+            return "own rate" if b > 1 else "no rate"
+        a = math.log(self._run(gradient=_LARGER).distance / plain.distance, _LARGER)
+        if (1 - a) / b < 0.5:
+            small, large = (self._run(gradient=factor, steps=_MANY_STEPS).distance for factor in (1.0, _LARGER))
+            a = math.log(large / small, _LARGER)
+            self._steps = _MANY_STEPS
+        return "proportional" if (1 - a) / b < 0.5 else "normalized"
+
+    def _is_decay_decoupled(self) -> bool:
+        """Whether the effect of weight decay grows with the rate, and does not depend on the size of the gradients."""
+
+        def effect(rate: float, gradient: float) -> float:
+            without, with_decay = (self._run(rate, gradient, decay, self._steps).move for decay in (0.0, _DECAY))
+            return float((with_decay - without).abs().median())
+
+        plain = effect(1.0, 1.0)
+        return 0.8 * plain < effect(1.0, _LARGER) < 1.25 * plain and effect(2.0, 1.0) > 1.5 * plain
+
+    def _kept(self, plain: _Run, copy_names: Collection[str]) -> float:
+        left = self._run(incremented=copy_names).move - plain.move
+        return float((left * self._increment).sum() / self._increment.square().sum())
+
+    def _run(
+        self,
+        rate: float = 1.0,
+        gradient: float = 1.0,
+        decay: float = 0.0,
+        steps: int = _STEPS,
+        incremented: Collection[str] | None = None,
+    ) -> _Run:
+        """Train a new stand-in.
+
+        Args:
+            rate: a factor on the learning rate.
+            gradient: a factor on the gradients.
+            decay: the weight decay.
+            steps: the length of the run.
+            incremented: if given, the weights and these entries of the state get an increment halfway.
+        """
+        _seed(self.device)
+        stand_in = StandIn(self.optimizer, self.parameter, self._start, self.keeps)
+        stand_in.set("lr", rate * self._rate)
+        stand_in.set_decay(decay)
+        if callable(getattr(stand_in.optimizer, "train", None)):  # schedule-free optimizers have modes
+            stand_in.optimizer.train()
+        for values in self._gradients[: steps // 2]:
+            self._take_step(stand_in, gradient * values)
+        halfway = stand_in.weight.detach().clone()
+        if incremented is not None:
+            for tensor in {stand_in.weight, *(value for name, value in stand_in.state() if name in incremented)}:
+                tensor.detach().add_(self._increment)
+        for values in self._gradients[steps // 2 : steps]:
+            self._take_step(stand_in, gradient * values)
+        if not stand_in.weight.isfinite().all():
+            raise FloatingPointError("its steps are not finite")
+        return _Run(stand_in, stand_in.weight.detach() - halfway)
+
+    def _take_step(self, stand_in: StandIn, gradient: Tensor) -> None:
+        def closure() -> Tensor:
+            stand_in.weight.grad = gradient.to_sparse(1) if self.is_sparse else gradient.clone()
+            return gradient.new_ones(())
+
+        closure()
+        if hasattr(stand_in.optimizer, "extrapolate"):  # the first half of an extragradient step
+            stand_in.optimizer.extrapolate()
+        self.step(stand_in.optimizer, **({"closure": closure} if self._takes_closure else {}))
+
+
+def _seed(device: torch.device) -> None:
+    """Give all runs the same random numbers, for optimizers that add noise or round at random."""
+    random.seed(0)
+    np.random.seed(0)
+    torch.default_generator.manual_seed(0)
+    if device.type == "cuda":
+        torch.cuda.default_generators[device.index].manual_seed(0)

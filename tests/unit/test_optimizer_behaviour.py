@@ -1,0 +1,182 @@
+"""Optimizers are treated by what they do to a stand-in parameter, whatever they are called."""
+
+# ruff: noqa: F811
+
+import random
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn, optim
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from lightning_decgan import Node
+from lightning_decgan.gossip.model.behaviour import behaviours
+from lightning_decgan.gossip.model.vector import FlatVector
+from lightning_decgan.optim import ExtraAdam, OptimisticSGD
+from tests.simulation.runners import run_workers
+from tests.unit.test_lr_scale import RATE, adam, worker  # noqa: F401
+
+
+class Signs(optim.Optimizer):
+    """Steps by the sign of the gradient, or by the gradient itself."""
+
+    def __init__(self, parameters, **settings):
+        super().__init__(parameters, {"lr": RATE, "weight_decay": 0.0, "by_sign": True, "fixed": False} | settings)
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for weight in group["params"]:
+                self.move(weight, group)
+
+    def move(self, weight, group):
+        weight *= 1 - group["weight_decay"] * (RATE if group["fixed"] else group["lr"])
+        weight -= group["lr"] * (weight.grad.sign() if group["by_sign"] else weight.grad)
+
+
+class FromStart(Signs):
+    """Moves towards its starting point minus the sum of its steps, as dual averaging does."""
+
+    shape = staticmethod(lambda weight: weight.shape)
+
+    def move(self, weight, group):
+        state = self.state[weight]
+        start = state.setdefault("start", weight.clone().view(self.shape(weight)))
+        state["sum"] = state.get("sum", 0) + group["lr"] * weight.grad.sign()
+        weight.lerp_(start.view_as(weight) - state["sum"], 0.5)
+
+
+class HidesItsStart(FromStart):
+    shape = staticmethod(lambda weight: (1, -1))
+
+
+class PullsBack(optim.Optimizer):
+    """Halves the way that another optimizer has gone in some steps."""
+
+    def __init__(self, parameters, inner=adam, every=4):
+        self.inner, self.every, self.steps = inner(parameters), every, 0
+        super().__init__(self.inner.param_groups, {})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        self.inner.step()
+        self.steps += 1
+        for weight in self.param_groups[0]["params"] if self.steps % self.every == 0 else ():
+            self.state[weight]["slow"] = (self.state[weight].get("slow", weight) + weight) / 2
+            weight.copy_(self.state[weight]["slow"])
+
+
+@pytest.mark.parametrize(
+    ("kinds", "step", "is_decoupled"),
+    [
+        ([optim.SGD, partial(optim.SGD, momentum=0.9), optim.ASGD, OptimisticSGD], "proportional", False),
+        ([optim.Adam, optim.RAdam, optim.RMSprop, optim.Adagrad, optim.SparseAdam, ExtraAdam], "normalized", False),
+        ([optim.AdamW, partial(optim.AdamW, fused=True), optim.Adafactor], "normalized", True),
+    ],
+)
+def test_well_known_optimizers_are_recognized(kinds, step, is_decoupled):
+    for kind in kinds:
+        (found,) = behaviours(kind(nn.Linear(3, 2).parameters(), lr=1e-5))
+        assert (found.step, found.has_decoupled_decay, found.failure) == (step, is_decoupled, ""), kind
+
+
+@pytest.mark.parametrize("settings", [{}, {"fixed": True}, {"lr": torch.tensor(RATE, dtype=torch.float64)}])
+def test_the_step_grows_and_the_decay_stays_whatever_the_name(worker, settings):
+    assert worker(partial(type("SGD", (Signs,), {}), weight_decay=0.5, **settings)).step() == 2 + 0.5
+
+
+def test_each_group_has_its_own_factor(worker):
+    mixed = Signs([{"params": [torch.ones(2)], "by_sign": by_sign} for by_sign in (True, False)])
+    assert worker(adam).watch.scale.factors(mixed) == [2, 1]
+
+
+@pytest.mark.parametrize(
+    "make", [FromStart, PullsBack, partial(PullsBack, inner=FromStart), partial(PullsBack, every=28)]
+)
+def test_an_increment_survives_an_optimizer_that_returns_to_earlier_weights(worker, make):
+    def end(increment):
+        one = worker(make)
+        vector = FlatVector(one.module.named_parameters())
+        vector.copies, buffer = one.watch.copies, vector.new_buffer()
+        for step in range(60):
+            one.step()
+            one.watch.look_for_copies()
+            buffer.views[0].fill_(increment * (step == 41))
+            vector.add_(buffer)
+        return one.module[0].item()
+
+    assert end(0.25) - end(0.0) == pytest.approx(0.25, abs=1e-12)
+
+
+def test_lost_increments_are_reported_after_the_first_batch(worker, caplog):
+    one = worker(HidesItsStart)
+    one.step()
+    one.watch.look_for_copies()
+    assert "HidesItsStart keeps only 0% of what gossip adds" in caplog.text
+
+
+def test_a_trial_leaves_no_trace():
+    class Noisy(Signs):
+        def move(self, weight, group):
+            self.seen.append(random.random() + torch.rand(()))
+            super().move(weight, group)
+
+    optimizer = Noisy([weight := torch.ones(3)])
+    optimizer.seen = seen = []
+    optim.lr_scheduler.LambdaLR(optimizer, lambda _: 0.0)
+    optimizer.register_step_pre_hook(lambda *_: seen.append("own hook"))
+    before = random.getstate(), torch.get_rng_state().tolist(), optimizer.state_dict()
+    with register_optimizer_step_post_hook(lambda *_: seen.append("global hook")):
+        assert behaviours(optimizer)[0].step == "normalized"
+    assert (random.getstate(), torch.get_rng_state().tolist(), optimizer.state_dict()) == before
+    assert (seen, weight.tolist()) == ([], [1, 1, 1])
+
+
+def test_states_of_a_tensor_subclass_are_not_read(worker):
+    class Packed(torch.Tensor):
+        def data_ptr(self):
+            raise NotImplementedError
+
+    one = worker(Signs)
+    one.step()
+    one.optimizer.state[one.module[0]]["moment"] = torch.ones(1).as_subclass(Packed)
+    one.watch.look_for_copies()
+    assert one.watch.copies == []
+
+
+class Sharded(Signs):
+    """Each rank steps its share of the rows."""
+
+    place = None
+
+    def move(self, weight, group):
+        rank, size = self.place or (dist.get_rank(), dist.get_world_size())
+        own = (weight - group["lr"] * weight.grad.sign()).chunk(size)[rank]
+        if group["fixed"]:
+            dist.all_gather_into_tensor(weight, own)
+        else:
+            dist.all_gather([*weight.chunk(size)], own)
+
+
+def train_sharded(remembers_its_rank, into_one_tensor):
+    module = nn.ParameterList([torch.zeros(2, 1)])
+    optimizer = Sharded(module.parameters(), fixed=into_one_tensor)
+    with Node(module, [optimizer]) as node:
+        optimizer.place = (node.rank, 2) if remembers_its_rank else None
+        for _ in range(10):
+            module[0].grad = torch.full((2, 1), -float(dist.get_rank()))
+            try:
+                optimizer.step()
+            except ValueError as error:
+                return str(error)
+            node.step()
+    return module[0].flatten().tolist()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("into_one_tensor", [False, True])
+def test_a_sharded_optimizer_trains_all_rows_on_the_data_of_all_workers_or_is_refused(into_one_tensor):
+    assert run_workers(2, train_sharded, False, into_one_tensor) == [pytest.approx([10 * RATE * 2**0.5 / 2] * 2)] * 2
+    assert all("Sharded shards its step" in text for text in run_workers(2, train_sharded, True, into_one_tensor))
