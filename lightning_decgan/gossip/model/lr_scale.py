@@ -33,7 +33,7 @@ _GROUP_KEY = "gossip_lr_scale"
 _LOG_RATIO = 1.2  # the factor is logged again when it has grown or shrunk by this ratio
 _WHY_NOT = {
     "proportional": "its steps grow with the gradient",
-    "own rate": "it chooses the size of its steps",
+    "own rate": "it chooses its own from one worker's gradients. That rate may rise later than under DDP",
     "no rate": "its steps do not follow lr. It may learn more slowly than under DDP: give it a rate, if it takes one",
 }
 
