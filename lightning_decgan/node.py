@@ -1,6 +1,6 @@
 """`Node`: one worker of a decentralized run. It knows nothing of Lightning, and is the heart of the package.
 
-    begin            compare the workers, then start the run or join it              gossip/run/entry.py
+    begin            compare the workers, then start the run or join it              gossip/joining/joiner.py
     begin_batch      update the list of workers, and weight them by their speed      gossip/run/roster.py
     gossip           apply the last exchange, and send the neighbours a snapshot     gossip/exchange/gossiper.py
     end_batch        publish this worker's progress                                  gossip/run/clock.py
@@ -19,9 +19,7 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from typing import Any, Self
 
 from torch import Tensor
@@ -35,6 +33,8 @@ from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.isolation import Isolation
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange, OwnPaceGossiper
 from lightning_decgan.gossip.exchange.rounds import uses_fragments
+from lightning_decgan.gossip.joining.joiner import Joiner
+from lightning_decgan.gossip.joining.training import Training
 from lightning_decgan.gossip.model import sameness
 from lightning_decgan.gossip.model.codebooks import correct_means, start_together
 from lightning_decgan.gossip.model.consensus import Consensus, Lag
@@ -44,25 +44,24 @@ from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, 
 from lightning_decgan.gossip.model.optimizers import Optimizers
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.model.weight_copies import moving_along
-from lightning_decgan.gossip.run import entry, plain_loop
+from lightning_decgan.gossip.run import plain_loop
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock, Position
 from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Data, Sites
-from lightning_decgan.peers import RunEnded, WorkerLost
+from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.members import State
 from lightning_decgan.peers.open_run import OpenRun
-from lightning_decgan.peers.transfer import CopyServer, is_over
-from lightning_decgan.peers.world import LAST, Participants
+from lightning_decgan.peers.transfer import is_over
+from lightning_decgan.peers.world import LAST
 from lightning_decgan.temporary import changed
 from lightning_decgan.topology import PowerTopology, merges_well
 
 _log = logging.getLogger("lightning_decgan")
 
-_FRESH_STEPS = 4  # a copy is stale if the run has advanced by more steps before the joining worker's first batch
 _LOCKSTEP_BATCHES = 2  # after this many consecutive batches with a collective, workers count as running in lockstep
 _PAUSE_POLL_SECONDS = 0.25  # how often a paused worker checks whether it can continue
 
@@ -124,7 +123,7 @@ class Node:
         sameness.draw_own_random_numbers(peers.mesh.worker, self.steps)
 
     @classmethod
-    def of(cls, training: entry.Training, peers: Peers, settings: Settings, trained: Iterable[Tensor] = ()) -> Self:
+    def of(cls, training: Training, peers: Peers, settings: Settings, trained: Iterable[Tensor] = ()) -> Self:
         """Create a node for another front end, which has already given its model the first worker's weights.
 
         The parameters in `trained` gossip from the start, although their optimizers are not known yet.
@@ -133,9 +132,7 @@ class Node:
         node._set_up(training, peers, settings, trained)
         return node
 
-    def _set_up(
-        self, training: entry.Training, peers: Peers, settings: Settings, trained: Iterable[Tensor] = ()
-    ) -> None:
+    def _set_up(self, training: Training, peers: Peers, settings: Settings, trained: Iterable[Tensor] = ()) -> None:
         """Build the parts of the node, and check that all workers train the same model with the same settings."""
         self.peers, self.settings, self._training = peers, settings, training
         mesh, _, collectives, swaps = peers
@@ -160,8 +157,8 @@ class Node:
         self._layout.trained.update(trained)
         self._open_run = OpenRun.of_this_process()  # None unless `decgan run` has started this process
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
-        self._copy_server = CopyServer(mesh)
         self._origin = Origin()
+        self._joiner = Joiner(self, training, self._origin, self._freshness_watch)
         self._compression = settings.compression
         self._bandwidth_check: BandwidthCheck | None = None  # set while the run may still switch to `Auto`
         is_on_several_machines = len({row.endpoint.machine for row in mesh.view.rows.values()}) > 1
@@ -328,7 +325,7 @@ class Node:
         if self._may_use_auto and not is_resumed:  # hooks may have set the weights since this node was made
             self._origin.take(self.gossiper.vector)
         if mesh.members.own.state is State.JOINING:
-            self._join(is_new=True)
+            self._joiner.join(self._about)
         if not is_resumed:
             self.gossiper.exchange.begin_outer_step()
         # An outer step moves the mean when its exchange is applied, and `Auto` may let exchanges finish late.
@@ -452,7 +449,7 @@ class Node:
         """
         self._serve_and_pause()
         if self.peers.mesh.members.own.state is State.JOINING:
-            self._join(is_new=False)
+            self._joiner.join()
         self.pacing.note_progress(self.steps)
 
     def wait(self, ready: Callable[[], object], missing: Callable[[], Iterable[int]], purpose: str) -> None:
@@ -470,7 +467,7 @@ class Node:
 
     def announce_first_batch(self) -> None:
         """Tell the others from which batch on this joining worker takes part, and wait until the run is there."""
-        entry.announce_first_batch(self.peers, self.clock, self.roster.step_seconds, self.interrupt)
+        self._joiner.announce_first_batch()
 
     def wait_for_stragglers(self, or_until: Callable[[], bool] = lambda: False) -> None:
         """Wait until no worker that must train every step is too far behind this one, or until `or_until()` is true."""
@@ -609,6 +606,9 @@ class Node:
         self.gossiper.finish()
         self.gossiper.vector.free_device_memory()
         self._compression, self._bandwidth_check = Auto(), None
+        self._renew_exchange()
+
+    def _renew_exchange(self) -> None:
         self.gossiper.exchange = self._make_exchange(self.gossiper.vector)
 
     def _assign_codebook_restarts(self) -> None:
@@ -630,9 +630,7 @@ class Node:
         is_paused = False
         while True:
             if mesh.members.own.state is State.ACTIVE:
-                with self.peers.world.among(Participants.SOLO):  # hooks that save a checkpoint may have collectives
-                    age = entry.Age(self.steps, self.freshness.amount, self.freshness.is_stale)
-                    self._copy_server.serve(partial(entry.make_copy, self._training, self._origin, age))
+                self._joiner.serve()
             has_enough_workers = len({*mesh.view.workers, mesh.worker}) >= self.settings.min_workers
             if has_enough_workers or not self.settings.mode.is_open:
                 break
@@ -648,68 +646,8 @@ class Node:
             self.interrupt()
             self.follow_members()
             if mesh.members.own.state is State.JOINING:
-                self._join(is_new=False)
+                self._joiner.join()
             with mesh.changed:
                 mesh.changed.wait(_PAUSE_POLL_SECONDS)
         if is_paused:
             self.peers.swaps.open(has_rounds=False)
-
-    def _needs_copy(self, steps_apart: int) -> bool:
-        """Whether this joining worker has been away for more than half the timeout plus three of its steps."""
-        mesh = self.peers.mesh
-        own_step_seconds = self.roster.stopwatch.work.seconds
-        missed_seconds = abs(self.clock.furthest.steps - self.steps) * self.roster.step_seconds
-        away_seconds = max(missed_seconds, steps_apart * own_step_seconds)
-        return not mesh.members.own.run or away_seconds > mesh.members.timeout / 2 + 3 * own_step_seconds
-
-    def _join(self, is_new: bool) -> None:
-        """Join a run in progress, for the first time if `is_new`, or else after an eviction; see `entry.py`."""
-        mesh = self.peers.mesh
-        began = time.perf_counter()
-        self.peers.swaps.close()  # a neighbour may wait for an answer before it trains on
-        try:
-            if is_new:
-                entry.check_sameness(mesh, self._about)
-            else:
-                _log.warning(
-                    "worker %d was given up: %s. It joins the others again.", mesh.worker, mesh.members.own.reason
-                )
-                entry.wait_for_own_side(mesh)
-            self.clock.begin_anew()
-            self.pacing.let_others_go_ahead()
-            self._publish_status()
-            self.gossiper.forget()
-            steps_apart = 0 if is_new else self.freshness.steps - mesh.members.shared_steps
-            step_before = self.steps
-            age = None
-            if self._needs_copy(steps_apart):
-                age = entry.take_copy(mesh, self._training, self._origin, is_new)
-            if age is not None:
-                self.freshness.amount = age.amount
-            self.freshness.is_stale = True
-            self._freshness_watch.publish()
-            self.peers.world.refresh()  # this worker may have another number
-            self.gossiper.exchange = self._make_exchange(self.gossiper.vector)
-            self._publish_status()
-            self.announce_first_batch()
-            self.freshness.is_stale = age is None or age.is_stale or self.clock.furthest.steps > age.step + _FRESH_STEPS
-            self._freshness_watch.compare(self.steps)
-        except RunEnded:
-            assert self._open_run is not None
-            self._open_run.note_end(True)  # no worker should be restarted for a run that has ended
-            raise
-        self.peers.swaps.open(has_rounds=False)
-        self.roster.note_changes(self.steps)
-        if steps_apart > 0 and (age is not None or self.freshness.is_stale):
-            detail = (
-                f"what this worker has trained while it was disconnected (steps: {steps_apart}) is discarded, as the"
-                f" others have trained as much or more. It takes their weights of step {self.clock.furthest.steps}"
-            )
-            self.events.add("dropped", step_before, None, detail)
-        self._watch_updates()
-        self.roster.is_new = True
-        self._publish_status()
-        others = len(mesh.view.workers) - 1
-        noun = "other" if others == 1 else "others"
-        detail = f"worker {mesh.worker} has joined {others} {noun}, which took {time.perf_counter() - began:.1f} s"
-        self.events.add("joined", self.clock.furthest.steps, mesh.worker, detail)

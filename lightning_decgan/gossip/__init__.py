@@ -1,5 +1,6 @@
 """Gossip: what neighbours exchange, and when.
 
+joining/       how a worker joins a run that has begun
 exchange/      when neighbours swap their parameters, and what each of them adds. Read this first
 run/           who takes part, how fast each worker is, and how far the training has come
 compression/   how a message is encoded

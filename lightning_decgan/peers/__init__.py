@@ -14,7 +14,7 @@ swaps.py                       exchanges messages between two neighbours
 world.py, collectives.py       provide ranks and collectives; averages.py applies them to models, and
                                backend.py offers them to torch.distributed
 stop.py                        makes all workers stop at the same point
-transfer.py, objects.py        send the training state to a joining worker, and serialise objects
+transfer.py, objects.py        send a large file so that it outlives a break, and serialise objects
 results.py                     keeps the results of finished trainings for workers that join a later one
 meter.py                       logs the progress of a long transfer
 

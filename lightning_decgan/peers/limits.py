@@ -30,7 +30,7 @@ VARIABLE = "DECGAN_MAX_MESSAGE_MB"
 # The limit of each topic that has a body: a number of bytes, or what the size depends on.
 _BODIES: dict[str, int | Literal["model", "program"]] = {
     "ping": 1 << 26,
-    "piece": 1 << 17,
+    "piece": 1 << 19,
     "store": 1 << 23,
     "swap": "model",
     "share": "program",
@@ -38,7 +38,6 @@ _BODIES: dict[str, int | Literal["model", "program"]] = {
     "message": "program",
     "edits": "program",
     "welcome": "program",
-    "file": "program",
 }
 _SWAP_MODELS, _SWAP_EXTRA_BYTES = 4, 16_000_000  # a codec may widen half precision, and pad small tensors
 _SITE_MODELS, _SITE_EXTRA_BYTES = 16, 1_000_000_000  # a checkpoint also holds optimizers, averages and the user's state

@@ -1,222 +1,254 @@
-"""Sends a copy of the training state to a joining worker (a newcomer).
+"""Sends a large file to other workers: a copy of the training state, or a checkpoint.
 
-The copy is read and sent while training continues, at a lower priority than gossip. Newcomers that join together form a
-chain: the source sends its copy once, and each newcomer forwards the pieces to the next as they arrive. So three
-newcomers take hardly longer than one.
+The sender makes an `Offer`, and gives its `Ticket` to the receivers. Each receiver calls `download`, which tells the
+sender twice a second how many bytes have arrived. Pieces arrive in order, so a gap shows that some were lost, as in a
+break. The sender then goes back to the first missing byte. Both ends log their progress, and neither holds the file in
+memory.
 """
 
 from __future__ import annotations
 
-import io
-import logging
+import math
+import os
 import secrets
+import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass, field
-from typing import Any, BinaryIO
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import IO, NamedTuple
 
 import numpy as np
-import torch
-from torch import Tensor
 
-from lightning_decgan.peers.averages import digest
 from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.errors import PeerError, RunEnded, WorkerLost
+from lightning_decgan.peers.errors import RunEnded, WorkerLost
 from lightning_decgan.peers.link import NOTHING, Lane
-from lightning_decgan.peers.mesh import NEWS_SECONDS, Mesh
+from lightning_decgan.peers.members import ENDED, TICK_SECONDS, State
+from lightning_decgan.peers.mesh import Mesh
+from lightning_decgan.peers.meter import Meter
 
-_log = logging.getLogger("lightning_decgan")
+BREAK_TIMEOUTS = 6
+"""A transfer outlives a break of this many times `timeout`."""
 
-_PIECE_BYTES = 1 << 17  # each newcomer in a chain is one piece behind the previous one
-_TRIES = 3  # attempts to get the copy from the previous newcomer in a chain
-# A newcomer leaves a chain if, after the trial time, a copy straight from the source would be that many times as fast.
-_TRIAL_SECONDS, _MUCH_FASTER = 3.0, 4.0
+# A file is cut into this many pieces, within limits on their size. A break costs a few pieces.
+_PIECES, _LEAST_PIECE_BYTES, _MOST_PIECE_BYTES = 512, 1 << 12, 1 << 19
+_WINDOW_BYTES = 1 << 23  # how far a sender may be ahead of what the receiver has confirmed
+_QUEUED_PIECES = 4  # how many pieces may wait for the link
+_IN_MEMORY_BYTES = 1 << 24  # a larger temporary file goes to the disk
 
 
-class CopyServer:
-    """Sends copies to the newcomers that ask this worker for one."""
+class Ticket(NamedTuple):
+    """What a worker needs to download a file: the sender's `Row.name`, the offer's random number, and the size."""
 
-    def __init__(self, mesh: Mesh) -> None:
-        self._mesh = mesh
-        # For each copy in transit, the names of the newcomers that receive it. A copy is identified by its keys and by
-        # the weights that it leaves out.
-        self._chains: dict[tuple[str, ...], list[int]] = {}
+    sender: int
+    number: int
+    size_bytes: int
 
-    def serve(self, make_copy: Callable[[Any], dict[str, Any]]) -> None:
-        """Answer the pending requests for a copy; call this between two batches.
 
-        Args:
-            make_copy: gets the newcomer's `about` value, and returns plain values and the live tensors. Training goes
-                on, so the tensors may come from adjacent batches. That is harmless: workers differ by more than that.
-        """
-        while self._mesh.inbox["copy"]:
-            request = self._mesh.inbox["copy"].popleft()
-            copy = make_copy(request.head["about"])
-            threading.Thread(target=self._answer, args=(request, copy), name="copy", daemon=True).start()
+class Content:
+    """A file that several threads use, by default a temporary one. It is closed when none needs it any more."""
 
-    def _answer(self, request: Message, copy: dict[str, Any]) -> None:
-        """Send a copy, or refer the newcomer to the last one in a chain that is receiving the same copy."""
-        mesh, chain = self._mesh, None
-        try:
-            # User code may have renamed a weight, or replaced it with something that is not a tensor.
-            known, weights = request.head["known"], copy["state_dict"]
-            same = [
-                name for name in known if isinstance(weights.get(name), Tensor) and digest(weights[name]) == known[name]
-            ]
-            copy_id = (*copy, "left out:", *same)
-            with mesh.changed:
-                if request.head["may_follow"] and copy_id in self._chains:
-                    last_newcomer = self._chains[copy_id][-1]
-                    mesh.send(request, "piece", {"number": request.head["number"], "follow": last_newcomer})
-                    self._chains[copy_id].append(request.envelope["from"])
-                    return
-                chain = self._chains[copy_id] = [request.envelope["from"]]
-            for name in same:
-                del weights[name]
-            with io.BufferedWriter(_Pieces(mesh, request), _PIECE_BYTES) as file:
-                torch.save({**copy, "left_out": same}, file)
-            _send_end(mesh, request)
-        except Exception as error:  # report the error, or the newcomer would keep waiting
-            _send_end(mesh, request, repr(error))
-        finally:
-            with mesh.changed:
-                self._chains = {key: names for key, names in self._chains.items() if names is not chain}
+    def __init__(self, file: IO[bytes] | None = None) -> None:
+        self._file = file or tempfile.SpooledTemporaryFile(_IN_MEMORY_BYTES)  # noqa: SIM115
+        self._lock = threading.Lock()
+        self.size_bytes = self._file.seek(0, os.SEEK_END)
+        weakref.finalize(self, self._file.close)
+
+    @contextmanager
+    def at(self, offset: int) -> Iterator[IO[bytes]]:
+        """Yield the file at an offset, to read or to write. Other threads wait meanwhile."""
+        with self._lock:
+            self._file.seek(offset)
+            yield self._file
+            self.size_bytes = self._file.seek(0, os.SEEK_END)
 
 
 @dataclass
-class _Arriving:
-    """The copy that this worker is receiving. The mesh's lock guards it, because other threads forward it meanwhile."""
+class _Receiver:
+    """A download as its sender sees it. The `attempt` is a number that the receiver changes when it sees a gap."""
 
-    file: io.BytesIO = field(default_factory=io.BytesIO)
-    size_bytes: int = 0
-    is_whole: bool = False
-    has_failed: bool = False
+    meter: Meter
+    queued: deque[threading.Event]
+    attempt: int = -1
+    confirmed_bytes: int = 0
+    sent_bytes: int = 0
+    sent_time: float = -math.inf
+
+    def next_pieces(self, available_bytes: int) -> list[tuple[int, int, int]]:
+        """Return the attempt, offset and size of the pieces that may be sent now, and count them as sent."""
+        while self.queued and self.queued[0].is_set():
+            self.queued.popleft()
+        piece_bytes = min(max(self.meter.total_bytes // _PIECES, _LEAST_PIECE_BYTES), _MOST_PIECE_BYTES)
+        start, room_bytes = self.sent_bytes, (_QUEUED_PIECES - len(self.queued)) * piece_bytes
+        end = min(start + room_bytes, available_bytes, self.confirmed_bytes + _WINDOW_BYTES)
+        pieces = [(self.attempt, offset, min(piece_bytes, end - offset)) for offset in range(start, end, piece_bytes)]
+        if not pieces and not self.queued and time.perf_counter() - self.sent_time >= TICK_SECONDS:
+            pieces = [(self.attempt, start, 0)]  # this shows a gap if the last pieces were lost
+        if pieces:
+            self.sent_bytes, self.sent_time = max(start, end), time.perf_counter()
+        return pieces
 
 
-class _ChainBroken(Exception):
-    """The previous newcomer in the chain cannot forward its copy, or is too slow."""
-
-
-def fetch_copy(mesh: Mesh, source: int, known: Mapping[str, Tensor], about: Any = None) -> BinaryIO:
-    """Download a copy of a worker's training state, and return it as a file that `torch.save` has written.
+class Offer:
+    """Sends a file, on a thread of its own, to the workers that ask with its ticket.
 
     Args:
         mesh: this worker's mesh.
-        source: the worker to ask.
-        known: the weights that this worker already has. Those that are the same at the source are omitted from the
-            copy's `state_dict`, and listed in its `left_out`.
-        about: plain values for the source's `make_copy`.
+        content: the file.
+        what: the file's name in the log.
+        takers: the `Row.name` of each worker that needs the file.
+        forwards: the ticket with which `content` is still arriving here. The offer gets the same number.
+
+    Attributes:
+        takers: the workers that do not have the file yet. The offer ends when there are none, or all have been silent
+            for too long. The mesh's lock guards this set.
+    """
+
+    def __init__(
+        self, mesh: Mesh, content: Content, what: str, takers: Iterable[int], forwards: Ticket | None = None
+    ) -> None:
+        self._mesh, self._what, self.takers = mesh, what, {*takers}
+        number, size_bytes = forwards[1:] if forwards else (secrets.randbits(62), content.size_bytes)
+        self.ticket = Ticket(mesh.members.own.name, number, size_bytes)
+        self._receivers: dict[int, _Receiver] = {}
+        self._heard_time, self._has_ended = time.perf_counter(), False
+        mesh.on(f"download:{number}", self._hear)
+        threading.Thread(target=self._send, args=(content,), name="transfer", daemon=True).start()
+
+    def wait(self) -> None:
+        """Wait until the offer has ended."""
+        self._mesh.wait(lambda: self._has_ended, tuple, f"to take {self._what}", math.inf)
+
+    def _hear(self, message: Message) -> None:
+        name = message.envelope["from"]
+        if message.head is None:
+            self.takers.discard(name)
+            return
+        attempt, has_bytes = message.head
+        if self._has_ended:
+            self._mesh.send(message, f"piece:{self.ticket.number}", None)
+            return
+        if name not in self._receivers:
+            meter = Meter(f"sending {self._what} to worker {message.worker}", self.ticket.size_bytes, has_bytes)
+            self._receivers[name] = _Receiver(meter, deque())
+            self.takers.add(name)
+        receiver = self._receivers[name]
+        receiver.confirmed_bytes, self._heard_time = has_bytes, time.perf_counter()
+        if attempt != receiver.attempt or has_bytes > receiver.sent_bytes:
+            receiver.attempt, receiver.sent_bytes = attempt, has_bytes
+
+    def _send(self, content: Content) -> None:
+        mesh = self._mesh
+        try:
+            while True:
+                with mesh.changed:
+                    if not self._is_needed():
+                        return
+                    receivers = {name: each for name, each in self._receivers.items() if name in self.takers}
+                    pieces = [
+                        (name, *piece)
+                        for name, receiver in receivers.items()
+                        if mesh.router.first_hop(name)  # otherwise they would queue up behind a gap
+                        for piece in receiver.next_pieces(content.size_bytes)
+                    ]
+                    if not pieces:
+                        mesh.changed.wait(TICK_SECONDS)
+                for name, attempt, offset, size_bytes in pieces:
+                    with content.at(offset) as file:
+                        body = np.frombuffer(file.read(size_bytes), np.uint8)
+                    if len(body) < size_bytes:
+                        raise OSError(f"{self._what} has shrunk while it was sent")
+                    sent = mesh.send(_to(name), f"piece:{self.ticket.number}", [attempt, offset], body, Lane.BULK)
+                    receivers[name].queued.append(sent)
+                for receiver in receivers.values():
+                    receiver.meter.show(receiver.confirmed_bytes)
+        finally:
+            with mesh.changed:
+                self._has_ended, self.takers = True, set()
+                mesh.changed.notify_all()
+
+    def _is_needed(self) -> bool:
+        members = self._mesh.members
+        self.takers = {name for name in self.takers if not _is_gone_for_good(self._mesh, name)}
+        is_silent = time.perf_counter() - self._heard_time > BREAK_TIMEOUTS * members.timeout
+        is_wanted = members.own.name in self.takers or (bool(self.takers) and not is_silent)
+        return is_wanted and members.own.state is not State.LEFT
+
+
+def download(mesh: Mesh, ticket: Ticket, content: Content, what: str, check: Callable[[], None] = lambda: None) -> None:
+    """Append to `content` what it lacks of an offered file.
+
+    Args:
+        mesh: this worker's mesh.
+        ticket: names the offer.
+        content: the bytes that have arrived so far, also from another sender of the same file.
+        what: the file's name in the log.
+        check: called at least twice a second, with the mesh's lock held. It may raise an error to give up.
 
     Raises:
-        WorkerLost: the source is gone, or a piece may have been lost.
-        RunEnded: the training is over.
+        WorkerLost: the sender is gone, has ended its offer, or has sent nothing for too long.
+        TooLarge: the file is larger than this worker expects.
     """
-    # A source that has not yet heard of this worker's return from an eviction would drop the request.
-    if not any(mesh.ask(source, "ping", None, part * mesh.members.timeout) for part in (0.1, 0.2, 1.0)):
-        raise WorkerLost(f"worker {source} does not answer")
-    request = {"known": {name: digest(weight) for name, weight in known.items()}, "about": about}
-    with suppress(_ChainBroken):
-        return _fetch(mesh, source, request | {"may_follow": True})
-    return _fetch(mesh, source, request | {"may_follow": False})
+    sender = f"worker {mesh.members.rows[ticket.sender].number}"
+    meter = Meter(f"receiving {what} from {sender}", ticket.size_bytes, content.size_bytes)
+    pieces = deque[Message]()
+    attempt = secrets.randbits(32)
+    told_time, told_bytes, heard_time = -math.inf, 0, time.perf_counter()
 
+    def decline(piece: Message) -> None:
+        mesh.send(piece, f"download:{ticket.number}", None)
 
-def _fetch(mesh: Mesh, source: int, request: dict[str, Any]) -> BinaryIO:
-    """Make one attempt to download a copy, and meanwhile forward it to any newcomer that asks for it."""
-    arriving = _Arriving()
-    number = secrets.randbits(32)  # tells this attempt's pieces from those of earlier ones
-
-    def pass_on(message: Message) -> None:
-        threading.Thread(target=_pass_on, args=(mesh, message, arriving), name="copy", daemon=True).start()
-
-    mesh.on("pass on", pass_on)
-    mesh.send(source, "copy", request | {"number": number})
+    mesh.on(f"piece:{ticket.number}", pieces.append)
     try:
-        previous_newcomer = _receive(mesh, source, number, arriving)
-        if previous_newcomer is not None:
-            _receive_from_newcomer(mesh, previous_newcomer, source, arriving)
+        mesh.limits.check({"from": ticket.sender}, what, ticket.size_bytes)
+        while content.size_bytes < ticket.size_bytes:
+            with mesh.changed:
+                now, worker = time.perf_counter(), number_of(mesh, ticket.sender)
+                mesh.check(() if worker is None else [worker])
+                check()
+                patience = BREAK_TIMEOUTS * mesh.members.timeout if worker is None else mesh.patience
+                if not pieces and (_is_gone_for_good(mesh, ticket.sender) or now - heard_time > patience):
+                    raise WorkerLost(f"{sender} was lost while it sent {what}")
+                if now - told_time >= TICK_SECONDS or content.size_bytes - told_bytes >= _WINDOW_BYTES // 4:
+                    told_time, told_bytes = now, content.size_bytes
+                    mesh.send(_to(ticket.sender), f"download:{ticket.number}", [attempt, told_bytes])
+                mesh.changed.wait_for(lambda: pieces, TICK_SECONDS)
+            for piece in [pieces.popleft() for _ in range(len(pieces))]:
+                if piece.envelope["from"] != ticket.sender:
+                    continue
+                if piece.head is None:
+                    raise WorkerLost(f"{sender} no longer offers {what}")
+                its_attempt, offset = piece.head
+                if offset > content.size_bytes and its_attempt == attempt:
+                    attempt, told_time = attempt + 1, -math.inf
+                if offset <= content.size_bytes < offset + len(piece.body):
+                    heard_time = time.perf_counter()
+                    with content.at(content.size_bytes) as file:
+                        file.write(piece.body[content.size_bytes - offset : ticket.size_bytes - offset].data)
+            meter.show(content.size_bytes)
     finally:
-        arriving.has_failed = not arriving.is_whole
-        mesh.on("pass on", lambda message: _send_end(mesh, message, "it has no copy any more"))
-    with mesh.changed:
-        return io.BytesIO(arriving.file.getvalue())  # both buffers share their memory
+        mesh.on(f"piece:{ticket.number}", decline)
+        decline(_to(ticket.sender))
 
 
-def _receive_from_newcomer(mesh: Mesh, name: int, source: int, arriving: _Arriving) -> None:
-    """Receive the copy from another newcomer.
-
-    This retries, because the two have only just met, and their link or their worker numbers may still change.
-    """
-    for _ in range(_TRIES):
-        sender, number = _find_newcomer(mesh, name), secrets.randbits(32)
-        mesh.send(sender, "pass on", {"number": number, "has_bytes": arriving.size_bytes})
-        with suppress(WorkerLost):
-            _receive(mesh, sender, number, arriving, source)
-            return
-    raise _ChainBroken
+def number_of(mesh: Mesh, name: int) -> int | None:
+    """Return the present number of the worker that has this `Row.name`, or None if it is no member now."""
+    return next((worker for worker, row in mesh.view.rows.items() if row.name == name), None)
 
 
-def _find_newcomer(mesh: Mesh, name: int) -> int:
-    """Return the worker number of the newcomer that has this name."""
-
-    def numbers() -> list[int]:
-        return [worker for worker, row in mesh.members.view.rows.items() if row.name == name]
-
-    with mesh.changed:
-        # Without a direct link, the copy might be relayed through the source and use its bandwidth again.
-        mesh.changed.wait_for(lambda: numbers() or name in mesh.members.lost, _TRIAL_SECONDS)
-        if not numbers() or name in mesh.members.own.apart:
-            raise _ChainBroken
-        return numbers()[0]
+def _to(name: int) -> Message:
+    """Address a worker by its name, because its number may change during a transfer."""
+    return Message(-1, None, NOTHING, {"from": name})
 
 
-def _receive(mesh: Mesh, sender: int, number: int, arriving: _Arriving, source: int | None = None) -> int | None:
-    """Receive the pieces of a copy from `sender`. If `sender` is a newcomer, `source` is the worker that made the copy.
-
-    Returns:
-        None when the copy is whole, or the name of the newcomer from which to take it instead.
-    """
-    connection, began = mesh.connection_to(sender), time.perf_counter()
-
-    def next_piece() -> Message | None:
-        if mesh.inbox["piece"]:
-            return mesh.inbox["piece"].popleft()
-        check_not_over(mesh)
-        is_broken = connection is None or mesh.connection_to(sender) != connection
-        if is_broken or (source is None and sender not in mesh.view.workers):
-            raise WorkerLost(f"worker {sender} was lost while it sent a copy of the training")
-        if source is not None and (speed := mesh.measure(source)):  # the sender's own connection may be slow
-            seconds = time.perf_counter() - began
-            chain_bytes = arriving.size_bytes + _PIECE_BYTES  # one more piece may have nearly arrived
-            direct_bytes = speed.bytes_a_second * seconds
-            if seconds > _TRIAL_SECONDS and direct_bytes > _MUCH_FASTER * chain_bytes:
-                raise _ChainBroken
-        return None
-
-    last_logged = time.perf_counter()
-    while not arriving.is_whole:
-        piece = mesh.wait(next_piece, lambda: [sender], "to send a copy of the training")
-        assert piece is not None
-        if piece.head["number"] != number:  # the piece belongs to an earlier attempt
-            mesh.send(piece, "enough", piece.head["number"])
-            continue
-        if "follow" in piece.head:
-            return int(piece.head["follow"])
-        if "error" in piece.head:
-            error = PeerError(f"worker {sender} cannot send a copy of the training: {piece.head['error']}")
-            raise error if source is None else _ChainBroken
-        with mesh.changed:
-            mesh.limits.check(piece.envelope, "a part of a copy", arriving.size_bytes + len(piece.body))
-            arriving.file.seek(arriving.size_bytes)
-            arriving.size_bytes += arriving.file.write(piece.body.data)
-            arriving.is_whole = len(piece.body) == 0  # an empty piece ends the copy
-            mesh.changed.notify_all()
-        if time.perf_counter() - last_logged > NEWS_SECONDS:
-            last_logged = time.perf_counter()
-            megabytes = arriving.size_bytes / 1e6
-            _log.warning("copying the training of the others to this machine: %.0f MB so far", megabytes)
-    return None
+def _is_gone_for_good(mesh: Mesh, name: int) -> bool:
+    members = mesh.members
+    if (loss := members.lost.get(name)) is None:
+        return False
+    return not members.is_open or loss.reason == ENDED or members.rows[name].state is State.LEFT
 
 
 def is_over(mesh: Mesh) -> bool:
@@ -229,52 +261,3 @@ def check_not_over(mesh: Mesh) -> None:
     """Raise RunEnded if it is too late to join."""
     if is_over(mesh):
         raise RunEnded("the training has ended; there is nothing to take part in any more")
-
-
-def _pass_on(mesh: Mesh, request: Message, arriving: _Arriving) -> None:
-    """Forward the copy to the next newcomer in the chain, as fast as it arrives here."""
-    pieces = _Pieces(mesh, request)
-    sent_bytes = request.head["has_bytes"]
-
-    def has_news() -> bool:
-        return arriving.size_bytes > sent_bytes or arriving.is_whole or arriving.has_failed
-
-    try:
-        while True:
-            with mesh.changed:
-                mesh.wait(has_news, lambda: (), "for a copy of the training")
-                arriving.file.seek(sent_bytes)
-                piece = arriving.file.read(_PIECE_BYTES)
-            if not piece:
-                break
-            sent_bytes += pieces.write(piece)
-        _send_end(mesh, request, "its own copy has not arrived" if arriving.has_failed else "")
-    except Exception as error:
-        _send_end(mesh, request, repr(error))
-
-
-def _send_end(mesh: Mesh, request: Message, error: str = "") -> None:
-    """Send the empty piece that ends a copy, with the `error` if the copy is incomplete."""
-    head = {"number": request.head["number"]}
-    if error:
-        head["error"] = error
-    mesh.send(request, "piece", head, NOTHING, Lane.BULK)
-
-
-class _Pieces(io.RawIOBase):
-    """A writable file that sends its bytes, in pieces, to the worker that made the request."""
-
-    def __init__(self, mesh: Mesh, request: Message) -> None:
-        self._mesh, self._request, self._number = mesh, request, request.head["number"]
-
-    def writable(self) -> bool:
-        return True
-
-    def write(self, content: Any) -> int:
-        with self._mesh.changed:
-            if any(message.head == self._number for message in self._mesh.inbox["enough"]):
-                raise ConnectionAbortedError("the newcomer takes its copy from elsewhere")
-        piece = np.frombuffer(content, np.uint8)[:_PIECE_BYTES]
-        sent = self._mesh.send(self._request, "piece", {"number": self._number}, piece, Lane.BULK)
-        self._mesh.wait(sent.is_set, lambda: [self._request.worker], "to take a copy of the training")
-        return len(piece)

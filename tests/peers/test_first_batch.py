@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lightning_decgan.gossip.run import entry
+from lightning_decgan.gossip.joining import entry
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock
 from lightning_decgan.peers.dispatcher import Message
 from lightning_decgan.peers.members import Members, Row, State

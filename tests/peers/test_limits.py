@@ -1,6 +1,7 @@
 """A worker takes no more than it expects, over a link or through a tunnel. The workers are threads of this process."""
 
 import asyncio
+import io
 import os
 import socket
 import struct
@@ -19,7 +20,7 @@ from lightning_decgan.peers.link import Lane, Link
 from lightning_decgan.peers.meeting import meet
 from lightning_decgan.peers.mesh import Mesh
 from lightning_decgan.peers.place import Place
-from lightning_decgan.peers.transfer import CopyServer, fetch_copy
+from lightning_decgan.peers.transfer import Content, Offer, download
 from lightning_decgan.strategy.like_ddp import broadcast
 
 SECONDS = 60.0
@@ -129,14 +130,13 @@ def test_heads_cannot_fill_the_inboxes_and_no_tensor_is_pushed_out_of_one(pair, 
 
 
 @pytest.mark.usefixtures("_one_megabyte")
-def test_the_pieces_of_a_copy_count_together(pair):
+def test_a_file_that_is_too_large_is_refused_before_its_first_byte(pair):
     sender, receiver = pair
-    with ThreadPoolExecutor() as pool:
-        copy = pool.submit(fetch_copy, receiver.mesh, 0, {})
-        sender.mesh.wait(lambda: sender.mesh.inbox["copy"], list, "")
-        CopyServer(sender.mesh).serve(lambda _: {"state_dict": {"x": torch.zeros(270_000)}})
-        with pytest.raises(TooLarge, match=r"worker 0 on .* a part of a copy of 1,0.* at most 1,000,000"):
-            copy.result()
+    offer = Offer(sender.mesh, Content(io.BytesIO(bytes(1_080_000))), "a file", [receiver.mesh.members.own.name])
+    with pytest.raises(TooLarge, match=r"worker 0 on .* a file of 1,080,000 .* at most 1,000,000"):
+        download(receiver.mesh, offer.ticket, content := Content(), "a file")
+    offer.wait()
+    assert content.size_bytes == 0
 
 
 def test_a_probe_gets_no_more_than_a_probe_needs(pair):

@@ -5,7 +5,6 @@ A `Lab` changes its process for good. So `runners.py` gives each one a process o
 
 import asyncio
 import functools
-import io
 import logging
 import os
 import random
@@ -35,7 +34,7 @@ from lightning_decgan import invitation
 from lightning_decgan.ddp import worker as ddp_worker
 from lightning_decgan.gossip.model import sameness
 from lightning_decgan.gossip.run import clock
-from lightning_decgan.peers import backend, dial, meeting, mesh, open_run, place, security, transfer
+from lightning_decgan.peers import backend, dial, meeting, mesh, open_run, place, security
 from lightning_decgan.strategy import gossip_strategy  # noqa: F401  # loads what is changed
 from lightning_decgan.strategy import launchers as launcher  # loads what is changed
 from lightning_decgan.strategy.checkpoints import each_machine  # loads what is changed
@@ -171,11 +170,6 @@ class Lab:
             system.process.kill()
             kernel.sleep(None)
 
-        def save(content, file):
-            """Keep `file` from waiting inside torch's C++ code, where pybind11 allows no switch of greenlets."""
-            torch.save(content, whole := io.BytesIO())
-            file.write(whole.getvalue())
-
         async def prove(reader, writer, kind, key):
             writer.write(bytes([kind]))
             await reader.readexactly(1)
@@ -189,7 +183,6 @@ class Lab:
         os.getpid = partial(int, 1 << 30)  # it is sent, and the length of a message decides when the message arrives
         os.chdir(self.folder)
         secrets.randbits, secrets.token_bytes = system.random.getrandbits, system.random.randbytes
-        transfer.torch = SimpleNamespace(save=save)
         clock.random = SimpleNamespace(Random=lambda: system.random)
         asyncio.SelectorEventLoop = kernel.EventLoop
         asyncio.open_connection, asyncio.start_server = network.open_connection, network.start_server

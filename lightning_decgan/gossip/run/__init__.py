@@ -8,5 +8,4 @@ clock.py                the progress of the run, as a record of each completed b
 pacing.py, slack.py     which worker skips steps, and which waits
 turns.py                where a step ends, if a front end sees only the optimizers' steps
 freshness.py            how much training a worker's weights hold, and whether they count
-entry.py                how a worker joins a run that has begun
 """

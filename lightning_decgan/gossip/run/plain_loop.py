@@ -39,7 +39,7 @@ def _find_place(workers: int) -> Place:
 
 
 class PlainLoop:
-    """Holds the module, optimizers, schedulers and step count of a hand-written loop; implements `entry.Training`."""
+    """Holds the module, optimizers, schedulers and step count of a hand-written loop; implements `Training`."""
 
     def __init__(self, module: Module, optimizers: Sequence[Optimizer], schedulers: Sequence[Any]) -> None:
         self._module, self._optimizers, self.schedulers = module, [*optimizers], [*schedulers]

@@ -10,12 +10,13 @@ import time
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
-import numpy as np
+import torch
 
 from lightning_decgan.peers import PeerError, WorkerLost
-from lightning_decgan.peers.link import Lane
-from lightning_decgan.peers.objects import pack, unpack
+from lightning_decgan.peers.objects import unpack
+from lightning_decgan.peers.transfer import Content, Offer, Ticket, download
 from lightning_decgan.strategy.checkpoints import crossing
 from lightning_decgan.strategy.fit_state import Run
 
@@ -50,40 +51,51 @@ def at_hand(path: str, run: Run, is_wanted: bool = True) -> Iterator[str]:
     readers = [worker for worker, wants, *_ in reports if wants]
     lacking = [worker for worker in readers if checksums[worker] != newest]
     source = next(worker for worker, checksum in checksums.items() if checksum == newest)
-    if source == run.worker and lacking:
-        is_private = run.sites.is_private
-        body = _read_for_others(path, run) if is_private else np.fromfile(path, np.uint8)
-        for worker in lacking:
-            run.peers.mesh.send(worker, "file", is_private, body, Lane.BULK)
+    if not lacking:
+        yield path
+        return
+    name, is_private = os.path.basename(path) or "a checkpoint", run.sites.is_private
+    offer = _offer(path, run, lacking, is_private) if source == run.worker else None
+    answers = run.gather_values(source == run.worker and [offer and offer.ticket, is_private], "sending a checkpoint")
+    if offer is not None:
+        offer.wait()
     if run.worker not in lacking:
         yield path
         return
-    mesh = run.peers.mesh
-    mesh.wait(lambda: mesh.inbox["file"] or source not in mesh.view.workers, lambda: [source], f"to send {path}")
-    if not mesh.inbox["file"]:
-        raise WorkerLost(f"worker {source} was lost while it sent {path}")
-    message = mesh.inbox["file"].popleft()
-    body = message.body
-    if not len(body):  # see `_read_for_others`
+    if not any(answers):
+        raise WorkerLost(f"worker {source} was lost before it sent {name}")
+    ticket, is_of_other_site = next(filter(None, answers))
+    if ticket is None:
         raise StaysAtSite(
-            f"{os.path.basename(path)} stays on the machine of worker {source}: it holds Python objects, such as"
+            f"{name} stays on the machine of worker {source}: it holds Python objects, such as"
             " hyperparameters that are no plain values, and sites with data of their own unpickle nothing"
         )
-    if message.head or run.settings.data == "own":  # it comes from another site
-        body = pack(crossing.from_other(unpack(body), run))
     with tempfile.TemporaryDirectory() as folder:  # a copy at `path` would be out of date next time
-        file = os.path.join(folder, "copy.ckpt")
-        body.tofile(file)
-        yield file
+        copy = os.path.join(folder, "copy.ckpt")
+        with open(copy, "wb") as written:
+            download(run.peers.mesh, Ticket(*ticket), Content(written), name)
+        if is_of_other_site or run.settings.data == "own":
+            torch.save(crossing.from_other(_read(copy), run), copy)
+        yield copy
 
 
-def _read_for_others(path: str, run: Run) -> np.ndarray:
-    """Return the bytes of a checkpoint for other sites; none if it holds pickled objects."""
-    content = np.fromfile(path, np.uint8)
-    try:
-        return pack(crossing.for_others(unpack(content), run))
-    except pickle.UnpicklingError:
-        return content[:0]
+def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> Offer | None:
+    """Offer a checkpoint to some workers; returns None if it would have to reach another site with pickled objects."""
+    content = Content(None if is_private else open(path, "rb"))  # noqa: SIM115
+    if is_private:
+        try:
+            checkpoint = crossing.for_others(_read(path), run)
+        except pickle.UnpicklingError:
+            return None
+        with content.at(0) as file:
+            torch.save(checkpoint, file)
+    names = [row.name for worker, row in run.peers.mesh.view.rows.items() if worker in workers]
+    return Offer(run.peers.mesh, content, os.path.basename(path), names)
+
+
+def _read(path: str) -> Any:
+    with open(path, "rb") as file:
+        return unpack(file)
 
 
 def _time_and_checksum(path: str) -> tuple[float, int]:

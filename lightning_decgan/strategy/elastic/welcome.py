@@ -1,6 +1,6 @@
 """Sends a joining worker a welcome: the exact training state at the first batch in which it takes part.
 
-The worker's copy of the training (`gossip/run/entry.py`) is some steps old by then. Gossip corrects the weights. But
+The worker's copy of the training (`gossip/joining/`) is some steps old by then. Gossip corrects the weights. But
 the counters, the attributes of the user's objects, the state of checkpoint callbacks and the plan of the epoch must be
 exactly those of the other workers. So each worker that reaches that batch sends them, and the joining worker uses the
 first welcome that arrives.

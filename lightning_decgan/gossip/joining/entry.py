@@ -1,68 +1,19 @@
-"""How a new or evicted worker joins a run that is in progress.
-
-1. The worker compares its model, settings and code with those of the run.
-2. It copies the training state of a fast worker, unless its own state is recent. The others keep training.
-3. It announces a batch that the run will reach shortly, and is a member from that batch on.
-"""
+"""What a joining worker settles with the run: whether it fits, whom it copies, and which batch is its first."""
 
 from __future__ import annotations
 
 import itertools
-import logging
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, Protocol
+from typing import Any
 
-from torch import Tensor
-from torch.nn import Module
-from torch.optim import Optimizer
-from torch.utils._pytree import tree_map_only
-
-from lightning_decgan.gossip.model.device import needs_training_thread
-from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.model.sameness import explain_differences, explain_other_code
-from lightning_decgan.gossip.run.clock import BatchRecord, Clock
-from lightning_decgan.peers import WorkerLost
+from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.members import TICK_SECONDS, State
 from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.objects import unpack
 from lightning_decgan.peers.open_run import refuse, report_refusal
-from lightning_decgan.peers.transfer import check_not_over, fetch_copy
-
-_log = logging.getLogger("lightning_decgan")
-
-_SOURCE_TIMEOUTS = 6  # a new worker waits this many times `timeout` for a worker to copy from
-
-
-class Training(Protocol):
-    """The interface through which a `Node` reaches the model, the optimizers and the progress of its front end."""
-
-    def modules(self) -> list[Module]:
-        """Return the model, followed by other modules that are averaged with it."""
-
-    def optimizers(self) -> list[Optimizer]:
-        """Return the optimizers that the program has declared."""
-
-    def describe(self) -> list[str]:
-        """Return lines of text that describe what else must be the same on all workers."""
-
-    def batch_record(self) -> BatchRecord:
-        """Return this worker's progress."""
-
-    def copy(self) -> dict[str, Any]:
-        """Return the state for a joining worker, as plain values and live tensors; the model is in `"state_dict"`."""
-
-    def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
-        """Load the result of `copy`; `is_new` is false if this worker has trained in the run before."""
-
-
-class Age(NamedTuple):
-    """The step at which a copy was made, and the fields of the same names in its worker's `Freshness`."""
-
-    step: int = 0
-    amount: float = 0.0
-    is_stale: bool = False
+from lightning_decgan.peers.transfer import check_not_over
 
 
 def check_sameness(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
@@ -70,7 +21,7 @@ def check_sameness(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
 
     def ask_the_run() -> Any:
         check_not_over(mesh)
-        answers = (mesh.ask(worker, "about", mesh.session, 4 * TICK_SECONDS) for worker in _sources(mesh))
+        answers = (mesh.ask(worker, "about", mesh.session, 4 * TICK_SECONDS) for worker in sources(mesh))
         return next(filter(None, answers), None)
 
     patience = mesh.patience if mesh.members.living else 0.0
@@ -94,55 +45,6 @@ def wait_for_own_side(mesh: Mesh) -> None:
         mesh.changed.wait_for(lambda: not mesh.members.is_disputed, mesh.members.timeout)
 
 
-def make_copy(training: Training, origin: Origin, age: Age, their_digest: str) -> dict[str, Any]:
-    """Return the training state for a joining worker, whose initial weights have the digest `their_digest`.
-
-    The run's initial weights are included only if that worker has other ones and the run has taken a step. Before the
-    first step they equal the current weights.
-    """
-    own_digest = origin.digest()
-    origin_entry = {"origin": origin.tensors} if age.step and their_digest != own_digest else {}
-    copy = training.copy()
-    if any(needs_training_thread(parameter.device) for parameter in training.modules()[0].parameters()):
-        copy = tree_map_only(Tensor, Tensor.cpu, copy)  # another thread sends the copy, and must not use this device
-    return copy | {"age": [*age], "origin_digest": own_digest} | origin_entry
-
-
-def take_copy(mesh: Mesh, training: Training, origin: Origin, is_new: bool) -> Age | None:
-    """Load a fast worker's training state; returns its age, or None if there is no such worker.
-
-    Weights that both workers already have are not sent: frozen ones, or all if the run has yet to begin.
-    """
-    named = training.modules()[0].named_parameters(remove_duplicate=False)  # tied parameters have two names
-    own_weights = {name: parameter.detach() for name, parameter in named}
-
-    def has_source() -> bool:
-        check_not_over(mesh)
-        return bool(_sources(mesh))
-
-    while True:
-        if is_new:  # a new worker has no state of its own to continue from
-            mesh.wait(has_source, _no_workers, "to come back", _SOURCE_TIMEOUTS * mesh.members.timeout)
-        if not (sources := _sources(mesh)):
-            return None
-        source = sources[0]
-        run = mesh.view.rows[source].run
-        try:
-            copy = unpack(fetch_copy(mesh, source, own_weights, origin.digest()))
-        except WorkerLost as error:
-            _log.warning("joining the run again: %s", error)
-            continue
-        # On a slow link newer batch records queue behind the copy. Once a ping is answered, they have arrived.
-        mesh.ask(source, "ping", None, mesh.members.timeout)
-        copy["state_dict"].update({name: own_weights[name] for name in copy.pop("left_out")})
-        age = Age(*copy.pop("age"))
-        if copy.pop("origin_digest") != origin.digest():
-            origin.tensors = copy.pop("origin", {})  # missing tensors are filled in from the current weights
-        training.take_over(copy, is_new)
-        mesh.update(run=run)
-        return age
-
-
 def announce_first_batch(peers: Peers, clock: Clock, step_seconds: float, check: Callable[[], None]) -> None:
     """Become an active member from an upcoming batch on, and wait until the run has reached that batch."""
     mesh = peers.mesh
@@ -150,7 +52,7 @@ def announce_first_batch(peers: Peers, clock: Clock, step_seconds: float, check:
     def is_running(position: tuple[int, ...]) -> bool:
         """Whether some other worker is a member of the run at this position."""
         view = mesh.view
-        return any(view.rows[worker].since <= (mesh.session, *position) for worker in _sources(mesh))
+        return any(view.rows[worker].since <= (mesh.session, *position) for worker in sources(mesh))
 
     with mesh.changed:
         check_not_over(mesh)
@@ -161,7 +63,7 @@ def announce_first_batch(peers: Peers, clock: Clock, step_seconds: float, check:
                 further_epochs, batch = divmod(batch, int(clock.furthest.length))
                 epoch += further_epochs
         # A seat is a place in the topology; this worker takes the first free one.
-        taken_seats = {mesh.view.rows[worker].seat for worker in _sources(mesh)}
+        taken_seats = {mesh.view.rows[worker].seat for worker in sources(mesh)}
         seat = next(seat for seat in itertools.count() if seat not in taken_seats)
         since = mesh.session, epoch, batch + 1
         status = {**mesh.members.own.status, "is_waiting": True}
@@ -188,7 +90,7 @@ def _no_workers() -> tuple[int, ...]:
     return ()
 
 
-def _sources(mesh: Mesh) -> list[int]:
+def sources(mesh: Mesh) -> list[int]:
     """Return the other active workers, with the best one to copy from first: responsive, fresh, fast and nearby.
 
     Ties are broken by this worker's number, so that joining workers spread over equally good sources.

@@ -1,0 +1,151 @@
+"""The steps by which a new or evicted worker joins a run, while the others keep training.
+
+1. The worker compares its model, settings and code with those of the run.
+2. It copies the training state of a fast worker, unless it was away for only a few seconds. On a slow line that copy is
+   rounded, or has no weights if the worker's own are recent.
+3. It announces a batch that the run will reach shortly, and is a member from that batch on.
+4. Unless its weights are exact and fresh, they count for nothing until gossip has replaced them (`run/freshness.py`).
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, Protocol
+
+from lightning_decgan.gossip.events import EventLog
+from lightning_decgan.gossip.exchange.gossiper import Gossiper
+from lightning_decgan.gossip.joining import entry
+from lightning_decgan.gossip.joining.fetching import Fetcher
+from lightning_decgan.gossip.joining.server import Age, CopyServer
+from lightning_decgan.gossip.joining.training import Training
+from lightning_decgan.gossip.model.border import Border
+from lightning_decgan.gossip.model.origin import Origin
+from lightning_decgan.gossip.run.clock import Clock
+from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
+from lightning_decgan.gossip.run.pacing import Pacing
+from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.peers import RunEnded
+from lightning_decgan.peers.meeting import Peers
+from lightning_decgan.peers.open_run import OpenRun
+from lightning_decgan.peers.world import Participants
+
+_log = logging.getLogger("lightning_decgan")
+
+_FRESH_STEPS = 4  # a copy is stale if the run has advanced by more steps before the joining worker's first batch
+_RECENT_SECONDS = 120.0  # after a longer absence a worker's moments and moving averages are too old to keep
+
+
+class Worker(Protocol):
+    """The parts of a `Node` that joining uses."""
+
+    peers: Peers
+    border: Border
+    clock: Clock
+    events: EventLog
+    freshness: Freshness
+    gossiper: Gossiper
+    pacing: Pacing
+    roster: Roster
+    interrupt: Callable[[], None]
+
+    def _publish_status(self) -> None: ...
+
+    def _watch_updates(self) -> None: ...
+
+    def _renew_exchange(self) -> None: ...
+
+
+class Joiner:
+    """Lets a worker join the run, and lets others join through it."""
+
+    def __init__(self, worker: Worker, training: Training, origin: Origin, watch: FreshnessWatch) -> None:
+        self._worker, self._training, self._origin, self._watch = worker, training, origin, watch
+        self._mesh = worker.peers.mesh
+        self._server = CopyServer(self._mesh, training, origin, worker.border)
+
+    @property
+    def _steps(self) -> int:
+        return self._worker.gossiper.totals.steps
+
+    def serve(self) -> None:
+        """Send the training state to the workers that have asked for it. Call this between two batches."""
+        freshness = self._worker.freshness
+        with self._worker.peers.world.among(Participants.SOLO):  # hooks that save a checkpoint may have collectives
+            self._server.serve(Age(self._steps, freshness.amount, freshness.is_stale))
+
+    def join(self, about: Mapping[str, Any] | None = None) -> None:
+        """Join the run. A new worker passes the description of what it trains, and an evicted one nothing."""
+        worker, mesh, began = self._worker, self._mesh, time.perf_counter()
+        worker.peers.swaps.close()  # a neighbour may wait for an answer before it trains on
+        try:
+            if about is not None:
+                entry.check_sameness(mesh, about)
+            else:
+                reason = mesh.members.own.reason
+                _log.warning("worker %d was given up: %s. It joins the others again.", mesh.worker, reason)
+                entry.wait_for_own_side(mesh)
+            self._enter(is_new=about is not None)
+        except RunEnded:
+            if open_run := OpenRun.of_this_process():
+                open_run.note_end(True)  # no worker should be restarted for a run that has ended
+            raise
+        worker.peers.swaps.open(has_rounds=False)
+        worker.roster.note_changes(self._steps)
+        worker._watch_updates()
+        worker.roster.is_new = True
+        worker._publish_status()
+        others = len(mesh.view.workers) - 1
+        noun = "other" if others == 1 else "others"
+        detail = f"worker {mesh.worker} has joined {others} {noun}, which took {time.perf_counter() - began:.1f} s"
+        worker.events.add("joined", worker.clock.furthest.steps, mesh.worker, detail)
+
+    def announce_first_batch(self) -> None:
+        """Tell the others from which batch on this worker takes part, and wait until the run is there."""
+        worker = self._worker
+        entry.announce_first_batch(worker.peers, worker.clock, worker.roster.step_seconds, worker.interrupt)
+
+    def _enter(self, is_new: bool) -> None:
+        """Take the run's state, become a member, and decide whether this worker's weights count."""
+        worker, freshness, clock = self._worker, self._worker.freshness, self._worker.clock
+        clock.begin_anew()
+        worker.pacing.let_others_go_ahead()
+        worker._publish_status()
+        worker.gossiper.forget()
+        steps_apart = 0 if is_new else freshness.steps - self._mesh.members.shared_steps
+        step_before = self._steps
+        if (age := self._copy(is_new, steps_apart)) is not None:
+            freshness.amount = age.amount
+        freshness.is_stale = True
+        self._watch.publish()
+        worker.peers.world.refresh()  # this worker may have another number
+        worker._renew_exchange()
+        worker._publish_status()
+        self.announce_first_batch()
+        freshness.is_stale = age is None or age.is_stale or clock.furthest.steps > age.step + _FRESH_STEPS
+        self._watch.compare(self._steps)
+        if steps_apart > 0 and (age is not None or freshness.is_stale):
+            detail = (
+                f"what this worker has trained while it was disconnected (steps: {steps_apart}) is discarded, as the"
+                f" others have trained as much or more. It takes their weights of step {clock.furthest.steps}"
+            )
+            worker.events.add("dropped", step_before, None, detail)
+
+    def _copy(self, is_new: bool, steps_apart: int) -> Age | None:
+        """Load as much of the run's state as this worker needs; returns the age of its new weights, if it has any."""
+        worker, members = self._worker, self._mesh.members
+        own_step_seconds = worker.roster.stopwatch.work.seconds
+        missed_seconds = abs(worker.clock.furthest.steps - self._steps) * worker.roster.step_seconds
+        away_seconds = max(missed_seconds, steps_apart * own_step_seconds)
+        if members.own.run and away_seconds <= members.timeout / 2 + 3 * own_step_seconds:
+            return None
+        is_recent = bool(members.own.run) and not is_new and away_seconds <= _RECENT_SECONDS
+        fetcher = Fetcher(self._mesh, self._training, self._origin, worker.border, worker.interrupt)
+        if (taken := fetcher.take(is_new, is_recent)) is None:
+            return None
+        age, form = taken
+        if form == "exact":
+            return age
+        worker.pacing.has_skipped = True  # so its moving averages do not count in the next mean, which replaces them
+        return age._replace(is_stale=True) if form == "small" else None

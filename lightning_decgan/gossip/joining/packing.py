@@ -1,0 +1,152 @@
+"""Makes a copy of the training state small, and restores it at the joining worker.
+
+A large tensor is sent as it is, or a short description takes its place:
+
+    known       the joining worker has a tensor with the same bytes
+    own         the worker was only briefly away. It keeps its own weight, which gossip will replace
+    difference  the difference from an initial weight, in 8 bits a number. The error is at most 0.4 % of the largest
+                difference in a block of 256 numbers, so it is small in a fine-tuning too
+    zeros       Adam's first moment, which some ten steps rebuild
+    factors     Adam's second moment, as the means of its rows and of its columns
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import torch
+from torch import Tensor
+
+from lightning_decgan.gossip.joining.roles import Role, is_large, memory_of
+from lightning_decgan.gossip.model.fragments import BLOCK
+from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks
+from lightning_decgan.peers.averages import digest
+
+Form = Literal["exact", "small", "without weights"]
+
+PACKED = "<packed tensor>"
+"""The only key of a dictionary that stands for a tensor. Its value is a list: the kind, and then the details."""
+
+_SLICE_NUMBERS = 1 << 18  # numbers that are rounded at a time
+
+
+@dataclass(eq=False)
+class Part:
+    """A large tensor of a copy. `known_as` is its fingerprint if the joining worker has it."""
+
+    tensor: Tensor
+    role: Role
+    known_as: str = ""
+
+
+def fingerprint(tensor: Tensor) -> str:
+    """Return a text that only tensors of the same type, shape and bytes share."""
+    return f"{outline(tensor)}:{digest(tensor)}"
+
+
+def outline(tensor: Tensor) -> str:
+    """Return the beginning of a fingerprint, which takes no time to compute."""
+    return f"{tensor.dtype}{[*tensor.shape]}"
+
+
+def split(state: Any, roles: Mapping[Hashable, Role], to_cpu: bool) -> tuple[Any, list[Part]]:
+    """Return a state in new containers with a `Part` for each large tensor, and those parts. Tied tensors share one."""
+    parts: dict[Hashable, Part] = {}
+
+    def replace(value: Any) -> Any:
+        if not isinstance(value, Tensor):
+            return value
+        tensor = value.cpu() if to_cpu else value
+        if type(value) is not Tensor or value.requires_grad or not is_large(value):
+            return tensor
+        return parts.setdefault(memory_of(value), Part(tensor, roles.get(memory_of(value), Role())))
+
+    return _replaced(state, replace, {}), [*parts.values()]
+
+
+def pack(state: Any, form: Form, origin: Mapping[str, Tensor]) -> Any:
+    """Return the state from `split` as plain values and tensors. Differences are taken from the weights in `origin`."""
+    return _replaced(state, lambda value: _pack_part(value, form, origin) if isinstance(value, Part) else value, {})
+
+
+def _pack_part(part: Part, form: Form, origin: Mapping[str, Tensor]) -> Any:
+    tensor, (rounding, name, base) = part.tensor, part.role
+    if part.known_as:
+        return {PACKED: ["known", part.known_as]}
+    if form == "without weights" and name:
+        return {PACKED: ["own", name]}
+    if form != "small" or rounding == "exact" or tensor.dtype != torch.float32 or not tensor.sum().isfinite():
+        return tensor
+    details: list[Any] = []
+    if rounding == "difference":
+        slices = zip(_slices(tensor), _slices(origin[base]), strict=True)
+        details = [base, *(round_blocks(now.cpu() - initial) for now, initial in slices)]
+    elif rounding == "factors":
+        matrix = _as_matrix(tensor)
+        columns = matrix.mean(0).cpu()
+        details = [matrix.mean(1).cpu(), (columns / columns.mean()).nan_to_num_(1.0, 1.0)]
+    return {PACKED: [rounding, [*tensor.shape], *details]}
+
+
+def restore(state: Any, own: Mapping[str, Tensor], origin: Mapping[str, Tensor], reserve: Callable[[int], None]) -> Any:
+    """Return the state that `pack` was given, up to its rounding.
+
+    Args:
+        state: the result of `pack`.
+        own: this worker's tensors, both by name and by fingerprint.
+        origin: the sender's initial weights.
+        reserve: gets the bytes of each tensor before it is made, and may raise an error.
+    """
+
+    def replace(value: Any) -> Any:
+        if not (isinstance(value, dict) and PACKED in value):
+            return value
+        kind, *details = value.pop(PACKED)  # this frees the rounded numbers as they are used
+        if kind in ("known", "own"):
+            reserve(own[details[0]].nbytes)
+            return own[details[0]].detach().to("cpu", copy=True)  # loading the state may overwrite the original first
+        shape, *details = details
+        reserve(4 * (count := math.prod(shape)))
+        if kind == "zeros":
+            return torch.zeros(shape, dtype=torch.float32, device="cpu")
+        if kind == "factors":
+            rows, columns = details
+            reserve(4 * (len(rows) * len(columns) - count))
+            return torch.outer(rows, columns).view(-1)[:count].view(shape)
+        base, *slices = details
+        weight = origin[base].view(shape).to(torch.float32, copy=True)
+        for target, content in zip(_slices(weight), slices, strict=True):
+            target.add_(restore_blocks(content, len(target)))
+        return weight
+
+    return _replaced(state, replace, {})
+
+
+def _slices(tensor: Tensor) -> tuple[Tensor, ...]:
+    return tuple(tensor.reshape(-1).split(_SLICE_NUMBERS))
+
+
+def _as_matrix(tensor: Tensor) -> Tensor:
+    """Return a weight with one row for each output, or a vector in rows of 256 numbers."""
+    if (squeezed := tensor.squeeze()).ndim > 1:
+        return squeezed.flatten(1)
+    return torch.cat([squeezed, squeezed[-BLOCK:][: -len(squeezed) % BLOCK]]).view(-1, BLOCK)
+
+
+def _replaced(value: Any, replace: Callable[[Any], Any], done: dict[int, Any]) -> Any:
+    """Copy nested containers, with `replace` applied to each value. What occurs twice is still one object."""
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if id(value) not in done:
+        done[id(value)] = replacement = replace(value)
+        if replacement is value and isinstance(value, dict | list):
+            done[id(value)] = new = copy.copy(value)  # a state dict keeps its `_metadata`
+            for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+                new[key] = _replaced(item, replace, done)
+        elif type(value) is tuple:
+            done[id(value)] = tuple(_replaced(item, replace, done) for item in value)
+    return done[id(value)]

@@ -1,0 +1,199 @@
+"""What a joining worker is sent, how exact it is, and what happens when the transfer breaks."""
+
+import copy
+import itertools
+import re
+import time
+from collections import Counter
+
+import pytest
+import torch
+from lightning.pytorch import LightningModule
+from torch.utils.data import DataLoader
+
+from lightning_decgan import DecentralizedGossipStrategy, Node
+from lightning_decgan.optim import OptimisticAdam
+from lightning_decgan.peers.link import Link
+from tests.distributed.models import make_trainer
+from tests.simulation import network
+from tests.simulation.runners import simulated
+
+SIDE, RATE = 400, 1e-4
+NUMBERS = SIDE * SIDE
+
+
+class UnknownAdam(torch.optim.Adam):
+    """Stands for an optimizer from another package."""
+
+
+class Tuner(LightningModule):
+    """Has a trained weight, its moving average, and a frozen network. Each step moves the weight along `way`."""
+
+    def __init__(self, lab, join=None, mbit=1.0, seed=0, optimizer=torch.optim.Adam, has_trainer=False, **settings):
+        super().__init__()
+
+        def draw(seed):
+            return torch.randn(SIDE, SIDE, generator=torch.Generator().manual_seed(seed))
+
+        self.weight = torch.nn.Parameter(0.05 * draw(seed))
+        self.average, self.frozen = (torch.nn.Parameter(each, False) for each in (0.05 * draw(seed), draw(10)))
+        self.register_buffer("table", draw(11))
+        self.initial, self.way = 0.05 * draw(seed), torch.outer(*draw(12)[:2])
+        self.optimizer = optimizer([self.weight], lr=RATE)
+        self.configure_optimizers = lambda: self.optimizer
+        self.notes = lambda notes={}: notes  # hidden in a function, as they are no state of the program
+        self.machine = lab.network.add(mbit=mbit)
+        worker = lab.run(lambda: self.fit(has_trainer, settings), self.machine, join and join.machine)
+        self.worker = lambda: worker
+
+    def fit(self, has_trainer, settings):
+        if has_trainer:
+            trainer = make_trainer(DecentralizedGossipStrategy(**settings), 1, max_steps=1000)
+            trainer.fit(self, DataLoader(torch.zeros(5000)))
+        node = self.notes()["node"] = Node(self, [self.optimizer], **settings)
+        while node.progress < 1000:
+            self.optimizer.zero_grad()
+            self.training_step().backward()
+            self.optimizer.step()
+            node.step()
+
+    @property
+    def node(self):
+        return self.notes().get("node") or self.trainer.strategy.node
+
+    def state(self):
+        return copy.deepcopy(self.state_dict() | self.optimizer.state.get(self.weight, {}))
+
+    def training_step(self, *_):
+        if "first" not in self.notes():
+            self.notes()["first"] = self.state()
+        time.sleep(0.5)
+        self.average.data.lerp_(self.weight.data, 0.1)
+        return -(self.weight * self.way).sum()
+
+    def steps_in_weights(self):
+        return float(((self.weight.data - self.initial) * self.way.sign()).mean() / RATE)
+
+
+def begin(lab, **program):
+    """Return a first worker, its states when it is copied, and the bytes of files that each machine has sent."""
+    sent, copied, finish = Counter(), [], Link._finish
+
+    def count(link, lane):
+        message = link._outgoing[lane][0]
+        sent[lab.kernel.process.machine] += message.done_bytes * (lane.name == "BULK")
+        finish(link, lane)
+
+    Link._finish = count
+    first = Tuner(lab, **program)
+    lab.wait(5)
+    make_copy = first.node._training.copy
+    first.node._training.copy = lambda: copied.append(first.state()) or make_copy()
+    return first, copied, sent
+
+
+def first_state(lab, tuner):
+    lab.until(lambda: "first" in tuner.notes(), 120)
+    return tuner.notes()["first"]
+
+
+@pytest.mark.parametrize("program", [{}, {"optimizer": OptimisticAdam}, {"has_trainer": True}], ids=str)
+@simulated
+def test_a_slow_line_carries_one_byte_for_each_number_that_training_changes(lab, program):
+    first, copied, sent = begin(lab, **program)
+    friend = Tuner(lab, first, **program)
+    got, (state,) = first_state(lab, friend), copied
+    assert 2 * NUMBERS < sent[first.machine] < 2.2 * NUMBERS
+    assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table", "step"))
+    assert all((got[name] - state[name]).abs().max() < RATE / 10 for name in ("weight", "average"))
+    assert torch.allclose(got["exp_avg_sq"], state["exp_avg_sq"], rtol=1e-3, atol=0)
+    assert friend.node.freshness.is_stale
+    assert friend.node.clock.furthest.steps >= first.node.steps - 1
+
+
+@pytest.mark.parametrize("program", [{"mbit": 100}, {"compression": "int8"}, {"optimizer": UnknownAdam}], ids=str)
+@simulated
+def test_what_must_be_exact_is_exact(lab, program):
+    first, copied, sent = begin(lab, **program)
+    got, (state,) = first_state(lab, Tuner(lab, first, **program)), copied
+    assert [name for name in state if not torch.equal(got[name], state[name])] == ["average"] * ("optimizer" in program)
+    assert sent[first.machine] < 16.1 * NUMBERS
+
+
+@simulated
+def test_a_newcomer_gets_the_initial_weights_and_the_frozen_tensors_that_it_lacks(lab):
+    first, copied, sent = begin(lab)
+    first.frozen.data.mul_(2)
+    first.table.copy_(0.05 * torch.randn(SIDE, SIDE, generator=torch.Generator().manual_seed(1)))  # the friend's weight
+    lab.wait(4)
+    friend = Tuner(lab, first, seed=1)
+    got, (state,) = first_state(lab, friend), copied
+    assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table"))
+    assert (got["weight"] - state["weight"]).abs().max() < RATE / 5
+    assert friend.node._origin.digest() == first.node._origin.digest()
+    assert sent[first.machine] < (2 + 2 + 4.2) * NUMBERS
+
+
+@pytest.mark.parametrize("seconds", [0, 25])
+@simulated
+def test_a_copy_goes_on_where_it_broke_and_both_ends_tell_its_progress(lab, seconds):
+    network.WINDOW_BYTES = 1 << 14  # a break loses what the kernel holds, which should be little against a copy
+    first, copied, sent = begin(lab, compression="int8")
+    friend = Tuner(lab, first, compression="int8")
+    lab.until(lambda: sent[first.machine] > 0.8 * 16 * NUMBERS)
+    lab.network.cut([friend.machine], seconds)
+    lab.network.reset(friend.machine)
+    got, (state,) = first_state(lab, friend), copied
+    assert all(torch.equal(got[name], state[name]) for name in state)
+    assert sent[first.machine] < 1.1 * 16 * NUMBERS
+    for verb in ("sending", "receiving"):
+        lines = [line for line in lab.story if re.search(rf"{verb} a copy .* of 2.6 MB, (\d+ \w+ left|stalled)", line)]
+        times = [float(line.split()[0]) for line in lines]
+        assert times[-1] - times[0] > 14 + seconds
+        assert max(after - before for before, after in itertools.pairwise(times)) < 5
+
+
+@pytest.mark.parametrize("one_dies", [False, True])
+@simulated
+def test_newcomers_pass_one_copy_on_to_each_other(lab, one_dies):
+    first, copied, sent = begin(lab, compression="int8")
+    friends = []
+    for seed in (1, 2, 3):
+        friends.append(Tuner(lab, first, seed=seed, compression="int8"))
+        lab.wait(1)
+    if one_dies:
+        lab.until(lambda: sent[friends[1].machine] > 8 * NUMBERS)
+        friends.pop(1).worker().kill()
+    assert all(torch.equal(first_state(lab, friend)["weight"], copied[0]["weight"]) for friend in friends)
+    assert sent[first.machine] / (16 * NUMBERS) == pytest.approx(1.5 if one_dies else 1, abs=0.1)
+
+
+@simulated
+def test_a_newcomer_whose_source_dies_copies_from_another_worker(lab):
+    first, _, sent = begin(lab)
+    first_state(lab, second := Tuner(lab, first))
+    sent.clear()
+    third = Tuner(lab, first)
+    lab.until(lambda: sent[first.machine])
+    first.worker().kill()
+    assert first_state(lab, third)["step"] > 10
+    assert sent[second.machine] > NUMBERS
+
+
+@pytest.mark.parametrize("has_trainer", [False, pytest.param(True, marks=pytest.mark.slow)])
+@simulated
+def test_gossip_catches_a_sleeper_up_and_the_other_loses_nothing(lab, has_trainer):
+    program = {"mbit": 0.3, "has_trainer": has_trainer, "lr_scale": 1}
+    first, _, sent = begin(lab, **program)
+    first_state(lab, friend := Tuner(lab, first, **program))
+    lab.until(lambda: not friend.node.freshness.is_stale)
+    sent.clear()
+    lab.suspend(friend.machine, 25)
+    first.node.peers.mesh.later(5, lambda: first.optimizer.param_groups[0].update(eps=1e-9))
+    lab.until(lambda: friend.node.freshness.is_stale)
+    lab.until(lambda: not friend.node.freshness.is_stale, 60)
+    lab.wait(20)
+    assert sent[first.machine] < NUMBERS / 10
+    assert friend.optimizer.param_groups[0]["eps"] == 1e-9
+    lost = [first.node.steps - each.steps_in_weights() for each in (first, friend)]
+    assert lost == pytest.approx([0, 0], abs=1.5), lost
