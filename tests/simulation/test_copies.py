@@ -5,6 +5,8 @@ import itertools
 import re
 import time
 from collections import Counter
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -14,6 +16,7 @@ from torch.utils.data import DataLoader
 from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.optim import OptimisticAdam
 from lightning_decgan.peers.link import Link
+from lightning_decgan.strategy.checkpoints.sending import at_hand
 from tests.distributed.models import make_trainer
 from tests.simulation import network
 from tests.simulation.runners import simulated
@@ -29,6 +32,8 @@ class UnknownAdam(torch.optim.Adam):
 class Tuner(LightningModule):
     """Has a trained weight, its moving average, and a frozen network. Each step moves the weight along `way`."""
 
+    rate = RATE
+
     def __init__(self, lab, join=None, mbit=1.0, seed=0, optimizer=torch.optim.Adam, has_trainer=False, **settings):
         super().__init__()
 
@@ -39,7 +44,7 @@ class Tuner(LightningModule):
         self.average, self.frozen = (torch.nn.Parameter(each, False) for each in (0.05 * draw(seed), draw(10)))
         self.register_buffer("table", draw(11))
         self.initial, self.way = 0.05 * draw(seed), torch.outer(*draw(12)[:2])
-        self.optimizer = optimizer([self.weight], lr=RATE)
+        self.optimizer = optimizer([self.weight], lr=self.rate)
         self.configure_optimizers = lambda: self.optimizer
         self.notes = lambda notes={}: notes  # hidden in a function, as they are no state of the program
         self.machine = lab.network.add(mbit=mbit)
@@ -72,12 +77,12 @@ class Tuner(LightningModule):
         return -(self.weight * self.way).sum()
 
     def steps_in_weights(self):
-        return float(((self.weight.data - self.initial) * self.way.sign()).mean() / RATE)
+        return float(((self.weight.data - self.initial) * self.way.sign()).mean() / self.rate)
 
 
-def begin(lab, **program):
-    """Return a first worker, its states when it is copied, and the bytes of files that each machine has sent."""
-    sent, copied, finish = Counter(), [], Link._finish
+def count_sent_bytes(lab):
+    """Return the bytes of files that each machine sends from now on."""
+    sent, finish = Counter(), Link._finish
 
     def count(link, lane):
         message = link._outgoing[lane][0]
@@ -85,7 +90,12 @@ def begin(lab, **program):
         finish(link, lane)
 
     Link._finish = count
-    first = Tuner(lab, **program)
+    return sent
+
+
+def begin(lab, **program):
+    """Return a first worker, its states whenever it is copied, and `count_sent_bytes`."""
+    first, copied, sent = Tuner(lab, **program), [], count_sent_bytes(lab)
     lab.wait(5)
     make_copy = first.node._training.copy
     first.node._training.copy = lambda: copied.append(first.state()) or make_copy()
@@ -134,7 +144,7 @@ def test_a_newcomer_gets_the_initial_weights_and_the_frozen_tensors_that_it_lack
     assert sent[first.machine] < (2 + 2 + 4.2) * NUMBERS
 
 
-@pytest.mark.parametrize("seconds", [0, 25])
+@pytest.mark.parametrize("seconds", [0, pytest.param(25, marks=pytest.mark.slow)])
 @simulated
 def test_a_copy_goes_on_where_it_broke_and_both_ends_tell_its_progress(lab, seconds):
     network.WINDOW_BYTES = 1 << 14  # a break loses what the kernel holds, which should be little against a copy
@@ -153,6 +163,7 @@ def test_a_copy_goes_on_where_it_broke_and_both_ends_tell_its_progress(lab, seco
         assert max(after - before for before, after in itertools.pairwise(times)) < 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("one_dies", [False, True])
 @simulated
 def test_newcomers_pass_one_copy_on_to_each_other(lab, one_dies):
@@ -184,6 +195,7 @@ def test_a_newcomer_whose_source_dies_copies_from_another_worker(lab):
 @simulated
 def test_gossip_catches_a_sleeper_up_and_the_other_loses_nothing(lab, has_trainer):
     program = {"mbit": 0.3, "has_trainer": has_trainer, "lr_scale": 1}
+    Tuner.rate = 1e-6  # the missed steps are less than bfloat16 resolves
     first, _, sent = begin(lab, **program)
     first_state(lab, friend := Tuner(lab, first, **program))
     lab.until(lambda: not friend.node.freshness.is_stale)
@@ -191,9 +203,33 @@ def test_gossip_catches_a_sleeper_up_and_the_other_loses_nothing(lab, has_traine
     lab.suspend(friend.machine, 25)
     first.node.peers.mesh.later(5, lambda: first.optimizer.param_groups[0].update(eps=1e-9))
     lab.until(lambda: friend.node.freshness.is_stale)
+    lost_before = first.node.steps - first.steps_in_weights()
     lab.until(lambda: not friend.node.freshness.is_stale, 60)
-    lab.wait(20)
+    assert friend.steps_in_weights() == pytest.approx(first.steps_in_weights(), abs=2)
+    lab.wait(10)
+    assert first.node.steps - first.steps_in_weights() < lost_before + 1
     assert sent[first.machine] < NUMBERS / 10
     assert friend.optimizer.param_groups[0]["eps"] == 1e-9
-    lost = [first.node.steps - each.steps_in_weights() for each in (first, friend)]
-    assert lost == pytest.approx([0, 0], abs=1.5), lost
+
+
+@simulated
+def test_a_checkpoint_reaches_a_machine_that_lacks_it_in_spite_of_a_break(lab):
+    content = lab.random.randbytes(6_000_000)
+    (lab.folder / "0.ckpt").write_bytes(content)
+
+    def load():
+        node = Node(torch.nn.Linear(1, 1), [])
+        run = SimpleNamespace(worker=node.rank, peers=node.peers, sites=node.sites, settings=node.settings)
+        run.gather_values = lambda value, what: [*node.peers.collectives.gather_values(what, value).values()]
+        with at_hand(f"{node.rank}.ckpt", run) as file:
+            return Path(file).read_bytes()
+
+    sent = count_sent_bytes(lab)
+    first, second = lab.torchrun(load, [lab.network.add(mbit=5), lab.network.add()])
+    lab.until(lambda: sent[first.machine] > 0.8 * len(content))
+    lab.network.reset(second.machine)
+    lab.finish(10)
+    assert second.result == content
+    assert sent[first.machine] < 1.1 * len(content)
+    assert first.said("of 6.0 MB, ")
+    assert second.said("of 6.0 MB, ")

@@ -122,6 +122,7 @@ class AutoCodec(Codec):
         allowed_delay: the number of steps by which an exchange may be late.
         origin: the weights at which the public point starts; with None it starts at zero.
         may_keep_point: whether this end has the memory for a public point.
+        is_replacing: whether one end takes the other's weights. Both ends set it alike, before `decode`.
         passes: how often this link has carried the whole model. A pass in fewer than 8 bits counts in proportion.
     """
 
@@ -133,6 +134,7 @@ class AutoCodec(Codec):
         self._first_request = self._request = SizeRequest(first_bytes, self.blocks.count, 0.0)
         self._steps = self._transfer_steps = 1  # the steps that an exchange takes, with and without its arithmetic
         self.is_measured, self.may_keep_point = False, True
+        self.is_replacing = False
         self.origin: Origin | None = None
         self._begin()
 
@@ -161,6 +163,7 @@ class AutoCodec(Codec):
         # then, so that there are fewer bytes to encrypt.
         if self.size.bits == 8 and self.size.blocks < self.blocks.count:
             self.size = self.size._replace(bits=4)
+        self.size = self._fine_enough(self.size)
         # If the network can carry the whole model exactly within a step, allow no delay, even if encoding is slow.
         # Training then waits for each exchange, so its result does not depend on the load of the CPU.
         is_whole_and_exact = self.size.is_exact and self.size.blocks == self.blocks.count
@@ -172,9 +175,17 @@ class AutoCodec(Codec):
         streamed = None
         if all(request.may_keep_point and request.may_send_ahead for request in requests):
             streamed = choose_streamed(room_bytes, blocks, self.blocks.count, exact_bits)
+            streamed = streamed and self._fine_enough(streamed)
         # A size that was agreed ahead stays, as its message may be under way.
         self.size, self.ahead = self.ahead or streamed or self.size, streamed
         self.message_bytes = _HEADER.size + self.size.bytes
+
+    def _fine_enough(self, size: Size) -> Size:
+        """Return a size of as many bytes in 8 bits, if one end takes the other's weights.
+
+        Fewer bits hardly show a difference below the precision of the public point, however often they are sent.
+        """
+        return Size(max(size.blocks * size.bits // 8, 1), 8) if self.is_replacing and size.bits < 8 else size
 
     @property
     def has_point(self) -> bool:

@@ -137,9 +137,9 @@ class OwnPaceExchange(Exchange):
         self._head = self._head._replace(amount=own.amount, tolerance=own.tolerance, is_stale=own.is_stale)
         if own.is_stale or weighting.is_untimed:
             self._mass *= STALE_MASS if own.is_stale else _UNTIMED_MASS
-            # Only one swap may be open, as each moves this worker all the way to a neighbour. They take turns.
+            # Only one link may have open swaps, as each moves this worker all the way to a neighbour. They take turns.
             partners.sort(key=lambda other: self._links[other].last if other in self._links else -1)
-            partners = [] if self._open else partners[:1]
+            partners = [other for other in partners if not self._open or (own.is_stale and other in self._open)][:1]
         # A slow neighbour hardly moves a fast one, so its swap does not reduce the stakes of fast swaps.
         for partner in partners:
             is_slow = partner in weighting.slow
@@ -261,15 +261,18 @@ class OwnPaceExchange(Exchange):
         if own.is_stale or theirs.is_stale:  # the two are expected to be far apart
             link.outliers = OutlierFilter()
         weight = 1 / (1 / own.stake + 1 / theirs.stake) / mass  # c / m_i in the module's docstring
-        passes_before = link.passes
-        # Two open swaps see the same gap in training, so each closes half of it. A stale worker has only one.
+        # Two open swaps see the same gap in training, so each closes half of it. A stale worker closes it once.
         share = 0.5 if link.auto and link.auto.ahead and not own.is_stale else 1.0
+        passes_before, is_coarse = link.passes, link.auto and link.auto.size.bits < 8
+        if link.auto:
+            link.auto.is_replacing = own.is_stale or theirs.is_stale
         if not self._add(link, arrived, self.snapshot, weight, tally):
             return
         self._accepted_gap = link.gap
-        if own.is_stale:
+        replaced_before = self._replaced[link.neighbor]
+        if own.is_stale and not is_coarse:
             self._replaced[link.neighbor] += link.passes - passes_before
-        if not own.is_stale or self._replaced[link.neighbor] >= 1:
+        if not own.is_stale or replaced_before < 1 <= self._replaced[link.neighbor]:
             self._amount_increment += share * weight * (theirs.amount - own.amount)
 
 
