@@ -11,7 +11,7 @@ import pathlib
 import pickle
 import warnings
 from collections.abc import Callable
-from typing import Any, BinaryIO
+from typing import IO, Any, BinaryIO
 
 import numpy as np
 import torch
@@ -40,7 +40,7 @@ def pack(content: Any) -> np.ndarray:
     return np.frombuffer(file.getbuffer(), np.uint8)
 
 
-def unpack(packed: np.ndarray | BinaryIO) -> Any:
+def unpack(packed: np.ndarray | IO[bytes]) -> Any:
     """Deserialise the result of `pack`. Raises an UnpicklingError for anything but plain values, paths and tensors."""
     file = io.BytesIO(packed.data) if isinstance(packed, np.ndarray) else packed
     # On exit, `safe_globals` removes the types that it was given, even those that the user had allowed before.

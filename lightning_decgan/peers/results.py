@@ -1,28 +1,25 @@
 """Keeps the result of each finished training in a file, and lets a worker that joins a later training fetch it.
 
-The files lie in the private folder of `decgan run`, and go with it. A worker asks for one piece at a time, so it can go
-on after a broken connection, and the worker that answers needs no thread for it.
+The files lie in the private folder of `decgan run`, and go with it.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
-
-import numpy as np
+from typing import Any, Literal
 
 from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.link import Lane
+from lightning_decgan.peers.errors import WorkerLost
 from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.meter import Meter
+from lightning_decgan.peers.objects import unpack
+from lightning_decgan.peers.transfer import Content, Offer, Ticket, download
 
 MOST_BYTES = 4_000_000_000
 """How much disk space the results of one command may take."""
 
-_PIECE_BYTES = 1 << 21
-_REQUEST, _PIECE = "result wanted", "result: piece"
-_TRIES = 3  # for each piece
+_REQUEST, _WHAT = "result wanted", "the finished model"
+_TRIES = 3  # a break may lose a request
 
 
 class Results:
@@ -43,47 +40,23 @@ class Results:
     def serve(self, mesh: Mesh) -> None:
         """Answer the other workers' `fetch` from now on."""
 
-        def answer(request: Message) -> None:
-            session, offset = request.head
-            size_bytes, piece = 0, np.empty(0, np.uint8)
-            with suppress(OSError, ValueError):
-                piece = np.fromfile(self.file(session), np.uint8, _PIECE_BYTES, offset=offset)
-                size_bytes = self.file(session).stat().st_size
-            mesh.send(request, _PIECE, [session, offset, size_bytes], piece, Lane.BULK)
+        def answer(request: Message) -> Ticket | Literal[False]:
+            try:
+                content = Content(self.file(request.head).open("rb"))
+            except (OSError, ValueError):
+                return False
+            return Offer(mesh, content, _WHAT, [request.envelope["from"]]).ticket
 
         mesh.on(_REQUEST, answer)
 
 
-def fetch(mesh: Mesh, target: BinaryIO) -> bool:
-    """Write another worker's result of this worker's session to `target`; return whether any worker has sent it all."""
+def fetch(mesh: Mesh) -> Any:
+    """Return another worker's result of this worker's session, or None if no worker has sent it all."""
     for worker in mesh.view.workers:
-        meter = Meter(f"copying the finished model from worker {worker}")
-        target.seek(0)
-        target.truncate()
-        while (piece := _ask(mesh, worker, target.tell())) is not None and len(piece.body):
-            *_, size_bytes = piece.head
-            mesh.limits.check(piece.envelope, "the result of a training", size_bytes)
-            target.write(piece.body.data)
-            meter.total_bytes = size_bytes
-            meter.show(target.tell())
-            if target.tell() >= size_bytes:
-                return True
-    return False
-
-
-def _ask(mesh: Mesh, worker: int, offset: int) -> Message | None:
-    """Return a worker's piece at `offset`, or None if it does not answer."""
-    request, inbox = [mesh.session, offset], mesh.inbox[_PIECE]
-
-    def arrived() -> Message | None:
-        return next((piece for piece in inbox if piece.worker == worker and piece.head[:2] == request), None)
-
-    with mesh.changed:
-        for _ in range(_TRIES):
-            mesh.send(worker, _REQUEST, request)
-            mesh.changed.wait_for(arrived, mesh.members.timeout)
-            mesh.wait(lambda: arrived() is not None or not mesh.is_busy(worker), tuple, "to send a result")
-            if (piece := arrived()) is not None or worker not in mesh.view.workers:
-                inbox.clear()
-                return piece
+        answers = (mesh.ask(worker, _REQUEST, mesh.session, mesh.members.timeout) for _ in range(_TRIES))
+        if ticket := next((answer for answer in answers if answer is not None), None):
+            with suppress(WorkerLost):
+                download(mesh, Ticket(*ticket), content := Content(), _WHAT)
+                with content.at(0) as file:
+                    return unpack(file)
     return None

@@ -8,7 +8,7 @@ import secrets
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, BinaryIO, cast
+from typing import Any
 
 from torch import Tensor
 
@@ -207,7 +207,7 @@ class Fetcher:
             for optimizer in filter(is_known, training.optimizers()):
                 optimizer.state.clear()  # or the moments would be in memory twice
         with content.at(0) as file:
-            copy = unpack(cast(BinaryIO, file))
+            copy = unpack(file)
         own = self._own | {fingerprint: self._own[name] for name, fingerprint in self._fingerprints.items()}
         if "origin" in copy:  # missing tensors are filled in from the current weights
             origin.tensors = packing.restore(copy["origin"], own, {}, reserve)

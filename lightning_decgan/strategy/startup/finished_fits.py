@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import os
-import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NoReturn
@@ -24,7 +23,6 @@ from lightning_decgan.gossip.run.sites import Data, data_of
 from lightning_decgan.lightning_api import ModelCheckpoint
 from lightning_decgan.peers import results
 from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.objects import unpack
 from lightning_decgan.peers.open_run import OpenRun, refuse, report_refusal
 from lightning_decgan.peers.transfer import is_over
 from lightning_decgan.strategy import patches
@@ -102,11 +100,8 @@ def take_result(run: Run) -> bool:
     if open_run is None or not run.is_outside or not is_over(mesh) or not (later := _wait_for_later_fit(mesh)):
         return False
     _log.warning("the run has finished this fit and is in a later one, so this worker copies the finished model")
-    with tempfile.TemporaryFile() as file:
-        if not results.fetch(mesh, file):
-            _refuse(mesh, f"no machine has sent its model (each keeps {results.MOST_BYTES / 1e9:g} GB of such models)")
-        file.seek(0)
-        result = unpack(file)
+    if (result := results.fetch(mesh)) is None:
+        _refuse(mesh, f"no machine has sent its model (each keeps {results.MOST_BYTES / 1e9:g} GB of such models)")
     digests = [*data_of(mesh.members.own).digests]
     has_later_data = digests and digests != result["digests"] and any(digests == [*data.digests] for data in later)
     if result["work"] != mesh.members.own.status["work"] or has_later_data:
