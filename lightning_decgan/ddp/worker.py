@@ -21,7 +21,7 @@ from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 import torch.distributed as dist
@@ -78,6 +78,7 @@ class Worker:
         self._peers, self._settings, self._planned = peers, settings, planned
         self._sites, self._tether = Sites(peers, settings), Tether(peers)
         self._networks = WeakKeyDictionary[DistributedDataParallel, _Network]()
+        self._copies = WeakSet[DistributedDataParallel]()
         self._numbers = itertools.count()
         self._training: _Training | None = None
         self._is_fixed = False
@@ -100,11 +101,9 @@ class Worker:
         if wrapper._join_config.enable and wrapper._join_config.throw_on_early_termination:
             raise ValueError("throw_on_early_termination must be False under decgan run, found True")
         if wrapper not in self._networks:  # a copy, as for a moving average
-            if any(parameter.grad is not None for parameter in wrapper.parameters()) and wrapper.training:
-                raise RuntimeError(
-                    "a copy of a DistributedDataParallel does not gossip under decgan run. To train it, copy its"
-                    " .module and wrap that; if it is not trained, call it under torch.no_grad()"
-                )
+            if not self._copies:
+                register_optimizer_step_pre_hook(self._refuse_copies)
+            self._copies.add(wrapper)
             return
         self._training = self._training or self._begin_training()
         self._training.see_forward()
@@ -133,6 +132,14 @@ class Worker:
         self._end_training(settle=False)
         if getattr(sys, "last_value", None) is None:
             self._tether.finish()
+
+    def _refuse_copies(self, optimizer: Optimizer, *_: Any) -> None:
+        copied = {parameter for wrapper in self._copies for parameter in wrapper.parameters()}
+        copied.difference_update(*(network.trained for network in self._networks.values()))
+        if any(parameter in copied and parameter.grad is not None for parameter in held([optimizer])):
+            raise RuntimeError(
+                "a copy of a DistributedDataParallel does not gossip under decgan run: copy its .module, and wrap that"
+            )
 
     def _fix_workers(self) -> None:
         """Close the run to other workers, and say so. `connect` does not, as a Trainer or a `Node` may follow it."""
@@ -221,10 +228,7 @@ class _Training:
 
     @torch.compiler.disable
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if self._trains(optimizer):
-            if hasattr(optimizer, "consolidate_state_dict"):
-                refuse("decgan run cannot use ZeroRedundancyOptimizer, which shards: use the optimizer that it wraps")
-            self._depth += 1
+        self._depth += self._trains(optimizer)
 
     @torch.compiler.disable
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:

@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils.data import DistributedSampler
 
 from lightning_decgan import Node
@@ -233,6 +234,32 @@ def test_a_node_may_follow_init_process_group(lab):
 
     assert results(lab, script) == [2, 2]
     assert not any(each.said("torchrun") for each in lab.workers)
+
+
+@simulated
+def test_sites_with_their_own_data_learn_one_model(lab):
+    weights = results(lab, lambda rank: pull(*wrapped(), rank, 150), data="own")
+    assert weights == pytest.approx([0.5, 0.5], abs=0.15)
+
+
+@pytest.mark.parametrize("name", ["ZeroRedundancyOptimizer", "process_group", "throw_on_early_termination", "a copy"])
+@simulated
+def test_what_cannot_gossip_is_an_error_that_names_it(lab, name):
+    def script(rank):
+        network, optimizer = wrapped()
+        if name == "ZeroRedundancyOptimizer":
+            optimizer = ZeroRedundancyOptimizer(network.parameters(), torch.optim.SGD, lr=0.1)
+        elif name == "process_group":
+            DistributedDataParallel(nn.Linear(1, 1), process_group=[dist.new_group([0]), dist.new_group([1])][rank])
+        elif name == "a copy":
+            network = copy.deepcopy(network)
+            optimizer = torch.optim.SGD(network.parameters())
+        with network.join(throw_on_early_termination=name.startswith("throw")):
+            pull(network, optimizer, rank, 3)
+
+    first, _ = start(lab, script)
+    lab.finish()
+    assert name in str(first.error)
 
 
 @simulated
