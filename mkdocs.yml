@@ -34,6 +34,7 @@ nav:
       - train a tokenizer or a codec?: tokenizers.md
       - use it with Fabric?: fabric.md
       - use it without Lightning?: plain-loop.md
+      - run a script for torchrun?: torchrun.md
       - use several machines?: machines.md
       - train with a friend in another home?: two-homes.md
       - train on data that stays at each site?: own-data.md
