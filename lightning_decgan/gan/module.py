@@ -142,7 +142,15 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
 
     # What the gossip strategy may copy between sites, and what it never copies between workers.
     shared_attributes: Sequence[str] = ("batches_seen", "given_as_objects", "same_for_all")
-    own_attributes: Sequence[str] = ("own_slots", "_averaged_at", "_losses", "_last_finite", "_logit_shapes")
+    own_attributes: Sequence[str] = (
+        "own_slots",
+        "_averaged_at",
+        "_losses",
+        "_last_finite",
+        "_logit_shapes",
+        "_has_checked_range",
+        "joint",
+    )
 
     def __init__(
         self,

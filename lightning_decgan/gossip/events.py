@@ -24,8 +24,9 @@ class GossipEvent:
             other), `"no_swaps"` (this one has not gossiped for long), `"network"` (what `compression="auto"` has
             chosen).
             Paces: `"behind"` (this worker skips steps), `"pace"` (why a slower worker cannot skip steps, so that all
-            wait for it), `"waits_for_site"`, `"average"` (a moving average lags), `"differs"` (the script replaced a
-            layer, function or optimizer before this worker joined, and this worker has a different one).
+            wait for it), `"waits"` (what that costs), `"waits_for_site"`, `"average"` (a moving average lags).
+            After joining: `"copied"` (the attributes that this worker has got), `"differs"` (those that it could not
+            get), `"rates"` (it follows the run's learning rates instead of its own).
             Data: `"data"` (workers may have the same batches), `"epoch"` (how many passes an epoch makes).
         step: the number of batches that this worker had trained on.
         worker: the worker that recorded the event.

@@ -60,6 +60,8 @@ class Status(TypedDict, total=False):
     # ---- its progress: clock.py, slack.py and entry.py in gossip/run/; ends.py and equal_pace.py in strategy/ ----
     #: The session, and the furthest batch record (`BatchRecord`) that the worker knows of.
     furthest: Sequence[Any]
+    #: The session, the epoch and the number of its last batch, and its learning rates after that batch.
+    rates: Sequence[Any]
     #: The session, and the last step that the others may begin before they must wait for it. None if they need not.
     limit: Sequence[int] | None
     #: Whether it has joined, and waits for the run to reach its first batch.

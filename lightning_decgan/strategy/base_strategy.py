@@ -158,6 +158,11 @@ class WorkerStrategy(DDPStrategy):
 
     @property
     @override
+    def local_rank(self) -> int:
+        return self.run.questions.watch_local_rank(super().local_rank)
+
+    @property
+    @override
     def world_size(self) -> int:
         # Code that computes its number of steps from this expects epochs of a fixed length.
         if self._hook in _PLANNING_HOOKS and self.is_fitting and self.trainer.max_steps == -1:

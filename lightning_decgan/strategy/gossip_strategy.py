@@ -454,6 +454,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
+        if self.steps:
+            self.steps.before_optimizer_step()
         output = super().optimizer_step(optimizer, closure, model, **kwargs)
         # Gossip even if a gradient scaler has skipped the step, because the neighbours wait for this exchange.
         if self.module.automatic_optimization:

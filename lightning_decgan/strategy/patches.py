@@ -12,7 +12,8 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import cache, partial
+from dataclasses import dataclass
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -114,19 +115,45 @@ def _replace(owner: Any, name: str, trainer: Any, handler: str) -> None:
             f"this version of Lightning has no {type(owner).__name__}.{name}; install one that lightning_decgan"
             " supports (see its pyproject.toml)"
         )
-    setattr(owner, name, partial(_hand_over, owner, name, trainer, handler))
+    # The user may have wrapped the method on this object, before this patch or after that of an earlier run.
+    patched = vars(owner).setdefault("_gossip_patches", {})
+    if (earlier := patched.get(name)) is not None:
+        if vars(owner).get(name) is earlier:
+            return
+        earlier.handler = ""
+    kind = _UncompiledPatch if name == "log" else _Patch
+    patched[name] = kind(owner, name, trainer, handler, vars(owner).get(name))
+    setattr(owner, name, patched[name])
 
 
-def _hand_over(owner: Any, method: str, trainer: Any, handler: str, /, *args: Any, **kwargs: Any) -> Any:
-    """Call the handler with the original method; if the strategy lacks that part just now, call the original alone."""
-    part, name = handler.split(".")
-    original = getattr(type(owner), method).__get__(owner)
-    # A callback gets its Trainer as an argument, because it may have moved to another Trainer since it was patched.
-    trainer = trainer or kwargs.get("trainer") or args[0]
-    target = getattr(trainer.strategy, part, None)
-    if target is None:
-        return original(*args, **kwargs)
-    return getattr(target, name)(original, *args, **kwargs)
+@dataclass(eq=False, repr=False)
+class _Patch:
+    """Calls a handler with the original method, or that method alone if the strategy lacks the handler just now.
+
+    The attributes are those of `_replace`. `wrapper` is what the user has put in place of the class's method.
+    """
+
+    owner: Any
+    name: str
+    trainer: Any
+    handler: str
+    wrapper: Callable[..., Any] | None
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        original = self.wrapper or getattr(type(self.owner), self.name).__get__(self.owner)
+        part, _, method = self.handler.partition(".")
+        # A callback gets its Trainer as an argument, because it may have moved to another Trainer since it was patched.
+        trainer = self.trainer or kwargs.get("trainer") or args[0]
+        if (target := getattr(trainer.strategy, part, None)) is None:
+            return original(*args, **kwargs)
+        callback = [] if self.trainer else [self.owner]
+        return getattr(target, method)(*callback, original, *args, **kwargs)
+
+
+class _UncompiledPatch(_Patch):
+    """A patch that `torch.compile` does not trace, just as it does not trace Lightning's own `log`."""
+
+    __call__ = torch.compiler.disable(_Patch.__call__)
 
 
 @cache

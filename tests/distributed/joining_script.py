@@ -64,6 +64,8 @@ class Stream(IterableDataset):
 class Diary(Callback):
     """Who takes part, epoch by epoch, and how the epoch's data was shared out."""
 
+    own_attributes = ("epochs",)
+
     def __init__(self, folder: str, least: int) -> None:
         self.folder, self.least = folder, least
         self.epochs: list[list[int]] = []

@@ -1,5 +1,6 @@
 """Programs that keep state in the ways that users' programs do. Each returns what it has found, and what DDP gives."""
 
+import csv
 import time
 from collections import Counter
 from datetime import timedelta
@@ -8,6 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch import Callback, LightningModule, callbacks, seed_everything
+from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities import rank_zero_only
 from torch import nn
 from torch.utils.data import DataLoader, Subset
@@ -245,7 +247,43 @@ def counter_in_the_module(folder):
             return super().loss()
 
     model = Model().fit(max_steps=150)
-    return (model.calls, model.w.mean().item()), (150, near(2.0))
+    is_said = all(words in model.said for words in ("waits about 80%", "they change calls", "--shared-attribute"))
+    return (model.calls, model.w.mean().item(), is_said), (150, near(2.0), model.slow >= 0)
+
+
+@program
+def first_worker_of_each_machine_writes(folder):
+    class Model(Pull):
+        def on_train_batch_end(self, *_):
+            if self.global_step % 20 == 0 and self.local_rank == 0:
+                (folder / str(self.global_step)).touch()
+
+    Model().fit(max_steps=120)
+    return len([*folder.iterdir()]), 6
+
+
+@program
+def record_of_a_change_is_lost(folder):
+    class Model(Pull):
+        def on_train_start(self):
+            hear = (clock := self.trainer.strategy.node.clock).hear
+            clock.hear = lambda session, records: hear(session, [each for each in records if each[3] != 50])
+
+        def on_train_batch_end(self, *_):
+            self.target += self.global_step == 50
+
+    return Model().fit(max_steps=100).target, 2.0
+
+
+@program
+def steps_are_logged_as_asked(folder):
+    class Model(Pull):
+        def on_train_batch_end(self, *_):
+            self.log("every", float(self.trainer.log_every_n_steps))
+
+    Model().fit(max_steps=100, logger=CSVLogger(folder, "", ""), log_every_n_steps=20).trainer.strategy.barrier()
+    rows = csv.DictReader((folder / "metrics.csv").read_text().splitlines())
+    return [(row["step"], row["every"]) for row in rows], [(str(step), "20.0") for step in range(19, 100, 20)]
 
 
 @program
@@ -291,7 +329,7 @@ def first_worker_is_asked_for_in_every_step(folder):
             if self.trainer.is_global_zero and self.global_step % 10 == 0:
                 (folder / str(self.global_step)).touch()
 
-    is_said = "asks for the first worker in each (programs.py, line" in Model().fit(max_steps=40).said
+    is_said = "check for rank 0 (programs.py, line" in Model().fit(max_steps=40).said
     return (len([*folder.iterdir()]), is_said), (4, Pull.slow == 0)
 
 
@@ -318,6 +356,21 @@ def time_limits(folder):
     saver = callbacks.ModelCheckpoint(folder, train_time_interval=timedelta(seconds=1), save_top_k=-1)
     model = Pull().fit(max_time=timedelta(seconds=2), max_epochs=-1, callbacks=[saver], enable_checkpointing=True)
     return (len({*gathered(model.global_step)}), any(folder.glob("*.ckpt")), "wait" in model.said), (1, True, False)
+
+
+@program
+def saving_is_wrapped(folder):
+    def wrap(name):
+        original = trainer.save_checkpoint
+        trainer.save_checkpoint = lambda *arguments: (calls.append(name), original(*arguments))
+
+    trainer, calls = make_trainer(DecentralizedGossipStrategy(pace="own"), 2, max_steps=3), []
+    wrap("before the first run")
+    trainer.fit(model := Validates())
+    wrap("before the second")
+    trainer.validate(model, verbose=False)
+    trainer.save_checkpoint(folder / "model.ckpt")
+    return (calls, (folder / "model.ckpt").exists()), (["before the second", "before the first run"], True)
 
 
 # ---- moving averages ----

@@ -128,6 +128,8 @@ class Stops(Line):
 class Game(Line):
     """Trains one of two players in a batch, and steps its schedule by hand."""
 
+    own_attributes = ("validated",)
+
     def __init__(self, rule):
         super().__init__()
         self.other, self.rule, self.automatic_optimization = nn.Linear(4, 1), rule, False
@@ -266,7 +268,9 @@ def test_each_worker_trains_by_its_pace_and_steps_mean_the_same_everywhere(found
     workers = found[case]
     assert_one_end(workers)
     assert workers[0]["steps"] == 100
-    fast, half, slow = [len(its["seen"]) for its in workers][:: 1 if case == "steps" else -1]
+    # Rank 0 trains every tenth step in any case, to log it.
+    counts = [sum(step % 10 < 9 for *_, step, _ in its["seen"]) for its in workers]
+    fast, half, slow = counts[:: 1 if case == "steps" else -1]
     assert slow < 0.6 * half
     assert half < 0.6 * fast
     for its in workers:
@@ -283,7 +287,7 @@ def test_every_validation_checkpoint_and_logged_value_is_there(found, folder, ca
     with (folder / case / "lightning_logs" / "version_0" / "metrics.csv").open() as file:
         rows = [*csv.DictReader(file)]
     assert [int(row["step"]) for row in rows if row["val_loss"]] == [19, 39, 59, 79, 99]
-    assert len([row for row in rows if row["loss_step"]]) >= 7
+    assert [int(row["step"]) for row in rows if row["loss_step"]] == [*range(9, 100, 10)]
 
 
 def test_a_checkpoint_is_resumed_where_it_was_saved(found):

@@ -100,7 +100,7 @@ class Lab:
 
     # ---- for tests ----
 
-    def run(self, program, machine=None, join=None):
+    def run(self, program, machine=None, join=None, variables=()):
         """Start a worker as `decgan run` does, by default on a new machine. It begins a run, or joins at `join`."""
         machine = machine or self.network.add()
         file = Path(str(len(self.workers)), "invitations")
@@ -108,7 +108,8 @@ class Lab:
         file.write_text(str(invitation.Invitation((join or machine).address, PORT, "the-key-of-this-test")))
         settings = {"INVITATIONS": str(file), "WAIT": "120", "ADDRESS": machine.address, "MAY_BEGIN": "1"}
         environment = {f"DECGAN_{name}": value for name, value in settings.items()}
-        return self._start(program, machine, environment | {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"})
+        environment |= {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
+        return self._start(program, machine, environment | dict(variables))
 
     def torchrun(self, program, machines):
         """Start a worker for each entry of `machines`, as torchrun does."""

@@ -115,7 +115,8 @@ def test_only_a_worker_that_this_machine_has_started_is_of_its_site(monkeypatch,
 def test_another_site_can_set_counters_but_no_path_and_no_declaration():
     module = (trainer := make_trainer()).lightning_module
     state = ProgramState(trainer, border_of(module, own_attributes=["total"]))
-    state.take_over({"self.calls": 7, "self.total": 7, "self.outputs": "/scratch", "self.shared_attributes": ["*"]})
+    values = {"self.calls": 7, "self.total": 7, "self.outputs": "/scratch", "self.shared_attributes": "*"}
+    state.assign(state.restore(values))
     assert (module.calls, module.total, module.outputs, hasattr(module, "shared_attributes")) == (7, 0, [], False)
 
 

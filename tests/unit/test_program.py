@@ -1,38 +1,45 @@
 """What is noticed of a program's own state, and what another worker makes of it."""
 
-import json
+import copy
+from collections import defaultdict
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from lightning.pytorch import Callback, LightningModule
 from torch import nn
+from torch.nn.utils.parametrizations import spectral_norm
 from torchmetrics import MeanMetric
 
+from lightning_decgan.peers.objects import pack, unpack
+from lightning_decgan.strategy.introspection.handover import Handover
 from lightning_decgan.strategy.introspection.program import ProgramState
+from lightning_decgan.strategy.introspection.snapshots import from_json
+from lightning_decgan.strategy.introspection.step_changes import StepChanges
 
 
-class Schedule:
+class Pool:
     def __init__(self):
-        self.weight = 0.0
+        self.filled, self.pictures = 0, []
+
+    def add(self, picture):
+        self.filled += 1
+        self.pictures.append(picture)
 
 
 class Model(LightningModule):
     def __init__(self):
         super().__init__()
-        self.net, self.loss, self.mean = nn.Sequential(nn.Linear(2, 2), nn.Dropout()), nn.MSELoss(), MeanMetric()
-        self.calls, self.total, self.outputs, self.schedule, self.weights = 0, 0.0, [], Schedule(), {"kl": 0.0}
+        self.net = nn.Sequential(nn.Linear(2, 2), nn.Dropout(), nn.BatchNorm1d(2), spectral_norm(nn.Linear(2, 1)))
+        self.loss, self.mean, self.pool = nn.MSELoss(), MeanMetric(), Pool()
+        self.calls, self.total, self.outputs, self.weights, self.turns = 0, 0.0, [], {"kl": 0.0}, [0, 0]
+        self.by_class = defaultdict(int)
         self.register_buffer("seen", torch.tensor(0))
 
-    def on_train_epoch_start(self):
-        self.total = 0.0
-
     def step(self):
-        self.calls, self.total = self.calls + 1, self.total + 0.5
-        self.seen += 4
-        self.schedule.weight = self.calls / 8
-        self.weights = {"kl": self.calls / 4}
-        self.outputs.append(self.calls)
+        self.pictures = self.net(torch.randn(5, 2))
+        self.outputs.append(0.5)
         self.mean.update(1.0)
         self.net[0].weight.data.add_(1.0)
 
@@ -41,67 +48,100 @@ class Counts(Callback):
     count = 0
 
 
-def make_trainer():
+def make_trainer(**declarations):
     module = Model()
+    vars(module).update(declarations)
     optimizer = torch.optim.SGD(module.net.parameters(), lr=0.1)
     return SimpleNamespace(
-        lightning_module=module, callbacks=[Counts()], optimizers=[optimizer], datamodule=None, train_dataloader=None,
+        lightning_module=module, callbacks=[Counts()], optimizers=[optimizer], datamodule=Pool(), train_dataloader=None,
         accumulate_grad_batches=1,
     )  # fmt: skip
 
 
-def after_steps(steps):
-    trainer = make_trainer()
-    state = ProgramState(trainer)
-    for _ in range(steps):
+def after_steps(code, **declarations):
+    """Return the state of a program that runs `code` in each of three steps, and the changes of the last."""
+    trainer = make_trainer(**declarations)
+    changes = StepChanges(state := ProgramState(trainer))
+    names = {"self": trainer.lightning_module, "trainer": trainer}
+    for step in range(3):
         trainer.lightning_module.step()
-        trainer.callbacks[0].count += 1
-        change = state.look_after_step(reads_device=False)
-    return trainer, state, change
+        exec(code, {"nn": nn, "np": np, "torch": torch, "copy": copy, "step": step} | names)
+        last = changes.look(reads_device=False)
+    return state, last
 
 
-def test_a_worker_that_skips_takes_over_counters_but_keeps_what_it_collects():
-    (_, _, change), (trainer, state, _) = after_steps(20), after_steps(2)
-    state.take_over(json.loads(json.dumps(change.values)))
-    module = trainer.lightning_module
-    assert not change.rare
-    assert (module.calls, module.schedule.weight, module.weights, trainer.callbacks[0].count) == (
-        20,
-        2.5,
-        {"kl": 5},
-        20,
-    )
-    assert module.state_dict()["seen"] == 80
-    assert (module.total, module.outputs, module.mean.weight) == (1.0, [1, 2], 2)
+def joined(state, room_bytes=10_000, **declarations):
+    trainer = make_trainer(**declarations)
+    handover = Handover(ProgramState(trainer))
+    handover.take_over(unpack(pack(Handover(state).describe(room_bytes))))
+    return trainer.lightning_module, handover, trainer
 
 
-RARE = {
-    "self.net.0.weight": lambda trainer: trainer.lightning_module.net[0].weight.requires_grad_(False),
-    "self.net.1.p": lambda trainer: setattr(trainer.lightning_module.net[1], "p", 0.1),
-    "self.net.1.training": lambda trainer: trainer.lightning_module.net[1].eval(),
-    "self.loss": lambda trainer: setattr(trainer.lightning_module, "loss", nn.L1Loss()),
-    "self.phase": lambda trainer: setattr(trainer.lightning_module, "phase", 2),
-    "optimizer 0, group 0.momentum": lambda trainer: trainer.optimizers[0].param_groups[0].update(momentum=0.9),
-    "trainer.accumulate_grad_batches": lambda trainer: setattr(trainer, "accumulate_grad_batches", 2),
+def test_a_step_that_only_collects_outputs_and_keeps_its_pictures_may_be_skipped():
+    assert after_steps("")[1] == ([], "")
+
+
+FORBIDDING = {
+    "self.calls": "self.calls += 1",
+    "self.seen": "self.seen.data += 4",
+    "self.total": "self.total = np.float32(step)",
+    "self.turns": "self.turns[step % 2] += 1",
+    "self.by_class": "self.by_class[7] += 1",
+    "self.weights.kl": "self.weights = {'kl': step / 4}",
+    "self.pool.filled": "self.pool.add(self.pictures)",
+    "self.first": "if step == 2: self.first = self.pictures",
+    "self.net.0.weight": "self.net[0].weight.requires_grad_(step % 2 == 1)",
+    "self.net.1.p": "self.net[1].p = step / 10",
+    "self.net.1.training": "self.net[1].train(step < 2)",
+    "self.loss": "self.loss = nn.L1Loss()",
+    "Counts.count": "trainer.callbacks[0].count += 1",
+    "Counts.average": "if step == 0: trainer.callbacks[0].average = copy.deepcopy(self.net)",
+    "trainer.accumulate_grad_batches": "trainer.accumulate_grad_batches += 1",
+    "trainer.datamodule.filled": "trainer.datamodule.filled += 1",
 }
 
 
-@pytest.mark.parametrize("path", RARE)
-def test_a_step_that_changes_something_for_once_is_noticed(path):
-    trainer, state, _ = after_steps(5)
-    trainer.lightning_module.step()
-    RARE[path](trainer)
-    assert state.look_after_step(reads_device=False).rare == path
-    assert not state.look_after_step(reads_device=False).rare
+@pytest.mark.parametrize("path", FORBIDDING)
+def test_any_other_change_forbids_skipping(path):
+    assert after_steps(FORBIDDING[path])[1] == ([path], "")
 
 
-def test_a_newcomer_gets_all_that_has_ever_changed_and_knows_what_it_could_not_get():
-    trainer, state, _ = after_steps(3)
-    for change in RARE.values():
-        change(trainer)
-    summary, newcomer = json.loads(json.dumps(state.summary())), make_trainer()
-    its_state, module = ProgramState(newcomer), newcomer.lightning_module
-    its_state.take_over(summary["values"])
-    assert (module.calls, module.phase, module.net[1].p, module.net[1].training) == (3, 2, 0.1, False)
-    assert (newcomer.optimizers[0].param_groups[0]["momentum"], newcomer.accumulate_grad_batches) == (0.9, 2)
-    assert its_state.differing(summary["kinds"]) == ["self.loss"]
+def test_a_worker_that_skips_copies_what_is_shared_and_keeps_what_is_its_own():
+    declarations = {"shared_attributes": ["calls", "seen", "turns", "weights"], "own_attributes": ["pool"]}
+    lines = [FORBIDDING[f"self.{name}"] for name in ("calls", "seen", "turns", "weights.kl", "pool.filled")]
+    lines.append("trainer.optimizers[0].param_groups[0]['momentum'] = step / 4")
+    _, (forbidding, values) = after_steps("\n".join(lines), **declarations)
+    state = ProgramState(trainer := make_trainer(**declarations))
+    state.assign(state.restore(from_json(values)))
+    module = trainer.lightning_module
+    assert (forbidding, module.pool.filled, module.outputs) == ([], 0, [])
+    assert (module.calls, module.seen, module.turns, module.weights) == (3, 12, [2, 1], {"kl": 0.5})
+    assert trainer.optimizers[0].param_groups[0]["momentum"] == 0.5
+
+
+def test_a_shared_value_that_is_too_large_for_a_record_forbids_skipping():
+    assert after_steps("self.table = torch.rand(9999)", shared_attributes=["table"])[1].forbidding == ["self.table"]
+
+
+def test_a_newcomer_gets_all_that_has_changed_and_is_told_what_it_could_not_get():
+    state, _ = after_steps("\n".join(code for path, code in FORBIDDING.items() if path != "Counts.count"))
+    module, handover, trainer = joined(state)
+    assert (module.calls, module.seen, module.net[1].p, module.net[1].training) == (3, 12, 0.2, False)
+    assert (module.by_class[7], module.by_class[8], module.pool.filled, len(module.pool.pictures)) == (3, 0, 3, 3)
+    assert torch.equal(module.first, state.value("self.first"))
+    assert trainer.accumulate_grad_batches == 4
+    said = []
+    handover.report(lambda _, text: said.append(text))
+    handover.warn_of_other_objects(lambda _, text: said.append(text))
+    assert "did not get Counts.average, trainer.datamodule.filled," in said[1]
+    assert "set self.loss to L1Loss" in said[2]
+
+
+@pytest.mark.parametrize(
+    ("picture", "own"), [("torch.rand(9999)", []), ("object()", []), ("1", ["pool.pictures", "outputs"])]
+)
+def test_a_newcomer_never_gets_a_counter_without_what_it_counts(picture, own):
+    code = f"self.pool.add({picture}); self.outputs.append({picture}); self.calls += 1; self.total += 1"
+    module, handover, _ = joined(after_steps(code, own_attributes=own)[0], own_attributes=own)
+    assert (module.pool.filled, module.pool.pictures, module.calls, module.outputs, module.total) == (0, [], 0, [], 3)
+    assert handover.missing >= {"self.pool", "self.calls"}

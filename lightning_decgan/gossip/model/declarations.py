@@ -98,7 +98,8 @@ class Declarations:
         for prefix, starts, declared in sources:
             for kind, names in declared.items():
                 for name in names:
-                    if not any(self._may_exist(start, name.split(".")) for start in starts):
+                    is_of_data = name.startswith(("trainer.datamodule", "trainer.train_dataloader"))  # made later
+                    if not is_of_data and not any(self._may_exist(start, name.split(".")) for start in starts):
                         raise ValueError(
                             f"{prefix}{kind.value} must name an attribute, a buffer or a checkpoint entry, such as"
                             f" 'encoder.queue' or 'MyCallback.count', found {name!r}{self._suggest(name)}"

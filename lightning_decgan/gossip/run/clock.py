@@ -55,9 +55,9 @@ class BatchRecord(NamedTuple):
         rates: the learning rates of all parameter groups of all optimizers.
         length: the number of batches in the epoch.
         is_within_step: whether gradients are still being accumulated, so that no worker can start training here.
-        values: what the program's attributes were set to in this step, as JSON.
-        why_for_all: why every worker must train this step; empty if it may be skipped.
-        why_for_first: why the worker of rank 0 must train this step; empty if it need not.
+        values: what the program's shared attributes were set to in this step, as JSON.
+        is_for_all: whether every worker must train this batch.
+        is_for_first: whether the worker of rank 0 must train it.
     """
 
     epoch: int = 0
@@ -70,8 +70,8 @@ class BatchRecord(NamedTuple):
     length: float = math.inf
     is_within_step: bool = False
     values: str = ""
-    why_for_all: str = ""
-    why_for_first: str = ""
+    is_for_all: bool = False
+    is_for_first: bool = False
 
     @property
     def position(self) -> Position:
@@ -88,7 +88,7 @@ def _merged(known: BatchRecord, new: BatchRecord) -> BatchRecord:
     """Merge two workers' records of one batch, keeping the higher counts and any reason not to skip the batch."""
     record = new if (new.is_last, new.steps, new.counts) > (known.is_last, known.steps, known.counts) else known
     return record._replace(
-        why_for_all=known.why_for_all or new.why_for_all, why_for_first=known.why_for_first or new.why_for_first
+        is_for_all=known.is_for_all or new.is_for_all, is_for_first=known.is_for_first or new.is_for_first
     )
 
 

@@ -41,7 +41,9 @@ class Pacing:
     def note_progress(self, steps: int) -> None:
         """Record the steps that this worker has completed or skipped, and make the others wait if it cannot keep up."""
         roster, slack = self._roster, self._slack
-        allowed_lag = roster.most_lag or slack_steps(roster.step_seconds)
+        # A slower worker that trains every step uses up any slack for good, and would train on older schedules.
+        sets_the_pace = roster.is_slower and not roster.may_skip
+        allowed_lag = roster.most_lag or slack_steps(0.0 if sets_the_pace else roster.step_seconds)
         slack.done, slack.steps = steps, allowed_lag
         behind = self._clock.furthest.steps - steps
         has_caught_up = behind <= slack.steps // 4

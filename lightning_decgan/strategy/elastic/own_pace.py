@@ -2,17 +2,15 @@
 
 Every worker runs every hook of every epoch and validation. Only a worker that is clearly slower skips anything
 (`gossip/run/pacing.py`), and it skips only training batches. To skip, it moves its counters forward to another worker's
-batch record, which holds the counters after a batch (`gossip/run/clock.py`). It also adopts the values that the user's
-code has changed in those batches (`program.py`), and then trains the next batch.
+batch record, which holds the counters after a batch (`gossip/run/clock.py`). It also adopts the shared values that
+have changed in those batches (`introspection/step_changes.py`), and then trains the next batch.
 """
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial
 from typing import Any
 
 from typing_extensions import override
@@ -24,11 +22,13 @@ from lightning_decgan.strategy import patches
 from lightning_decgan.strategy.data import samplers
 from lightning_decgan.strategy.elastic.epochs import Epochs
 from lightning_decgan.strategy.elastic.loaders import Loaders
+from lightning_decgan.strategy.elastic.rates import RunsRates
 from lightning_decgan.strategy.elastic.skipping import Skipping
 from lightning_decgan.strategy.elastic.welcome import Welcomes
 from lightning_decgan.strategy.evaluation import means
 from lightning_decgan.strategy.fit_state import Stage
-from lightning_decgan.strategy.introspection.questions import WatchedRank
+from lightning_decgan.strategy.introspection import snapshots
+from lightning_decgan.strategy.introspection.handover import WELCOME_BYTES
 from lightning_decgan.strategy.loop.steps import NotTrained, Steps
 from lightning_decgan.temporary import changed
 
@@ -45,7 +45,7 @@ class OwnSteps(Steps):
         self._welcome: dict[str, Any] | None = None  # kept until this joining worker reaches the epoch that it names
         self._until_first_batch = ExitStack()  # holds what is undone before a joining worker's first batch
         self._stream_has_ended = False  # whether this worker's stream has ended in this epoch
-        self._skips_log = False  # whether a step at which Lightning logs was skipped
+        self._rates = RunsRates(self._node)
 
     @override
     def close(self) -> None:
@@ -78,10 +78,9 @@ class OwnSteps(Steps):
     def _advance(self, train: Callable[[], None]) -> None:
         trainer = self._trainer
         batches_before = self._batches.total.ready
-        watched = partial(WatchedRank, report=self._run.questions.note_first)
-        logs_now = {"log_every_n_steps": 1} if self._skips_log else {}
+        questions = self._run.questions
         try:
-            with changed(self._world, watched=watched), changed(trainer, **logs_now):
+            with changed(self._world, watched=questions.watch_rank), changed(questions, is_in_batch=True):
                 train()
         except NotTrained:
             self.follow_stop()
@@ -90,11 +89,21 @@ class OwnSteps(Steps):
             self._run.tell_rank()
         # If no batch was counted, Lightning has only returned to a validation that it is resuming.
         if self._batches.total.ready > batches_before:
-            self._skips_log &= patches.is_accumulating(trainer)
             self._epochs.batches_trained += 1
             self.follow_stop()  # this comes first, so that a worker that skips to this batch knows of the stop
             is_urgent = self._batches.is_last_batch or patches.is_ending(trainer)
-            self._node.end_batch(self._loaders.samples, self._skipping.end_batch(), is_urgent)
+            record = self._rates.after_batch(self._skipping.end_batch())
+            self._node.end_batch(self._loaders.samples, record, is_urgent)
+            self._node.roster.may_skip &= self._skipping.is_possible
+            if not record.is_within_step:
+                self._adapter.handover.warn_of_other_objects(self._say)
+
+    @override
+    def before_optimizer_step(self) -> None:
+        self._rates.apply()
+
+    def _say(self, kind: str, detail: str) -> None:
+        self._node.events.add(kind, self._node.steps, None, detail)
 
     @override
     def _before_batch(self) -> None:
@@ -214,15 +223,15 @@ class OwnSteps(Steps):
         self._skip([node.clock.at(position) or self._adapter.batch_record()])
 
     def _skip(self, records: list[BatchRecord]) -> None:
-        """Count the batches of these records as done, and adopt the values that the user's code changed in them."""
-        trainer, last = self._trainer, records[-1]
-        log_every = trainer.log_every_n_steps or math.inf
-        _, _, logging_steps_before = patches.read_counts(trainer)
-        _, _, logging_steps_after = last.counts
-        self._skips_log |= logging_steps_before // log_every < (logging_steps_after + 1) // log_every
-        values = {path: value for record in records for path, value in json.loads(record.values or "{}").items()}
+        """Count the batches of these records as done, and adopt the shared values that have changed in them."""
+        program, last = self._adapter.program, records[-1]
+        values: dict[str, Any] = {}
+        for record in records:
+            for path, value in snapshots.from_json(record.values).items():
+                values.pop(path, None)  # the order matters, as a dictionary and its entries may both be set
+                values[path] = value
         if values:
-            self._adapter.program.take_over(values)
+            program.assign(program.restore(values))
         self._adapter.move_to(last)
         moment = (*last.position, 0)
         if self._world.moment != moment:
@@ -270,7 +279,7 @@ class OwnSteps(Steps):
             "loaded_in": patches.loaded_in(self._trainer),
             "next_check": self._time_limits.next_check,
             "epochs": self._epochs.describe(),
-            "program": self._adapter.describe_program(),
+            "program": self._adapter.describe_program(WELCOME_BYTES),
         }
 
     def _wait_for_welcome(self) -> dict[str, Any]:
@@ -321,7 +330,9 @@ class OwnSteps(Steps):
         self._adapter.take_over_program(welcome["program"])
         self._adapter.move_to(record)
         self._epochs.take_over(welcome["epochs"], record.batch)
-        self._skipping.begin_as_newcomer(welcome["program"])
+        self._skipping.begin_as_newcomer()
+        self._adapter.handover.report(self._say)
+        self._rates.has_joined = True
         self._time_limits.next_check = welcome["next_check"]
         self._time_limits.begin_timing()
 

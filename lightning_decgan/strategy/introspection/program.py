@@ -1,45 +1,34 @@
-"""Tracks the state that the user's code (the program) keeps in its module, its callbacks and its optimizers' settings.
+"""Watches the state that the user's code (the program) keeps in its module, its callbacks, its data and its settings.
 
-A worker that skips batches does not run the code that changes this state. So the workers that do run it inspect the
-state after each step, and publish what has changed:
-
-- A worker that skips the step adopts the numbers, flags and strings that change often, such as a counter.
-- No worker skips a step that changes something that rarely changes, as that step may have had unseen effects too.
-- Lists, larger tensors, metrics, and sums that a hook resets in each epoch are not sent: each worker has its own.
+`step_changes.py` decides from the changes whether a step may be skipped, and `handover.py` what a joining worker gets.
 """
 
 from __future__ import annotations
 
-import dis
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from enum import Enum
-from typing import Any, NamedTuple
+from functools import lru_cache
+from typing import Any
 
-import torch
 from torch import Tensor
-from torch.nn import Parameter
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.nn import Module
+from torch.nn.parameter import is_lazy
 
 from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.declarations import Declared
-from lightning_decgan.strategy.introspection.attributes import PLAIN, Attributes
+from lightning_decgan.lightning_api import ProgressBar
+from lightning_decgan.strategy.introspection import snapshots
+from lightning_decgan.strategy.introspection.attributes import Attribute, Attributes, Version, has_state
 from lightning_decgan.strategy.introspection.questions import is_library
 
-_RARE_STEPS = 16  # a change is rare if the attribute has not changed in this many steps before it
-_MOST_CHARACTERS, _MOST_ITEMS = 256, 16  # the longest string and the longest tuple that are sent
+DATA_PATHS = ("trainer.datamodule", "trainer.train_dataloader.dataset")
+"""The paths of the data, whose attributes are sent only if they are declared shared."""
+
 # These are the only attributes of the Trainer that are watched.
 _OF_THE_TRAINER = ("accumulate_grad_batches", "gradient_clip_val", "check_val_every_n_epoch", "limit_val_batches")
-# The path prefix for data sets and DataModules, whose changes are noticed but whose values are never sent.
-_DATA = "the data"
-
-
-class Change(NamedTuple):
-    """What a step has changed: the new `values` by their paths, and the path of a `rare` change, if there is one."""
-
-    values: dict[str, Any]
-    rare: str
+# Users derive from Lightning's `WeightAveraging`, whose state the strategy keeps up to date.
+_OF_WEIGHT_AVERAGING = ("_average_model", "_latest_update_step", "_latest_update_epoch")
 
 
 def named_callbacks(trainer: Any) -> dict[str, Any]:
@@ -65,82 +54,40 @@ def has_hook(trainer: Any, *names: str) -> bool:
 
 
 class ProgramState:
-    """Finds changes to the user's state on one worker, and applies them on another. Create it when training begins.
+    """Finds changes to the user's state, and reads and sets it by paths. Create it when training begins.
 
     Args:
         trainer: the Trainer whose module, callbacks and optimizers are watched.
         border: decides which attributes may be sent and taken over.
+
+    Attributes:
+        changed: all paths that have changed at any time.
+        changed_in_place: those that have remained the same object in a change.
+        weight_copies: the paths of copies of a network that are no part of the module, such as a moving average. Their
+            updates cannot always be seen, so they count as changing in every step.
     """
 
     def __init__(self, trainer: Any, border: Border | None = None) -> None:
-        self._trainer, self._border = trainer, border or Border.without_sites(trainer.lightning_module)
+        module = trainer.lightning_module
+        self._trainer, self._border = trainer, border or Border.without_sites(module)
+        self._declared = lru_cache(4096)(self._border.declarations.of)
         self._attributes = Attributes()
-        self._steps = 0  # how many steps this worker has inspected
-        self._objects = users_objects(trainer)
-        self._reset_by_epoch = {f"{name}.{key}" for name, thing in self._objects.items() for key in _assigned(thing)}
-        self._sums: set[str] = set()  # attributes that epoch hooks reset and that change step after step
-        self._changed_at: dict[str, int] = {}  # for each path, the last step in which it changed
-        self._changed: dict[str, None] = {}  # all paths that have changed at any time
         self._optimizers: dict[str, Any] = {}
-        self._find_changes()
-        self._changed.clear()
+        self.changed: set[str] = set()
+        self.changed_in_place: set[str] = set()
+        self.weight_copies: set[str] = set()
+        trained = ([p for p in part.parameters() if p.requires_grad] for part in (module, *module.children()))
+        self._shapes_of_networks = [*filter(None, map(_shapes, trained))]
+        self._most_tensors = len([*module.named_parameters(remove_duplicate=False), *module.buffers()])
+        # The module comes first, so that its layers have their own names also if a callback refers to them.
+        for name, thing in ({"self": module} | users_objects(trainer)).items():
+            self._attributes.watch(name, thing, skipped=_kept_by_libraries(thing))
+            self.find_changes()
+        self.changed.clear()
 
-    def look_between_steps(self) -> None:
-        """Absorb the changes made by hooks that every worker runs, so that they are not reported for the next step."""
-        self._find_changes()
-
-    def look_after_step(self, reads_device: bool) -> Change:
-        """Return what has changed since the last check.
-
-        Args:
-            reads_device: also read counters on a GPU, for which the host must wait.
-        """
-        paths = self._find_changes()
-        self._steps += 1
-        rare = [path for path in paths if self._steps - self._changed_at.get(path, -_RARE_STEPS) > _RARE_STEPS]
-        self._changed_at |= dict.fromkeys(paths, self._steps)
-        self._sums.update(self._reset_by_epoch.intersection(paths).difference(rare))
-        return Change(self._values(paths, reads_device), self._public_path(rare[0]) if rare else "")
-
-    def summary(self) -> dict[str, dict[str, Any]]:
-        """Return the attributes that have changed during the training, for a joining worker.
-
-        `values` holds those that can be sent. Layers, functions, optimizers and enum members are listed by name in
-        `kinds`, so that the joining worker can compare its own with them. `whole` holds the lists, dictionaries and
-        tensors that the user has declared shared.
-        """
-        self._find_changes()
-        kinds = {path: kind for path in self._changed if not path.startswith(_DATA) and (kind := self._kind(path))}
-        return {
-            "values": self._values(self._changed, reads_device=True),
-            "kinds": {path: kind for path, kind in kinds.items() if self._may_cross(path, None)},
-            "whole": self._shared_containers(),
-        }
-
-    def take_over(self, values: Mapping[str, Any], whole: Mapping[str, Any] | None = None) -> None:
-        """Set the values that another worker has found, as far as this worker would send them too."""
-        self._find_changes()
-        device = self._trainer.lightning_module.device
-        decoded = {path: _decode(value, self._value(path), device) for path, value in values.items()}
-        for path, (value, is_on_cpu) in (whole or {}).items():
-            decoded[path] = value if is_on_cpu else tree_map_only(Tensor, lambda tensor: tensor.to(device), value)
-        for path, value in decoded.items():
-            if (place := self._attributes.place(path)) is not None and self._may_cross(path, value):
-                entries, key = place
-                entries[key] = value
-        self._find_changes()
-        self._changed_at |= {path: self._steps for path in values if path in self._changed_at}
-
-    def differing(self, kinds: Mapping[str, str]) -> list[str]:
-        """Return the paths at which this worker has a different kind of object than another worker's `summary`."""
-        self._find_changes()
-        return [path for path, kind in kinds.items() if self._kind(path) != kind]
-
-    def _find_changes(self) -> list[str]:
-        """Watch any new objects, and return the paths of the attributes that have changed since the last call."""
+    def find_changes(self) -> dict[str, Version | None]:
+        """Return the paths that have changed since the last call, each with its version before."""
         trainer, watch = self._trainer, self._attributes.watch
-        for name, thing in self._objects.items():
-            watch(name, thing)
         watch("trainer", trainer, only=_OF_THE_TRAINER)
         self._optimizers |= {str(number): optimizer for number, optimizer in enumerate(trainer.optimizers)}
         watch("optimizer", self._optimizers)
@@ -148,117 +95,128 @@ class ProgramState:
             for index, group in enumerate(optimizer.param_groups):
                 # The learning rates are left out, as they are sent with the counters after each batch (`BatchRecord`).
                 watch(f"optimizer {number}, group {index}", group, skipped=("lr",))
-        for name, data in (("module", trainer.datamodule), ("set", getattr(trainer.train_dataloader, "dataset", None))):
+        sources = trainer.datamodule, getattr(trainer.train_dataloader, "dataset", None)
+        for path, data in zip(DATA_PATHS, sources, strict=True):
             if hasattr(data, "__dict__") and not is_library(type(data).__module__):
-                watch(f"{_DATA} {name}", data)
-        paths = self._attributes.changes()
-        self._changed |= dict.fromkeys(paths)
-        return paths
+                watch(path, data)
+        changes = self._attributes.changes()
+        for path, before in [*changes.items()]:  # what happens to a parameter is reported under its own name
+            if _is_group_list(path) and before is not None and before.length == len(self.value(path)):
+                del changes[path]
+        # A joining worker gets the parameters of each group by their names.
+        self.changed.update(path for path in changes if not _is_group_list(path))
+        for path, before in changes.items():
+            value = self.value(path)
+            if before is not None and before.identity == id(value):
+                self.changed_in_place.add(path)
+            self.weight_copies.discard(path)
+            is_known = path.startswith(("optimizer ", *DATA_PATHS, *(f"{copy}." for copy in self.weight_copies)))
+            if not is_known and self._is_weight_copy(value):
+                self.weight_copies.add(path)
+        return changes
 
-    def _value(self, path: str) -> Any:
-        entries, key = self._attributes.place(path) or ({}, "")
-        return entries.get(key)
+    def _is_weight_copy(self, value: Any) -> bool:
+        module = self._trainer.lightning_module
+        if isinstance(value, Module):
+            value = [*value.parameters()]
+        if not isinstance(value, list | tuple | dict) or not 0 < len(value) <= self._most_tensors:
+            return False
+        items = value.values() if isinstance(value, dict) else value
+        tensors = [item for item in items if isinstance(item, Tensor) and item.is_floating_point()]
+        if not any(network <= _shapes(tensors) for network in self._shapes_of_networks):
+            return False
+        return {*map(id, module.parameters())}.isdisjoint(map(id, tensors))
 
-    def _kind(self, path: str) -> str:
-        """Return the name of the layer, function, optimizer or enum member at `path`; "" for anything else."""
-        value = self._value(path)
-        if isinstance(value, Enum):
-            return str(value)
-        is_behaviour = callable(value) or hasattr(value, "param_groups")
-        return getattr(value, "__qualname__", type(value).__name__) if is_behaviour else ""
+    # ---- reading and setting ----
 
-    def _values(self, paths: Iterable[str], reads_device: bool) -> dict[str, Any]:
-        """Return the encoded values at these paths, leaving out those that are not sent to other workers."""
-        values, staying = {}, []
-        for path in paths:
-            if path.startswith(_DATA) or (path in self._sums and not self._is_shared(path)):
-                continue
-            value = self._value(path)
-            if not self._may_cross(path, value):
-                staying += [] if self._kind(path) else [path.removeprefix("self.")]
-            elif (encoded := _encode(value, reads_device)) is not ...:
-                values[path] = encoded
-        self._border.name_in_log(staying)
+    def attribute(self, path: str) -> Attribute | None:
+        """Return the place of an attribute; None if this worker lacks the object that would have it."""
+        return self._attributes.find(path)
+
+    def value(self, path: str) -> Any:
+        """Return the value of an attribute, or None."""
+        return attribute.value if (attribute := self.attribute(path)) else None
+
+    def whole_of(self, path: str) -> str:
+        """Return the attribute of the module, a layer or a callback that `path` is, or is a part of."""
+        return self._attributes.whole_of(path)
+
+    def restore(self, received: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the values of another worker's snapshots, as far as this one can build them and would send them."""
+        self.find_changes()
+        values = {}
+        for path, snapshot in received.items():
+            with suppress(snapshots.NotCopied):
+                value = snapshots.restore(snapshot, self.value(path), self._trainer.lightning_module.device)
+                if self.attribute(path) and self.may_cross(path, value):
+                    values[path] = value
         return values
 
-    def _shared_containers(self) -> dict[str, Any]:
-        """Return each shared list, dictionary and tensor by its path, together with whether it is on the CPU."""
-        containers = {}
-        for path in self._attributes.paths():
-            value = self._value(path)
-            if isinstance(value, Tensor | list | tuple | dict) and self._is_shared(path):
-                tensors = [leaf for leaf in tree_leaves(value) if isinstance(leaf, Tensor)]
-                is_all_shared = not isinstance(value, dict) or all(self._is_shared(f"{path}.{key}") for key in value)
-                if _is_plain(value) and is_all_shared:
-                    copy = tree_map_only(Tensor, lambda tensor: tensor.detach().to("cpu", copy=True), value)
-                    containers[path] = [copy, all(tensor.is_cpu for tensor in tensors)]
-        return containers
+    def assign(self, values: Mapping[str, Any]) -> None:
+        """Set values that `restore` has returned."""
+        for path, value in values.items():
+            if attribute := self.attribute(path):
+                attribute.entries[attribute.key] = snapshots.overwrite(attribute.value, value, attribute.is_buffer)
+        self.find_changes()
 
-    def _is_shared(self, path: str) -> bool:
-        return (
-            not path.startswith(_DATA) and self._border.declarations.of(path.removeprefix("self.")) is Declared.SHARED
-        )
+    # ---- what is declared, and what may be sent ----
+
+    def declared(self, path: str) -> Declared | None:
+        """Return what is declared for a path. An optimizer's settings are shared, as schedulers change them."""
+        return Declared.SHARED if _is_of_group(path) else self._declared(path.removeprefix("self."))
+
+    def shared_paths(self) -> list[str]:
+        """Return the attributes that the user has declared shared."""
+        paths = self._attributes.paths()
+        return [path for path in paths if not _is_of_group(path) and self.declared(path) is Declared.SHARED]
+
+    def may_cross(self, path: str, value: Any) -> bool:
+        """Whether an attribute with this value may be sent whole to other workers, or be taken from them."""
+        if self._is_setting(path):
+            return True
+        if path.startswith(DATA_PATHS):
+            return self.declared(path) is Declared.SHARED
+        keys = value if isinstance(value, dict) and has_state(value) else ()
+        if any(self.declared(f"{path}.{key}") is Declared.OWN for key in keys):
+            return False
+        return self._border.allows(path.partition(".")[2] if _is_of_group(path) else path.removeprefix("self."), value)
+
+    def name_staying(self, paths: Iterable[str]) -> None:
+        """Name in the log those of these attributes that may not leave this site."""
+        staying = (path for path in paths if not self.may_cross(path, self.value(path)))
+        self._border.name_in_log(path.removeprefix("self.") for path in staying)
+
+    def public_path(self, path: str) -> str:
+        """Return a path as other workers may be told it, with `*` in place of a part that may come from data."""
+        if self._is_setting(path) or not self._border.is_private():
+            return path
+        root, _, rest = path.partition(".")
+        known = f"self.{self._border.known_part(rest)}" if root == "self" else self._border.known_part(path) or root
+        return path if known == path else f"{known.removesuffix('.')}.*"
 
     def _is_setting(self, path: str) -> bool:
         """Whether a path names a setting of the Trainer, an optimizer, or one of an optimizer's own settings."""
         owner, _, key = path.partition(".")
-        if owner.startswith("optimizer "):
+        if _is_of_group(path):
             return any(key in getattr(optimizer, "defaults", ()) for optimizer in self._optimizers.values())
         return (owner == "trainer" and key in _OF_THE_TRAINER) or (owner == "optimizer" and key.isdigit())
 
-    def _may_cross(self, path: str, value: Any) -> bool:
-        if path.startswith("optimizer ") and not self._is_setting(path):  # the user's own key in a parameter group
-            _, _, path = path.partition(".")
-        return self._is_setting(path) or self._border.allows(path.removeprefix("self."), value)
 
-    def _public_path(self, path: str) -> str:
-        """Return as much of a path as other workers may be told."""
-        if self._is_setting(path) or not self._border.is_private():
-            return path
-        root, _, rest = path.partition(".")
-        if root == "self":
-            return f"self.{self._border.known_part(rest)}".removesuffix(".")
-        return self._border.known_part(path) or root
+def _is_of_group(path: str) -> bool:
+    return path.startswith("optimizer ")
 
 
-def _is_plain(value: Any) -> bool:
-    """Whether a value can be sent without pickling."""
-    if type(value) in (list, tuple, dict):
-        return all(map(_is_plain, value.items() if isinstance(value, dict) else value))
-    return type(value) in (*PLAIN, Tensor)
+def _is_group_list(path: str) -> bool:
+    return _is_of_group(path) and path.endswith(".params")
 
 
-def _assigned(thing: Any) -> set[str]:
-    """Return the attributes that an object's `on_train_epoch_start` and `on_train_epoch_end` assign to."""
-    names = set[str]()
-    for hook in ("on_train_epoch_start", "on_train_epoch_end"):
-        with suppress(TypeError):  # the hook is not written in Python
-            instructions = dis.get_instructions(getattr(thing, hook))
-            names |= {instruction.argval for instruction in instructions if instruction.opname == "STORE_ATTR"}
-    return names
+def _shapes(tensors: Iterable[Tensor]) -> Counter[tuple[int, ...]]:
+    return Counter(tuple(tensor.shape) for tensor in tensors if not is_lazy(tensor))
 
 
-def _encode(value: Any, reads_device: bool) -> Any:
-    """Return a JSON-serializable form of `value`, or `...` if such a value is not sent."""
-    if isinstance(value, float):  # includes NumPy's float64
-        return float(value)
-    if type(value) in PLAIN:
-        return ... if isinstance(value, str) and len(value) > _MOST_CHARACTERS else value
-    if type(value) is tuple and len(value) <= _MOST_ITEMS and all(type(item) in PLAIN for item in value):
-        return [*value]
-    is_number = isinstance(value, Tensor) and value.numel() == 1 and value.layout == torch.strided
-    if not is_number or isinstance(value, Parameter) or value.is_complex():
-        return ...
-    is_counter = not value.is_floating_point()  # a float, such as the last loss, is not worth waiting for the GPU
-    if value.is_cpu or (reads_device and is_counter):
-        return {"number": value.item(), "dtype": str(value.dtype).removeprefix("torch."), "dimensions": value.ndim}
-    return ...
-
-
-def _decode(value: Any, replaced: Any, default_device: torch.device) -> Any:
-    """Undo `_encode`. A tensor goes to the device of the value that it replaces, if that is a tensor too."""
-    if isinstance(value, dict):
-        device = replaced.device if isinstance(replaced, Tensor) else default_device
-        shape = (1,) * value["dimensions"]
-        return torch.full(shape, value["number"], dtype=getattr(torch, value["dtype"]), device=device)
-    return tuple(value) if isinstance(value, list) else value
+def _kept_by_libraries(thing: Any) -> set[str]:
+    """Return the attributes that are not the program's, but those of a base class from Lightning or this package."""
+    if isinstance(thing, ProgressBar):  # it only counts what it has shown
+        return {*vars(thing)}
+    bases = [cls for cls in type(thing).__mro__ if is_library(cls.__module__)]
+    return {*_OF_WEIGHT_AVERAGING}.union(*(vars(cls).get("own_attributes", ()) for cls in bases))

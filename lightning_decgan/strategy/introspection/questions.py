@@ -12,9 +12,12 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+import torch
+
 _LIBRARIES = ("lightning", "pytorch_lightning", "lightning_fabric", "lightning_utilities", "lightning_decgan")
 # Frames of these packages are passed over in the search for the user's code, like those of the libraries above.
 _PLUMBING = ("torch", "builtins", "contextlib", "functools", "typing", "torchmetrics")
+_COMPILED = "in compiled code"
 _MOST_FRAMES = 8  # how far up the call stack the user's code is looked for
 
 
@@ -53,18 +56,37 @@ class Questions:
     Attributes:
         length_read_at: where the code read the length of an epoch, or the number of training steps.
         rank_read_at: where the code checked whether this worker has rank 0.
+        local_rank_read_at: where it checked for local rank 0.
+        is_in_batch: whether such checks are recorded now.
     """
 
     def __init__(self) -> None:
-        self.length_read_at = self.rank_read_at = ""
+        self.length_read_at = self.rank_read_at = self.local_rank_read_at = ""
+        self.is_in_batch = False
 
     def note_length(self) -> None:
         """Record that a length was read, if the user's code read it."""
         self.length_read_at = self.length_read_at or find_asker()
 
-    def note_first(self) -> None:
-        """Record a check for rank 0, if the user's code made it."""
+    def watch_rank(self, rank: int) -> int:
+        """Return a rank that records when the user's code compares it with 0."""
+        if torch.compiler.is_compiling():  # a subclass of int would break the graph, so every read counts there
+            self.rank_read_at = _COMPILED
+            return rank
+        return WatchedRank(rank, self._note_first)
+
+    def watch_local_rank(self, rank: int) -> int:
+        """Do the same for a local rank."""
+        if torch.compiler.is_compiling():
+            self.local_rank_read_at = _COMPILED
+            return rank
+        return WatchedRank(rank, self._note_local_first) if self.is_in_batch else rank
+
+    def _note_first(self) -> None:
         self.rank_read_at = self.rank_read_at or find_asker()
+
+    def _note_local_first(self) -> None:
+        self.local_rank_read_at = self.local_rank_read_at or find_asker()
 
 
 class WatchedRank(int):

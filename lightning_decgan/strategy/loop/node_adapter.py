@@ -22,7 +22,9 @@ from lightning_decgan.strategy import patches
 from lightning_decgan.strategy.checkpoints import crossing, site_paths
 from lightning_decgan.strategy.checkpoints.format import with_plain_settings
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.introspection.handover import COPY_BYTES, Handover
 from lightning_decgan.strategy.introspection.program import ProgramState
+from lightning_decgan.strategy.introspection.step_changes import StepChanges
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 
 _MOST_ITEMS = 16  # how many items of a list in the module's attributes are searched for schedulers
@@ -41,12 +43,14 @@ class TrainerAdapter:
         evaluate: the strategy's argument of that name, which must be the same on all workers.
 
     Attributes:
-        program: tracks changes to the attributes of the user's module and callbacks, so that workers that skip batches
-            or join late can copy them. It is used only in asynchronous runs (`gossip/run/mode.py`).
+        program, changes, handover: watch the attributes of the user's module and callbacks, for workers that skip
+            batches or join late. They exist only in asynchronous runs (`gossip/run/mode.py`).
         first_missed_epoch: for a worker that joins, the first epoch whose hooks it has not run.
     """
 
     program: ProgramState
+    changes: StepChanges
+    handover: Handover
 
     def __init__(self, run: Run, files: Files, evaluate: str) -> None:
         self._run, self._files, self._evaluate = run, files, evaluate
@@ -57,6 +61,7 @@ class TrainerAdapter:
         """Start watching the user's state. Call this after the start hooks, before the node begins or joins."""
         if not self._run.settings.mode.has_rounds:
             self.program = ProgramState(self._trainer, self._run.border)
+            self.changes, self.handover = StepChanges(self.program), Handover(self.program)
 
     def modules(self) -> list[Module]:
         """Return the LightningModule, followed by the averaged copies that `WeightAveraging` callbacks keep of it."""
@@ -124,7 +129,7 @@ class TrainerAdapter:
         checkpoint = with_plain_settings({key: value for key, value in entries if key not in _HYPERPARAMETER_KEYS})
         joining = {
             "record": [*self.batch_record()],
-            "program": self.describe_program(),
+            "program": self.describe_program(COPY_BYTES),
             "files": self._files.describe(),
         }
         return crossing.for_others(checkpoint, self._run) | {"joining": joining}
@@ -163,7 +168,7 @@ class TrainerAdapter:
 
     # ---- the small part of the state, which a newcomer gets once more before its first batch ----
 
-    def describe_program(self) -> dict[str, Any]:
+    def describe_program(self, room_bytes: int) -> dict[str, Any]:
         """Return the training state except weights, optimizer moments and counters, as plain values and tensors."""
         run, border = self._run, self._run.border
         names = {parameter: name for name, parameter in self._run.module.named_parameters()}
@@ -182,7 +187,7 @@ class TrainerAdapter:
                 for callback in self._stop_and_save_callbacks()
             ],
         }
-        return with_plain_settings(program) | {"state": self.program.summary()}
+        return with_plain_settings(program) | {"state": self.handover.describe(room_bytes)}
 
     def _logged_values(self, border: Border) -> dict[str, Any]:
         """Return the last logged values that may be sent. A name that a callback monitors is the program's own."""
@@ -200,7 +205,7 @@ class TrainerAdapter:
         """Load the result of `describe_program`; `missed_epochs` are those whose hooks this worker has not run."""
         self._run_missed_hooks(program, missed_epochs)
         self._follow_optimizers(program)
-        self.program.take_over(program["state"]["values"], program["state"]["whole"])
+        self.handover.take_over(program["state"])
         metrics, states = move_data_to_device([program["metrics"], program["callbacks"]], self._run.module.device)
         self._trainer.callback_metrics.update(metrics)
         self._load_savers(program["savers"])
@@ -222,7 +227,7 @@ class TrainerAdapter:
         trainer = self._trainer
         with self._run.peers.world.among(Participants.ECHO), self.ignoring_known_parameters():
             for epoch in epochs:
-                if not self.program.differing(program["state"]["kinds"]):
+                if not self.handover.differing(program["state"]["kinds"]):
                     break
                 with patches.in_epoch(trainer, epoch):
                     patches.call_hook(trainer, "on_train_epoch_start")

@@ -98,6 +98,9 @@ class Steps:
     def has_trained(self) -> None:
         """React to a trained batch, before the other `on_train_batch_end` hooks run."""
 
+    def before_optimizer_step(self) -> None:
+        """Prepare for the step of an optimizer."""
+
     def rest_of_epoch(self) -> dict[str, Any] | None:
         """Return what a checkpoint needs, in addition to Lightning's counters, to resume within this epoch."""
         return None
@@ -208,12 +211,12 @@ class Steps:
             clip_val = clip_val * self._node.optimizers.scale.limit_factor(inner)
         original(optimizer, clip_val, *args, **kwargs)
 
-    def run_batch_end_hook(self, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def run_batch_end_hook(self, callback: Any, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Run `on_train_batch_end` of a callback that may save or stop after a set time, such as `Timer`.
 
         Checking that time takes a collective, so it is done only in a few batches that the workers have agreed on.
         """
-        self._time_limits.after_batch(hook, *args, **kwargs)
+        self._time_limits.after_batch(callback, hook, *args, **kwargs)
 
     def after_batch(self, original: Callable[[Any], None], fetcher: Any) -> None:
         """Replace the epoch loop's `on_advance_end`: validate if that is due, and then agree on whether to stop."""

@@ -30,9 +30,8 @@ class TimeLimits:
         """Start measuring the time per batch. Call this before this worker's first batch."""
         self._looked = self._trainer.fit_loop.total_batch_idx, time.perf_counter()  # batch and time of the last check
 
-    def after_batch(self, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    def after_batch(self, callback: Any, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Call a callback's `on_train_batch_end`, with its time limit turned off unless a check is due."""
-        callback = hook.__self__  # type: ignore[attr-defined]
         batch = self._trainer.fit_loop.total_batch_idx
         if (limit := patches.time_limit_of(callback)) is None:
             hook(*args, **kwargs)

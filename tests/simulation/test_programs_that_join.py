@@ -1,0 +1,72 @@
+"""A worker that joins trains at the run's rates, and a compiled module keeps its graphs."""
+
+import time
+from functools import partial
+
+import pytest
+import torch
+from lightning.pytorch import LightningModule
+from torch.utils.data import DataLoader
+
+from lightning_decgan import DecentralizedGossipStrategy
+from tests.distributed import workers
+from tests.distributed.models import make_trainer
+from tests.simulation.runners import simulated
+
+
+class Decays(LightningModule):
+    own_attributes = ("rates",)
+
+    def __init__(self, planned_steps):
+        super().__init__()
+        self.layer, self.planned_steps, self.rates = torch.nn.Linear(2, 1), planned_steps, {}
+
+    def training_step(self, batch, batch_idx):
+        time.sleep(0.1)
+        self.rates[self.global_step] = self.trainer.optimizers[0].param_groups[0]["lr"]
+        return self.layer(batch).square().mean()
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.1)
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: max(1 - step / self.planned_steps, 0))
+        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+
+def fit(planned_steps):
+    make_trainer(DecentralizedGossipStrategy(), 1, max_steps=60).fit(
+        module := Decays(planned_steps), DataLoader(torch.ones(200, 2))
+    )
+    return module.rates
+
+
+@simulated
+def test_a_joiner_whose_own_schedule_has_run_out_follows_the_runs_rates(lab):
+    first = lab.run(partial(fit, 200))
+    lab.wait(1)
+    second = lab.run(partial(fit, 5), join=first.machine)
+    lab.finish()
+    later = range(min(second.result) + 10, 60)
+    assert len(later) > 15
+    assert [second.result[step] for step in later] == pytest.approx([first.result[step] for step in later], rel=0.05)
+    assert [len(worker.said("follows the run's")) for worker in (first, second)] == [0, 1]
+
+
+class AsksForRanks(Decays):
+    def training_step(self, batch, batch_idx):
+        loss = self.layer(batch).square().mean()
+        if self.global_rank == 0 and self.local_rank == 0 and self.trainer.is_global_zero:
+            loss = 2 * loss
+        return loss
+
+
+def count_graphs():
+    graphs = []
+    module = torch.compile(AsksForRanks(20), backend=lambda graph, _: graphs.append(graph) or graph.forward)
+    make_trainer(DecentralizedGossipStrategy(pace="own"), 2, max_steps=12).fit(module, DataLoader(torch.ones(24, 2)))
+    return len(graphs)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_reading_a_rank_neither_breaks_a_graph_nor_compiles_it_again():
+    assert workers.run_workers(2, count_graphs) == [1, 1]
