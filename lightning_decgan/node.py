@@ -18,7 +18,6 @@ run` it is asynchronous instead: two neighbours exchange whenever both are ready
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Self
 
@@ -503,8 +502,7 @@ class Node:
         lag, self.pacing.has_skipped = self.lag, False
         mass *= STALE_MASS if lag is Lag.STALE else 1.0
         self.consensus.gossiped = {*map(id, self._layout.tensors().values())}
-        world, speed = self.peers.world, self.roster.line_speed()
-        bytes_a_second = speed.bytes_a_second if speed and not speed.is_lower_bound else math.inf
+        world, bytes_a_second = self.peers.world, self.roster.bandwidth_for(self.gossiper.vector.size_bytes)
         is_new = self.consensus.take(self.peers.collectives, mass, lag, bytes_a_second, self._references())
         if is_new:
             correct_means(self._layout.codebooks.values(), self.consensus.means, self.peers.collectives)

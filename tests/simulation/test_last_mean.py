@@ -8,13 +8,14 @@ import pytest
 import torch
 from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint
+from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader
 
-from lightning_decgan import DecentralizedGossipStrategy
+from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.gossip.model.consensus import Consensus, Lag
 from tests.distributed.models import make_trainer
-from tests.simulation.runners import run_peers, run_workers, simulated
+from tests.simulation.runners import run_peers, run_workers, simulate, simulated
 
 SHAPE = 50, 31, 7, 7
 
@@ -132,11 +133,13 @@ class Home:
     def __init__(self, lab, seconds, first=None, saver=(), **settings):
         self.times = {"batch": [], "validation": []}
         self.module = Wanders(seconds, lambda kind: self.times[kind].append(lab.kernel.now))
-        self.saver = ModelCheckpoint(lab.folder / f"disk {len(lab.workers)}", **dict(saver))
+        self.saver = ModelCheckpoint(disk := lab.folder / f"disk {len(lab.workers)}", **dict(saver))
 
         def train():
             usual = {"max_steps": 30, "callbacks": [self.saver], "enable_checkpointing": True}
-            trainer = make_trainer(DecentralizedGossipStrategy(min_workers=2), 1, **usual | settings)
+            trainer = make_trainer(
+                DecentralizedGossipStrategy(min_workers=2), 1, default_root_dir=disk, **usual | settings
+            )
             trainer.fit(self.module, DataLoader(torch.zeros(1000)), DataLoader(torch.zeros(20)))
             return lab.kernel.now
 
@@ -177,6 +180,65 @@ def test_a_slower_friend_with_a_moving_average_does_not_hold_up_a_validation(lab
     assert longest_gap(fast.times["batch"][10:]) < 4
     assert sum(when > fast.times["batch"][30] for when in slow.times["validation"]) == 1
     assert are_equal(fast.module.state_dict(), slow.module.state_dict())
+
+
+@simulated
+def test_a_slow_first_machine_fetches_only_the_best_checkpoint_and_only_after_the_training(lab):
+    saver = {"monitor": "step", "mode": "max", "save_top_k": 2, "filename": "{step:.0f}"}
+    settings = {"saver": saver, "max_steps": 50, "val_check_interval": 20}
+    slow = Home(lab, 1.0, **settings)
+    lab.wait(0.5)
+    fast = Home(lab, 0.5, slow, **settings)
+    lab.finish()
+    assert longest_gap(fast.times["batch"][10:]) < 4
+    (file,) = (lab.folder / "disk 0").glob("step*")
+    assert file.read_bytes() == (lab.folder / "disk 1" / "step=40.ckpt").read_bytes()
+    assert slow.worker.said(f"step=20.ckpt stays on the machine {fast.machine.address}")
+
+
+def losses_on_digits(lab, rate, steps_before):
+    """Return the loss on held-back digits at the start, with the exact mean of two workers, and with the short one."""
+    images, labels = map(torch.as_tensor, load_digits(return_X_y=True))
+    start = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 256), nn.ReLU(), nn.Linear(256, 10))
+
+    def loss(model, rows=slice(1500, None)):
+        return nn.functional.cross_entropy(model(images[rows].float() / 16), labels[rows])
+
+    def step(model, optimizer):
+        optimizer.zero_grad()
+        loss(model, torch.randint(1500, (16,))).backward()
+        optimizer.step()
+
+    def train():
+        model = copy.deepcopy(start)
+        with Node(model, [optimizer := torch.optim.Adam(model.parameters(), rate)], compression="auto") as node:
+            for _ in range(150):
+                time.sleep(0.1)
+                step(model, optimizer)
+                node.step()
+            node.gossiper.finish()
+            own = nn.utils.parameters_to_vector(model.parameters()).detach()
+        return own, loss(model).item()
+
+    optimizer = torch.optim.Adam(start.parameters())
+    for _ in range(steps_before):
+        step(start, optimizer)
+    first_loss = loss(start).item()
+    workers = lab.torchrun(train, [lab.network.add(mbit=0.2) for _ in range(2)])
+    lab.finish()
+    owns, (short_loss, other_loss) = zip(*(worker.result for worker in workers), strict=True)
+    assert short_loss == other_loss
+    nn.utils.vector_to_parameters(sum(owns) / 2, start.parameters())
+    return first_loss, loss(start).item(), short_loss
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("rate", "steps_before"), [(1e-3, 0), (1e-5, 40)], ids=["training", "fine-tuning"])
+def test_a_short_mean_keeps_what_the_workers_have_learned(rate, steps_before, seed):
+    first, exact, short = simulate(losses_on_digits, rate, steps_before, seed=seed)
+    print(f"loss at the start {first:.4f}, with the exact mean {exact:.4f}, with the short one {short:.4f}")
+    assert 0 < abs(short - exact) < 0.01 * (first - exact)
 
 
 def lag_of_an_average_on_the_first_worker(pace):

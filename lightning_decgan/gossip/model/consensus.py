@@ -46,13 +46,15 @@ class _Report(NamedTuple):
 
     Attributes:
         summaries: the shape, dtype and checksum of each untrained tensor that it may send.
-        updated: those of `Consensus.updated` that it may send.
+        local: the names of the tensors that it may send and that do not gossip.
+        updated: those of them that it has `Consensus.updated`.
         last_mean: a checksum of its last mean, or None if its model has changed since then.
     """
 
     summaries: dict[str, list[Any]]
     mass: float = 1.0
     lag: int = Lag.NONE
+    local: Collection[str] = ()
     updated: Collection[str] = ()
     last_mean: int | None = None
     bytes_a_second: float = math.inf
@@ -147,15 +149,18 @@ class Consensus:
             return False
         self.forget()  # free the last average first, or two more copies of the model would be in memory
         live = {name: tensor for name, tensor in tensors.items() if name not in left_out}
-        weights = {name: self._weigh(name, tensor, reports) for name, tensor in live.items()}
+        # A worker that has missed steps may not know yet that a tensor has begun to gossip.
+        gossiped = {name for name in live if any(name not in report.local for report in reports.values())}
+        masses = {worker: report.mass for worker, report in reports.items()}
+        weights = {name: masses if name in gossiped else _weigh_local(name, live[name], reports) for name in live}
         # Averaging different pruning masks would prune less, and the vectors of a spectral norm may have either sign.
         # So these tensors are copied from the first worker.
         from_first = {name: _copy(each) for name, each in live.items() if _is_mask_or_spectral_vector(name, tensors)}
         if from_first:
             copy_from_first(collectives, [*from_first.values()])
-        may_round = all(report.may_round for report in reports.values())
+        references = references if all(report.may_round for report in reports.values()) else None
         slowest = min(report.bytes_a_second for report in reports.values())
-        own, means = self._average(collectives, live, weights, slowest, references if may_round else None)
+        own, means = self._average(collectives, live, gossiped, weights, slowest, references)
         means |= from_first
         self._replaces_own = self.is_for_good and len(own) < len(live)
         for name, tensor in live.items():
@@ -175,20 +180,11 @@ class Consensus:
             self._fill(self._means)
         self.watch()
 
-    def _weigh(self, name: str, tensor: Tensor, reports: Mapping[int, _Report]) -> Weights:
-        """Return each worker's weight in the mean of one tensor."""
-        if id(tensor) in self.gossiped:
-            return {worker: report.mass for worker, report in reports.items()}
-        updating = [worker for worker, report in reports.items() if name in report.updated]
-        if not updating or not (isinstance(tensor, Parameter) or updating == [min(reports)]):
-            updating = [*reports]
-        least_lag = min(reports[worker].lag for worker in updating)
-        return {worker: float(worker in updating and report.lag == least_lag) for worker, report in reports.items()}
-
     def _average(
         self,
         collectives: Collectives,
         live: dict[str, Tensor],
+        gossiped: Collection[str],
         weights: Mapping[str, Weights],
         bytes_a_second: float,
         references: References | None,
@@ -199,7 +195,7 @@ class Consensus:
         piece_bytes = MOST_PIECE_BYTES
         if is_slow:
             piece_bytes = int(min(max(_PIECE_SECONDS * bytes_a_second, _LEAST_PIECE_BYTES), MOST_PIECE_BYTES))
-        short = ShortMean(collectives, live, weights, {name for name in live if id(live[name]) in self.gossiped})
+        short = ShortMean(collectives, live, weights, gossiped)
         own, means = dict[str, Tensor](), short.means
         with changed(collectives.mesh.members, grace_seconds=_GRACE_SECONDS if is_slow else 0.0):
             if is_slow and references is not None:
@@ -212,7 +208,7 @@ class Consensus:
             with collectives.metered(what, total_bytes):
                 short.send(piece_bytes)
                 distance = short.distance
-                norm = math.sqrt(sum(squared_norm(means[name]) for name in means if id(live[name]) in self.gossiped))
+                norm = math.sqrt(sum(squared_norm(means[name]) for name in means if name in gossiped))
                 while rest := [name for name in live if name not in means]:  # tensors of the same weights go together
                     its_weights = weights[rest[0]]
                     names = [name for name in rest if weights[name] == its_weights]
@@ -249,17 +245,15 @@ class Consensus:
         own_summaries: dict[str, list[Any]] = {
             name: [[*tensor.shape], str(tensor.dtype), sum_of_bits(tensor)] for name, tensor in untrained.items()
         }
-        is_plain = all(isinstance(each, Parameter) and id(each) in self.gossiped for each in tensors.values())
-        is_small = sum(tensor.nbytes for tensor in tensors.values()) <= WORTH_ASKING_BYTES
-        if not collectives.is_by_moment and is_plain and is_small and not untrained:
-            return {}, {collectives.mesh.worker: _Report({})}
         # All workers leave out a buffer that one of them does not list.
         listed = {name: summary for name, summary in own_summaries.items() if id(tensors[name]) not in kept}
+        local = [name for name, tensor in self._not_gossiped().items() if id(tensor) not in kept]
         updated = [name for name, tensor in self.updated().items() if id(tensor) not in kept]
         last_mean = sum(map(sum_of_bits, self._means)) if not self.is_applied and self.is_recent() else None
-        report = report._replace(summaries=listed, updated=updated, last_mean=last_mean)
+        report = report._replace(summaries=listed, local=local, updated=updated, last_mean=last_mean)
         gathered = collectives.gather_values("a comparison of buffers", report)
-        reports = {worker: _Report(*values) for worker, values in gathered.items()}
+        listings = zip(gathered, map(_Report._make, gathered.values()), strict=True)
+        reports = {worker: each._replace(local={*each.local}, updated={*each.updated}) for worker, each in listings}
         summaries_by_worker = [each.summaries for each in reports.values()]
         common = (tensor for name, tensor in untrained.items() if all(name in each for each in summaries_by_worker))
         is_large = sum(tensor.nbytes for tensor in common) > WORTH_ASKING_BYTES
@@ -395,6 +389,15 @@ class Consensus:
         ]
         if pairs:
             torch._foreach_copy_([live for live, _ in pairs], [value for _, value in pairs])
+
+
+def _weigh_local(name: str, tensor: Tensor, reports: Mapping[int, _Report]) -> Weights:
+    """Return each worker's weight in the mean of a tensor that does not gossip."""
+    updating = [worker for worker, report in reports.items() if name in report.updated]
+    if not updating or not (isinstance(tensor, Parameter) or updating == [min(reports)]):
+        updating = [*reports]
+    least_lag = min(reports[worker].lag for worker in updating)
+    return {worker: float(worker in updating and report.lag == least_lag) for worker, report in reports.items()}
 
 
 def _is_mask_or_spectral_vector(name: str, names: Collection[str]) -> bool:

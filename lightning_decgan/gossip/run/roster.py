@@ -32,6 +32,7 @@ _log = logging.getLogger("lightning_decgan")
 _REPORT_SECONDS = 0.25  # the time between two reports of this worker's speed
 _LASTING_REPORTS = 5  # after this many reports in a row, a difference in speed is not due to an outdated report
 _NEARLY_ALL = 0.99  # the highest pace that `pace_of` returns for a worker that skips steps
+_MEASURE_SECONDS, _LARGE_BYTES = 3.0, 1 << 24
 _AVERAGE_LATENCIES = 10  # an exact average is assumed to wait for this many one-way latencies
 
 
@@ -289,6 +290,12 @@ class Roster:
         ring = sorted(self._mesh.view.workers, key=lambda worker: (worker <= self._mesh.worker, worker))
         next_worker = next((worker for worker in ring if worker != self._mesh.worker), None)
         return Speed(math.inf, 0.0) if next_worker is None else self._mesh.measure(next_worker)
+
+    def bandwidth_for(self, size_bytes: int) -> float:
+        """Return the bytes a second of `line_speed`, or infinity. For a large transfer, wait a little to learn them."""
+        with self._mesh.changed:
+            speed = self._mesh.changed.wait_for(self.line_speed, _MEASURE_SECONDS * (size_bytes > _LARGE_BYTES))
+        return speed.bytes_a_second if speed and not speed.is_lower_bound else math.inf
 
     def average_seconds(self, model_bytes: int) -> float:
         """Estimate how long an exact average takes; infinite until the line is measured."""

@@ -2,7 +2,7 @@
 
 There is one way to save: all workers meet, each writes its shard if there are shards, and then one worker writes the
 file. The writer is the first worker. But if the workers decide not to average their models (`means.py`), the file holds
-the writer's own model, so the writer is then the first worker that does not skip steps and whose weights are not stale.
+the writer's own model, so the writer is then the first one that has kept up with the run's steps and moving averages.
 Callbacks may name a file after a metric that differs between workers; the first worker's name is then used.
 
 Between sites with data of their own no path or file name is sent. Each worker uses its own, and the workers refer to a
@@ -11,6 +11,8 @@ checkpoint by a random token.
 
 from __future__ import annotations
 
+import logging
+import math
 import os
 import shutil
 import uuid
@@ -41,6 +43,10 @@ from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.questions import find_asker
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.temporary import changed
+
+_log = logging.getLogger("lightning_decgan")
+
+_FURTHER_FILES_SECONDS = 60.0
 
 
 @dataclass
@@ -539,19 +545,27 @@ class Checkpoints:
         return checkpoint
 
     def bring_to_first(self) -> None:
-        """Copy the kept checkpoints that other machines have written to the first worker. All must call this."""
+        """Copy the kept checkpoints that other machines have written to the first worker. All must call this.
+
+        The best and the last one are always copied, and further ones as long as that takes a minute in all.
+        """
         self.finish()
-        kept: set[str] = set()
-        for callback in self._run.trainer.checkpoint_callbacks:
-            if isinstance(callback, ModelCheckpoint):
-                kept.update(callback.best_k_models, [callback.best_model_path, callback.last_model_path])
-        paths = sorted(filter(None, kept))
+        savers = [each for each in self._run.trainer.checkpoint_callbacks if isinstance(each, ModelCheckpoint)]
+        named = {path for saver in savers for path in (saver.best_model_path, saver.last_model_path) if path}
+        paths = [(path, path in named) for path in sorted(named.union(*(saver.best_k_models for saver in savers)))]
         is_private = any(self._run.gather_values(self._is_private, "the end of the training"))
         if is_private:
-            files = (self._saved_as.get(path, "") for path in paths)
-            paths = [self._marks[file] for file in files if file in self._marks]
-        for path_or_mark in self._run.gather_values(paths, "the end of the training")[0]:
+            files = ((self._saved_as.get(path, ""), is_named) for path, is_named in paths)
+            paths = [(self._marks[file], is_named) for file, is_named in files if file in self._marks]
+        seconds_left = _FURTHER_FILES_SECONDS
+        for path_or_mark, is_named in self._run.gather_values(paths, "the end of the training")[0]:
             local_path = self._file_of(path_or_mark) if is_private else self._files.place(path_or_mark)
+            seconds, host = (0.0, "") if is_named else self._way_to_first(local_path)
+            if seconds > seconds_left:
+                text = "%s stays on the machine %s, as sending it to the first machine would take %.0f s"
+                _log.warning(text, os.path.basename(local_path) or "a checkpoint", host, seconds)
+                continue
+            seconds_left -= seconds
             try:
                 with at_hand(local_path, self._run, is_wanted=self._run.peers.world.is_first) as file:
                     if local_path and file != local_path:
@@ -559,6 +573,21 @@ class Checkpoints:
                             shutil.copyfile(file, temporary)
             except StaysAtSite as error:
                 rank_zero_warn(str(error))
+
+    def _way_to_first(self, file: str) -> tuple[float, str]:
+        """Return how long a file would take to the first worker if that lacks it, and a host that has it."""
+        run = self._run
+        speed = run.node.roster.line_speed() if run.node else None
+        report = (
+            stamp_of(file)[:1],
+            run.peers.mesh.members.own.endpoint.host,
+            speed.bytes_a_second if speed else math.inf,
+        )
+        sizes, hosts, rates = zip(*run.gather_values(report, "the end of the training"), strict=True)
+        if sizes[0] or not any(sizes):
+            return 0.0, ""
+        (size_bytes,), host = max(zip(sizes, hosts, strict=True))
+        return size_bytes / rates[0], host
 
 
 def _kept_paths(checkpoint: dict[str, Any]) -> Iterator[str]:

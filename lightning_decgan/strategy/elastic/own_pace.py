@@ -70,7 +70,6 @@ class OwnSteps(Steps):
             raise RunEnded("the training has ended before this worker could take part")
         last_records = self._run.gather_values(self._adapter.batch_record(), "the last step")
         self._adapter.move_to(max(map(BatchRecord._make, last_records)))
-        self._checkpoints.bring_to_first()
 
     # ---- a batch ----
 

@@ -31,7 +31,7 @@ class Vote(NamedTuple):
         is_needed: whether the mean is needed whatever it costs.
         is_brief: whether the mean would take a few seconds at most.
         lag: how many steps this worker has missed since the last mean (`Lag`).
-        averages: how many parameters it has changed since then without an optimizer, as moving averages are.
+        averages: how many weights it has changed since then without an optimizer, as moving averages are.
     """
 
     is_cheap: bool = True
@@ -96,7 +96,7 @@ class Means:
             node.take_average()
 
     def moving_average(self) -> str:
-        """Return the name of a parameter that has changed although no optimizer holds it; "" if there is none."""
+        """Return the name of a weight that has changed although no optimizer holds it; "" if there is none."""
         return next(iter(self._averages()), "")
 
     def _averages(self) -> list[str]:
@@ -107,4 +107,10 @@ class Means:
             each for layer in layers if getattr(layer, "counts_skipped_steps", False) for each in layer.parameters()
         }
         updated = self._run.node.consensus.updated().items()
-        return [name for name, tensor in updated if isinstance(tensor, Parameter) and tensor not in kept_up]
+        # An average in buffers has the shapes of trained matrices, unlike the statistics of a normalization layer.
+        shapes = {tensor.shape for tensor in self._run.node.gossiper.vector.tensors if tensor.ndim > 1}
+        return [
+            name
+            for name, each in updated
+            if (isinstance(each, Parameter) or each.shape in shapes) and each not in kept_up
+        ]

@@ -262,6 +262,8 @@ class Steps:
             self._finish_training()
         self._evaluations.apply_mean()
         if is_end:
+            if not run.settings.mode.has_rounds:
+                self._checkpoints.bring_to_first()
             run.stage = Stage.OVER
             node.drift.see_end(node.steps)
 
