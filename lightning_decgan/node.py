@@ -178,11 +178,11 @@ class Node:
             lines = [*self.sites.describe_module(module), *(f"gossips {name}" for name in vector.names)]
             lines += [f"topology: {self.topology.describe()}", *settings.describe(), *training.describe()]
             lines += [f"optimizer {type(optimizer).__name__}" for optimizer in training.optimizers()]
-            sameness.compare_workers(collectives, lines)
+            code_digests = sameness.digest_code(module) if settings.mode.is_open else {}
+            sameness.compare_workers(collectives, lines, code_digests)
         except BaseException:
             self.optimizers.close()
             raise
-        code_digests = sameness.digest_code(module) if settings.mode.is_open else {}
         self._about = {"description": lines, "code": code_digests}  # a joining worker compares itself with this
         mesh.tell(work=sameness.digest_lines(lines))
         gossiper_class = Gossiper if settings.mode.has_rounds else OwnPaceGossiper

@@ -49,12 +49,17 @@ def digest_lines(lines: Sequence[str]) -> str:
     return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:16]
 
 
-def compare_workers(collectives: Collectives, description: Sequence[str]) -> None:
-    """Raise an error that lists the differences on every worker, unless all workers have the same `description`."""
-    digests = collectives.gather_values("a comparison of settings", digest_lines(description)).values()
-    if len({*digests}) > 1:
+def compare_workers(
+    collectives: Collectives, description: Sequence[str], code: Mapping[str, str] | None = None
+) -> None:
+    """Raise an error that lists the differences on every worker, unless all have the same `description` and `code`."""
+    reports = collectives.gather_values("a comparison of settings", [digest_lines(description), code or {}])
+    if len({digest for digest, _ in reports.values()}) > 1:
         descriptions = collectives.gather_values("a comparison of settings", description)
         raise RuntimeError(explain_differences({f"worker {worker}": lines for worker, lines in descriptions.items()}))
+    for worker, (_, its_code) in reports.items():
+        if differences := explain_other_code(reports[min(reports)][1], its_code, f"worker {worker}"):
+            raise RuntimeError(differences)
 
 
 def start_from_first(
