@@ -16,6 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from lightning_decgan.ddp.watch import Watch
 from lightning_decgan.ddp.wrapper import DistributedDataParallel
+from lightning_decgan.patches import patch
 
 # The first process of a worker that imports torch sets this variable, and the processes that it starts inherit it.
 _WORKER_PID = "DECGAN_WORKER_PID"
@@ -28,7 +29,7 @@ def install() -> None:
         return
     os.environ.setdefault(_WORKER_PID, str(os.getpid()))
     for module in (torch.nn.parallel, torch.nn.parallel.distributed):
-        vars(module)["DistributedDataParallel"] = DistributedDataParallel
+        patch(module, DistributedDataParallel=DistributedDataParallel)
     _replace("init_process_group", _init_process_group)
     _replace("new_group", _new_group)
     _replace("monitored_barrier", _monitored_barrier)
@@ -45,7 +46,7 @@ def _replace(name: str, replacement: Callable[..., Any]) -> None:
 
     for module in map(sys.modules.get, _MODULES):
         if getattr(module, name, None) is original:
-            setattr(module, name, call)
+            patch(module, **{name: call})
 
 
 def _init_process_group(original: Callable[..., None], **arguments: Any) -> None:
@@ -107,4 +108,4 @@ def _forbid(owner: Any, name: str, library: str) -> None:
         )
 
     if hasattr(owner, name):
-        setattr(owner, name, wraps(getattr(owner, name))(end))
+        patch(owner, **{name: wraps(getattr(owner, name))(end)})

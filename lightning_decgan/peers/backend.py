@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial, reduce
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
@@ -23,6 +23,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import ProcessGroup, Work
 from torch.futures import Future
 
+from lightning_decgan.patches import patch
 from lightning_decgan.peers.averages import digest
 from lightning_decgan.peers.collectives import Share, as_tensor, widened
 from lightning_decgan.peers.errors import WorkerLost
@@ -68,9 +69,11 @@ def make_default_group(peers: Peers) -> None:
     # Replace the pickler behind `broadcast_object_list` and the like. It checks for each object whether unpickling is
     # safe, because another site may join at any time.
     objects = Objects(peers.collectives.may_unpickle)
-    c10d = cast(Any, dist.distributed_c10d)
-    c10d._pickler = lambda file: SimpleNamespace(dump=partial(objects.dump, file=file))
-    c10d._unpickler = lambda file: SimpleNamespace(load=partial(objects.load, file))
+    patch(
+        dist.distributed_c10d,
+        _pickler=lambda file: SimpleNamespace(dump=partial(objects.dump, file=file)),
+        _unpickler=lambda file: SimpleNamespace(load=partial(objects.load, file)),
+    )
     if dist.is_initialized():
         if dist.get_backend() != BACKEND or (_store is not None and _store.peers is peers):
             return  # destroying the default group would also destroy the user's groups

@@ -105,6 +105,8 @@ def _register(strategies: ModuleType) -> None:
 
 def _take_over(connector: ModuleType) -> None:
     """Make the connector class in this module pass a Trainer's or Fabric's arguments through `takeover.py`."""
+    from lightning_decgan.patches import patch
+
     name, package = _CONNECTORS[connector.__name__]
     cls = getattr(connector, name, None)
     if cls is None or hasattr(construct := cls.__init__, "__wrapped__"):
@@ -120,7 +122,7 @@ def _take_over(connector: ModuleType) -> None:
         import_module("lightning_decgan.strategy.startup.takeover").take_over(call.arguments, make)
         construct(*call.args, **call.kwargs)
 
-    cls.__init__ = construct_with_gossip
+    patch(cls, __init__=construct_with_gossip)
 
 
 def _stop_hydras_clock(utils: ModuleType) -> None:
@@ -131,7 +133,9 @@ def _stop_hydras_clock(utils: ModuleType) -> None:
     from datetime import datetime
     from types import SimpleNamespace
 
-    vars(utils)["datetime"] = SimpleNamespace(now=lambda: datetime.fromtimestamp(float(os.environ["DECGAN_BEGAN"])))
+    from lightning_decgan.patches import patch
+
+    patch(utils, datetime=SimpleNamespace(now=lambda: datetime.fromtimestamp(float(os.environ["DECGAN_BEGAN"]))))
 
 
 def _make_strategy(package: str, is_fabric: bool, **arguments: Any) -> Any:

@@ -159,7 +159,8 @@ class WorkerStrategy(DDPStrategy):
     @property
     @override
     def local_rank(self) -> int:
-        return self.run.questions.watch_local_rank(super().local_rank)
+        environment = self.cluster_environment  # `torch.compile` cannot trace a property of `super()`
+        return self.run.questions.watch_local_rank(0 if environment is None else environment.local_rank())
 
     @property
     @override

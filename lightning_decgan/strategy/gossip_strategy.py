@@ -49,7 +49,7 @@ from lightning_decgan.peers.backend import BACKEND
 from lightning_decgan.peers.objects import warn_of_old_torch
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import LAST, Participants
-from lightning_decgan.strategy import like_ddp, patches
+from lightning_decgan.strategy import like_ddp, patches, rerouting
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints import best_model
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
@@ -216,7 +216,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self._adapter: TrainerAdapter | None = None
         plugins = accelerator, parallel_devices, cluster_environment, checkpoint_io, precision_plugin
         super().__init__(run, workers_per_device, *plugins, process_group_backend=BACKEND, start_method=start_method)
-        patches.allow_apples_gpu()
+        rerouting.allow_apples_gpu()
 
     def __repr__(self) -> str:
         # A Trainer from the other Lightning package quotes this text when it refuses the object.
@@ -273,7 +273,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def setup_environment(self) -> None:
         trainer = self.trainer
-        patches.install(trainer)
+        rerouting.install(trainer)
         # Tensors that are created in inference mode cannot be changed in place later. That matters only on the CPU:
         # when Lightning moves a model back from a GPU, it replaces them with ordinary copies.
         if self.root_device.type == "cpu":
@@ -286,9 +286,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             best_model.restore_paths(trainer)
             self.run.reported_length = None
             if not self.settings.mode.has_rounds:
-                patches.watch_length(trainer)
+                rerouting.watch_length(trainer)
         super().setup_environment()
-        self._until_setup.enter_context(patches.no_group_for_preparing())
+        self._until_setup.enter_context(rerouting.no_group_for_preparing())
         if open_run := OpenRun.of_this_process():
             # Among a machine's workers that start together, the first prepares the data. Joining workers have not met
             # the others yet, so they take turns by a lock.
@@ -383,7 +383,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self._adapter = adapter
         self.steps = steps_class(run, node, adapter, self.logs, self.evaluations, self.checkpoints)
         node.interrupt = self.steps.check_signal
-        self.trainer.callbacks.insert(0, patches.FirstHooks())
+        self.trainer.callbacks.insert(0, rerouting.FirstHooks())
 
     @override
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
@@ -543,7 +543,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             if run.stage is Stage.OVER and not trainer.interrupted:
                 finished_fits.keep_result(run)
             trainer.callbacks = [
-                callback for callback in trainer.callbacks if not isinstance(callback, patches.FirstHooks)
+                callback for callback in trainer.callbacks if not isinstance(callback, rerouting.FirstHooks)
             ]
             self.steps = self._adapter = run.stage = None
             self.evaluations.last_state = resume.get_random_state()

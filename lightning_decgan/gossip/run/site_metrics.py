@@ -22,6 +22,7 @@ from lightning_decgan.gossip.model.border import has_gathered_states, is_single_
 from lightning_decgan.gossip.model.names import words_of
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.patches import patch
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.temporary import changed
 
@@ -159,9 +160,8 @@ def _patch_torchmetrics() -> None:
     # Each metric wraps its `compute` when it is created, and most are created before the workers connect.
     for thing in gc.get_objects():
         if type.__subclasscheck__(cls, type(thing)) and "compute" in vars(thing):
-            vars(thing)["compute"] = _with_average(thing, thing.compute)
-    cls.sync = sync
-    cls._wrap_compute = lambda metric, compute: _with_average(metric, original_wrap(metric, compute))
+            patch(thing, compute=_with_average(thing, thing.compute))
+    patch(cls, sync=sync, _wrap_compute=lambda metric, compute: _with_average(metric, original_wrap(metric, compute)))
 
 
 def _with_average(metric: Any, compute: Callable[..., Any]) -> Callable[..., Any]:

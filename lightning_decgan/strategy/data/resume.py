@@ -20,6 +20,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from lightning_decgan.lightning_api import _Stateful
+from lightning_decgan.patches import patch, patch_class
 
 
 def get_random_state() -> dict[str, Any]:
@@ -213,7 +214,7 @@ def draw_alike(loader: DataLoader, place: int | None = None) -> None:
         with drawing_from(numbers):
             type(order).reset(order)
 
-    order.reset = reset
+    patch(order, reset=reset)
 
 
 class _Iterator(Iterator[Any]):
@@ -256,5 +257,5 @@ def _intercept_iteration(loader: DataLoader, iterate: Callable[[Callable[[], Ite
             "_interceptable": True,
             "__module__": cls.__module__,
         }
-        loader.__class__ = type(cls.__name__, (cls,), members)
+        patch_class(loader, type(cls.__name__, (cls,), members))
     loader.__dict__["_iterate"] = iterate

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from torch.utils.data import DistributedSampler
 
+from lightning_decgan.patches import patch_class
 from lightning_decgan.strategy.data import deal
 from lightning_decgan.strategy.data.deal import Capacity, Share
 
@@ -64,7 +65,7 @@ def give_share(sampler: Any, share: Share | None, keeps_order: bool = False) -> 
             return object.__new__, (cls,), state
 
         members = {"__iter__": __iter__, "__reduce_ex__": __reduce_ex__, "__module__": cls.__module__}
-        sampler.__class__ = type(cls.__name__, (cls,), members)
+        patch_class(sampler, type(cls.__name__, (cls,), members))
         sampler.kept_order = None
     sampler.share = share
     # `kept_order` is an epoch and its order; `(None, [])` before the first is drawn, and None if none is to be kept.

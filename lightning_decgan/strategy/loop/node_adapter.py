@@ -17,6 +17,7 @@ from lightning_decgan.gossip.model.border import Border, token_for, without_rest
 from lightning_decgan.gossip.model.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules, set_rates
 from lightning_decgan.lightning_api import BaseFinetuning, ModelCheckpoint, Timer, move_data_to_device
+from lightning_decgan.patches import patch
 from lightning_decgan.peers.world import Participants
 from lightning_decgan.strategy import patches
 from lightning_decgan.strategy.checkpoints import crossing, site_paths
@@ -247,7 +248,7 @@ class TrainerAdapter:
         """Within the block, make `add_param_group` ignore a group whose parameters the optimizer already has."""
         optimizers = [*self.optimizers()]
         for optimizer in optimizers:
-            vars(optimizer)["add_param_group"] = partial(_add_unknown, optimizer)
+            patch(optimizer, add_param_group=partial(_add_unknown, optimizer))
         try:
             yield
         finally:

@@ -1,6 +1,6 @@
 """The part of the training loop that is the same whether or not slower workers skip batches.
 
-`patches.py` routes three methods of Lightning's loop to `Steps`. Each runs at a moment: a tuple that names a point in
+`rerouting.py` routes three methods of Lightning's loop to `Steps`. Each runs at a moment: a tuple that names a point in
 the training. Collectives of different workers are paired if they are called at the same moment.
 
     advance       a batch               moment (epoch, batch, 0)
@@ -21,7 +21,7 @@ from lightning_decgan.lightning_api import SIGTERMException
 from lightning_decgan.node import Node
 from lightning_decgan.peers.stop import Stop
 from lightning_decgan.peers.world import LAST, Participants
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import patches, rerouting
 from lightning_decgan.strategy.checkpoints.own_model import OwnModel
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.evaluation.setup import Evaluations
@@ -147,8 +147,8 @@ class Steps:
             self._world.participants = Participants.SOLO
             try:
                 see_batch_start = self._see_batch_start if is_training and self._may_end_early else None
-                with patches.seeing_batch_start(see_batch_start):
-                    original(patches.Batches(patches.fetcher(self._trainer), lambda: self._begin_batch(participants)))
+                with rerouting.seeing_batch_start(see_batch_start):
+                    original(rerouting.Batches(patches.fetcher(self._trainer), lambda: self._begin_batch(participants)))
             finally:
                 self._world.participants = participants
 

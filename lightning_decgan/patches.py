@@ -1,0 +1,84 @@
+"""Every patch that this package applies to another library, and the only functions that apply them.
+
+A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
+one of these targets changes, so that somebody reads it again. This module imports no library itself.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from typing import Any
+
+from lightning_decgan.temporary import changed
+
+_LOOPS, _CONNECTORS = "lightning.pytorch.loops", "lightning.pytorch.trainer.connectors"
+_ACCELERATOR = f"{_CONNECTORS}.accelerator_connector"
+
+PATCHES = {
+    # ---- on one Trainer, by strategy/rerouting.py ----
+    f"{_LOOPS}:_TrainingEpochLoop.advance": "skips batches, and avoids a broadcast in each",
+    f"{_LOOPS}:_TrainingEpochLoop.on_advance_end": "chooses the model and the data to validate",
+    f"{_LOOPS}:_FitLoop.on_advance_end": "pairs the collectives at the end of an epoch",
+    f"{_LOOPS}:_FitLoop.max_batches": "notices that the program reads the length of an epoch",
+    "lightning.pytorch:Trainer.save_checkpoint": "makes all workers meet before the model is read",
+    f"{_CONNECTORS}.checkpoint_connector:_CheckpointConnector.resume_start": "fetches a file from another machine",
+    "lightning.pytorch.plugins:Precision.clip_gradients": "scales the limit to one worker's larger gradients",
+    f"{_CONNECTORS}.logger_connector.result:_ResultCollection.log": "avoids a collective for each value",
+    f"{_CONNECTORS}.data_connector:_DataLoaderSource.dataloader": "builds all workers' loaders from one random state",
+    "lightning.pytorch.callbacks:ModelCheckpoint.on_train_batch_end": "avoids comparing clocks in each batch",
+    "lightning.pytorch.callbacks:Timer.on_train_batch_end": "avoids comparing clocks in each batch",
+    # ---- on Lightning and torch, by strategy/rerouting.py ----
+    "lightning.pytorch.trainer.call:_call_lightning_module_hook": "sees whether on_train_batch_start ends the epoch",
+    f"{_ACCELERATOR}:_AcceleratorConnector._check_config_and_set_final_flags": "accepts the strategy on Apple's GPU",
+    f"{_ACCELERATOR}:ParallelStrategy": "is hidden during that check",
+    "torch.distributed:is_initialized": "keeps Lightning from making a gloo group around prepare_data",
+    # ---- on the user's objects, by strategy/data/ and strategy/loop/node_adapter.py ----
+    "torch.utils.data:DataLoader.__iter__": "resumes within an epoch",
+    "torch.utils.data:DataLoader.__len__": "notices that the program reads the length of an epoch",
+    "torch.utils.data:DistributedSampler.__iter__": "yields a share that fits the worker's pace",
+    "lightning.fabric.utilities.distributed:_DatasetSamplerWrapper.reset": "draws the same order on all workers",
+    "torch.optim:Optimizer.add_param_group": "lets a joining worker run the hooks that it has missed",
+    # ---- by peers/backend.py and gossip/run/site_metrics.py ----
+    "torch.distributed.distributed_c10d:_pickler": "sends no pickle to another site",
+    "torch.distributed.distributed_c10d:_unpickler": "unpickles nothing from strangers",
+    "torchmetrics:Metric.sync": "gathers states only within a site",
+    "torchmetrics:Metric._wrap_compute": "averages the sites' values",
+    "torchmetrics:Metric.compute": "does the same for the metrics that exist already",
+    # ---- only under `decgan run`, by strategy/autoload.py and ddp/hooks.py ----
+    f"{_ACCELERATOR}:_AcceleratorConnector.__init__": "puts gossip in the place of DDP",
+    "lightning.fabric.connector:_Connector.__init__": "puts gossip in the place of DDP",
+    "hydra.core.utils:datetime": "gives all workers the same output folder",
+    "torch.nn.parallel:DistributedDataParallel": "gossips instead of averaging gradients",
+    "torch.distributed:init_process_group": "connects to the run",
+    "torch.distributed:new_group": "uses the run's connections",
+    "torch.distributed:monitored_barrier": "works without gloo",
+    "torch.distributed.fsdp:fully_shard": "says that each worker needs the whole model",
+    "torch.distributed.fsdp:FullyShardedDataParallel.__init__": "says that each worker needs the whole model",
+    "deepspeed:initialize": "says that each worker needs the whole model",
+}
+"""What each patch is for, by the module and the name of its target."""
+
+_NAMES = {target.replace(":", ".").rpartition(".")[2] for target in PATCHES}
+
+
+def patch(owner: Any, /, **replacements: Any) -> None:
+    """Replace attributes of a module, a class or one object for good."""
+    for name, replacement in _listed(replacements).items():
+        setattr(owner, name, replacement)
+
+
+def patched(owner: Any, /, **replacements: Any) -> AbstractContextManager[None]:
+    """Replace attributes of a module within a block."""
+    return changed(owner, **_listed(replacements))
+
+
+def patch_class(instance: Any, subclass: type) -> None:
+    """Give one object a subclass of its class, because Python looks for properties and special methods only there."""
+    methods = {name: member for name, member in vars(subclass).items() if hasattr(member, "__get__")}
+    _listed({name: method for name, method in methods.items() if name != "__reduce_ex__"})
+    instance.__class__ = subclass
+
+
+def _listed(replacements: dict[str, Any]) -> dict[str, Any]:
+    assert _NAMES.issuperset(replacements), f"PATCHES lacks one of {[*replacements]}"
+    return replacements

@@ -1,0 +1,232 @@
+"""Routes methods of Lightning to the strategy. `lightning_decgan/patches.py` lists them, and says what each is for.
+
+Each replacement passes Lightning's original method to the strategy, which decides whether and how to run it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import torch
+
+from lightning_decgan.gossip.model import sameness
+from lightning_decgan.lightning_api import (
+    PACKAGE,
+    Callback,
+    LightningModule,
+    MPSAccelerator,
+    _FitLoop,
+)
+from lightning_decgan.patches import patch, patch_class, patched
+from lightning_decgan.strategy.patches import REST_KEY, stop_and_save_callbacks, validation_loop
+
+
+def install(trainer: Any) -> None:
+    """Replace Lightning's methods on this Trainer's objects. It is safe to call this more than once."""
+    fit_loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
+    _replace(epoch_loop, "advance", trainer, "steps.advance")
+    _replace(epoch_loop, "on_advance_end", trainer, "steps.after_batch")
+    _replace(fit_loop, "on_advance_end", trainer, "steps.end_epoch")
+    _replace(trainer, "save_checkpoint", trainer, "checkpoints.save")
+    _replace(trainer._checkpoint_connector, "resume_start", trainer, "checkpoints.resume")
+    _replace(trainer.precision_plugin, "clip_gradients", trainer, "steps.clip_gradients")
+    for loop in (epoch_loop, epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
+        _replace(loop._results, "log", trainer, "logs.log")
+    for loop in (fit_loop, epoch_loop.val_loop):
+        _replace(loop._data_source, "dataloader", trainer, "run.make_loaders")
+    for callback in stop_and_save_callbacks(trainer):
+        _replace(callback, "on_train_batch_end", None, "steps.run_batch_end_hook")
+
+
+def watch_length(trainer: Any) -> None:
+    """Notify the strategy whenever code reads the length of an epoch, as `estimated_stepping_batches` does."""
+    if type(trainer.fit_loop) is _FitLoop:
+        patch_class(trainer.fit_loop, _WatchedFitLoop)
+
+
+class _WatchedFitLoop(_FitLoop):
+    """Lightning's fit loop, changed to report every read of `max_batches`."""
+
+    @property
+    def max_batches(self) -> float:
+        self.trainer.strategy.run.questions.note_length()  # type: ignore[attr-defined]
+        return vars(self)["max_batches"]
+
+    @max_batches.setter
+    def max_batches(self, batches: float) -> None:
+        vars(self)["max_batches"] = batches
+
+
+@contextmanager
+def seeing_batch_start(see: Callable[[Any], None] | None) -> Iterator[None]:
+    """Within the block, call `see` with the result of the module's `on_train_batch_start` before Lightning uses it."""
+    call: Any = sys.modules[f"{PACKAGE}.trainer.call"]
+    original = call._call_lightning_module_hook
+
+    def call_and_see(trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
+        response = original(trainer, name, *args, **kwargs)
+        if see is not None and name == "on_train_batch_start":
+            see(response)
+        return response
+
+    replacement = {"_call_lightning_module_hook": call_and_see} if see else {}
+    with patched(call, **replacement):
+        yield
+
+
+def _replace(owner: Any, name: str, trainer: Any, handler: str) -> None:
+    """Route the method `name` of one object to a part of the strategy.
+
+    Args:
+        owner: the object whose method is replaced.
+        name: the name of the method.
+        trainer: the Trainer whose strategy handles the call; None for a callback's hook, which is passed its Trainer.
+        handler: `"part.method"`, where `part` is an attribute of the strategy.
+    """
+    if not hasattr(owner, name):
+        raise RuntimeError(
+            f"this version of Lightning has no {type(owner).__name__}.{name}; install one that lightning_decgan"
+            " supports (see its pyproject.toml)"
+        )
+    # The user may have wrapped the method on this object, before this patch or after that of an earlier run.
+    installed = vars(owner).setdefault("_gossip_patches", {})
+    if (earlier := installed.get(name)) is not None:
+        if vars(owner).get(name) is earlier:
+            return
+        earlier.handler = ""
+    kind = _UncompiledPatch if name == "log" else _Patch
+    installed[name] = kind(owner, name, trainer, handler, vars(owner).get(name))
+    patch(owner, **{name: installed[name]})
+
+
+@dataclass(eq=False, repr=False)
+class _Patch:
+    """Calls a handler with the original method, or that method alone if the strategy lacks the handler just now.
+
+    The attributes are those of `_replace`. `wrapper` is what the user has put in place of the class's method.
+    """
+
+    owner: Any
+    name: str
+    trainer: Any
+    handler: str
+    wrapper: Callable[..., Any] | None
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        original = self.wrapper or getattr(type(self.owner), self.name).__get__(self.owner)
+        part, _, method = self.handler.partition(".")
+        # A callback gets its Trainer as an argument, because it may have moved to another Trainer since it was patched.
+        trainer = self.trainer or kwargs.get("trainer") or args[0]
+        if (target := getattr(trainer.strategy, part, None)) is None:
+            return original(*args, **kwargs)
+        callback = [] if self.trainer else [self.owner]
+        return getattr(target, method)(*callback, original, *args, **kwargs)
+
+
+class _UncompiledPatch(_Patch):
+    """A patch that `torch.compile` does not trace, just as it does not trace Lightning's own `log`."""
+
+    __call__ = torch.compiler.disable(_Patch.__call__)
+
+
+@cache
+def allow_apples_gpu() -> None:
+    """Let Trainers accept a strategy object of this package on Apple's GPU (MPS), as they accept its name.
+
+    Lightning refuses every parallel strategy object there.
+    """
+    if not MPSAccelerator.is_available():
+        return
+    module: Any = sys.modules[f"{PACKAGE}.trainer.connectors.accelerator_connector"]
+    original = module._AcceleratorConnector._check_config_and_set_final_flags
+
+    def check(connector: Any, strategy: Any, **flags: Any) -> None:
+        is_gossip = getattr(strategy, "strategy_name", "") == "decentralized_gossip"
+        # Lightning checks `isinstance(strategy, ParallelStrategy)`, and nothing is an instance of an empty tuple.
+        replacement = {"ParallelStrategy": ()} if is_gossip else {}
+        with patched(module, **replacement):
+            original(connector, strategy, **flags)
+
+    patch(module._AcceleratorConnector, _check_config_and_set_final_flags=check)
+
+
+class Batches:
+    """A proxy for Lightning's data fetcher during one batch, which gets the batch from `fetch`."""
+
+    def __init__(self, fetcher: Any, fetch: Callable[[], tuple[Any, bool]]) -> None:
+        self._fetcher, self._fetch = fetcher, fetch
+        self._is_last = False
+
+    def __next__(self) -> Any:
+        fetched, self._is_last = self._fetch()
+        return fetched
+
+    @property
+    def done(self) -> bool:
+        """Whether this was the epoch's last batch."""
+        # With `training_step(dataloader_iter)` the user's code takes the batches, as many as it likes.
+        return self._fetcher.done if hasattr(self._fetcher, "iterator_wrapper") else self._is_last
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._fetcher)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._fetcher, name)
+
+
+class FirstHooks(Callback):
+    """A callback that runs before all of the user's callbacks, and so also before the module's hooks."""
+
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+        """Report the batch as trained, before a ModelCheckpoint makes all workers meet."""
+        trainer.strategy.steps.has_trained()
+
+    def on_validation_start(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Reseed the random numbers, or hooks would make the same random choices in every validation.
+
+        This must happen before the user's hooks, which may set a seed themselves.
+        """
+        sameness.draw_own_random_numbers(trainer.global_rank, trainer.fit_loop.total_batch_idx + 1)
+
+    def on_validation_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
+        """Record the count of collectives at the first batch, to see later whether validation steps call any.
+
+        If they do, all workers must validate the same number of batches, whatever their speeds.
+        """
+        trainer.strategy.evaluations.see_batch(is_first=validation_loop(trainer).batch_progress.current.ready == 1)
+
+    def on_validation_batch_end(self, trainer: Any, *_: Any, **__: Any) -> None:
+        """Finish up after the last batch, as Lightning computes logged metrics before the end-of-validation hooks."""
+        if validation_loop(trainer).batch_progress.is_last_batch:
+            trainer.strategy.evaluations.see_last_batch()
+            trainer.strategy.logs.end_epoch()
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Save which samples of the epoch are still to be trained on.
+
+        If faster workers were given more samples than slower ones, the batch count does not show which are left.
+        """
+        if (rest := trainer.strategy.steps.rest_of_epoch()) is not None:
+            checkpoint[REST_KEY] = rest
+
+    def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Give the model the average of all workers, because users save their model in this hook."""
+        trainer.strategy.steps.before_last_hooks()
+
+    def on_exception(self, trainer: Any, pl_module: LightningModule, exception: BaseException) -> None:
+        """Save this machine's model if it is leaving the run."""
+        trainer.strategy.steps.own_model.save_on_leaving(exception)
+
+
+def no_group_for_preparing() -> AbstractContextManager[None]:
+    """Hide the process group within the block.
+
+    Lightning would otherwise create a gloo group around `prepare_data`, and that group needs connections of its own.
+    """
+    return patched(torch.distributed, is_initialized=lambda: False)
