@@ -142,6 +142,29 @@ def test_a_callback_goes_on_to_another_fit_with_the_paths_that_all_workers_know(
     assert on_two_machines(lab, script) == [pytest.approx(20, abs=0.5)] * 2
 
 
+@pytest.mark.slow
+@simulated
+def test_all_machines_open_the_best_checkpoint_of_a_faster_worker_on_a_slow_line(lab):
+    class Noisy(Counter):
+        def training_step(self, batch, number):
+            time.sleep(0.6 * (self.trainer.strategy.worker == 0))
+            return super().training_step(batch, number) * torch.rand(())
+
+    def script(home):
+        saver = ModelCheckpoint(monitor="loss")
+        trainer = make_trainer(
+            "auto", 1, max_epochs=3, default_root_dir=home, callbacks=[saver], enable_checkpointing=True
+        )
+        trainer.fit(Noisy(200_000), DataLoader(torch.arange(96.0), 2))
+        assert Path(saver.best_model_path).is_relative_to(home)
+        return Path(saver.best_model_path).read_bytes()
+
+    lab.network.add = partial(lab.network.add, mbit=0.5)
+    for _ in range(3):
+        start(lab, script, '{"min_workers": 3}')
+    assert len({*finish(lab)}) == 1
+
+
 def folds(home, numbers=(0, 1), size=1):
     found = []
     for fold in numbers:
@@ -173,6 +196,7 @@ def test_a_machine_that_joins_the_second_fit_gets_the_result_of_the_first_but_no
     assert second == [first[0] | {"has trained": False}, first[1]]
     assert late.said("what hooks have computed, samples")
     assert len(late.said("has joined 1 other")) == 1
+    assert not late.said("data of its own")
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from lightning_decgan.peers import results
 from lightning_decgan.peers.mesh import Mesh
 from lightning_decgan.peers.open_run import OpenRun, refuse, report_refusal
 from lightning_decgan.peers.transfer import is_over
+from lightning_decgan.peers.world import Participants
 from lightning_decgan.strategy import patches
 from lightning_decgan.strategy.checkpoints.best_model import PATHS, redirect, savers_of
 from lightning_decgan.strategy.fit_state import Run
@@ -44,11 +45,13 @@ class _QuietBorder(Border):
 def keep_result(run: Run) -> None:
     """Keep the result of the `fit` that has just ended, once on each machine."""
     open_run, trainer, mesh = OpenRun.of_this_process(), run.trainer, run.peers.mesh
-    if open_run is None or not open_run.is_first_of_command(run.peers):
+    if open_run is None or run.is_outside or not open_run.is_first_of_command(run.peers):
         return
     try:
         border = _QuietBorder(run.border.declarations, lambda: True, set())
-        weights, savers = border.select(run.module.state_dict()), savers_of(trainer)
+        with run.peers.world.among(Participants.SOLO):  # the user's `state_dict` may have collectives
+            weights = border.select(run.module.state_dict())
+        savers = savers_of(trainer)
         monitors = [saver.monitor for saver in savers]
         _, logged = patches.last_logged(trainer)
         result = {
@@ -62,12 +65,17 @@ def keep_result(run: Run) -> None:
                 if is_single_number(value) and border.allows("" if name in monitors else name, value)
             },
         }
-        tensors = {leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)}
-        if sum(tensor.numel() * tensor.element_size() for tensor in tensors) <= open_run.results.free_bytes:
-            with replaced(open_run.results.file(mesh.session), flush=False) as file:
-                torch.save(result, file)
+        _keep(result, open_run, mesh.session)
     except Exception as error:  # the script has not asked for this, and must go on without it
         _log.warning("this machine cannot keep the model for machines that join a later fit: %r", error)
+
+
+def _keep(result: dict[str, Any], open_run: OpenRun, session: int) -> None:
+    """Write a result, if it fits into the space that is left for results."""
+    tensors = {leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)}
+    if sum(tensor.numel() * tensor.element_size() for tensor in tensors) <= open_run.results.free_bytes:
+        with replaced(open_run.results.file(session), flush=False) as file:
+            torch.save(result, file)
 
 
 def _describe_saver(saver: ModelCheckpoint, final: Mapping[str, Any], border: Border) -> dict[str, Any]:
@@ -106,7 +114,10 @@ def take_result(run: Run) -> bool:
     has_later_data = digests and digests != result["digests"] and any(digests == [*data.digests] for data in later)
     if result["work"] != mesh.members.own.status["work"] or has_later_data:
         _refuse(mesh, "it had another model, other settings or other data. All scripts must make the same calls of fit")
+    with suppress(OSError, RuntimeError):  # the disk may be full
+        _keep(result, open_run, mesh.session)  # for later machines, and before this one's own buffers complete it
     _load(result, run, os.path.join(open_run.journal.folder, f"fit-{mesh.session}-of-worker-{mesh.worker}"))
+    mesh.tell(data=[*Data(setting=run.settings.data)])  # beside a later fit's data, this one's looks like another site
     open_run.restart.note_begin()  # after a death, a checkpoint of the next fit must not be taken for this one's
     return True
 
