@@ -74,7 +74,7 @@ def short_steps_part(step_seconds: float = 0.015, millions: int = 11) -> float:
         stack.enter_context(changed(auto, _CPU_BLOCKS=auto._DEVICE_BLOCKS))
         for module, name in (auto, "move"), (auto, "copy_"), (fragments, "move"):
             stack.enter_context(changed(module, **{name: partial(counted, getattr(module, name))}))
-        for number in range(30):
+        for number in range(100):
             part, message = codec.size.blocks / codec.blocks.count, torch.empty(codec.message_bytes, dtype=torch.uint8)
             snapshot.take([codec.span])
             snapshot.norm()

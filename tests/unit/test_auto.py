@@ -8,6 +8,7 @@ import math
 import threading
 import time
 from collections import defaultdict, deque
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -205,6 +206,24 @@ def test_an_exchange_of_a_large_model_keeps_to_its_time() -> None:
     assert codec._request.blocks == 8000
     codec._agree(codec._request, codec._request._replace(room_bytes=3e6))
     assert codec.size == (8000, 4), "eight bits would fit"
+
+
+@pytest.mark.parametrize(
+    ("training_load", "busy_seconds", "blocks"),
+    [(1.0, 0.01, 8000), (0.1, 0.01, 40_000), (0.1, 0.1, 8000)],
+    ids=["training needs the core", "the core is idle", "other processes need it"],
+)
+def test_an_exchange_takes_more_time_only_on_an_idle_core(monkeypatch, training_load, busy_seconds, blocks) -> None:
+    monkeypatch.undo()
+    vector = FlatVector([("x", torch.zeros(1).expand(10**8))])
+    codec, its = Auto().codec(vector, (0, 1), 0, 0), budget.Budget(EventLog(0), rounds=1)
+    its.step_seconds, its._costs = 0.3, deque([budget._Cost(0.01, busy_seconds, 4000, 1)])
+    clocks = {"perf_counter": itertools.count().__next__, "thread_time": itertools.count(0, training_load).__next__}
+    monkeypatch.setattr(budget, "time", SimpleNamespace(**clocks))
+    its.spend(0.0)
+    its.spend(0.0)
+    its.follow(codec, 1, Speed(math.inf, 0.0), step=1)
+    assert codec._request.blocks == pytest.approx(blocks, abs=1)
 
 
 class Touched(TorchDispatchMode):

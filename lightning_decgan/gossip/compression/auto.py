@@ -15,7 +15,7 @@ from lightning_decgan.checks import check_number
 from lightning_decgan.gossip.compression.base import Codec, check_state
 from lightning_decgan.gossip.compression.levels import quantize, unpack
 from lightning_decgan.gossip.compression.line import Line, Size, choose, choose_streamed
-from lightning_decgan.gossip.model.device import CPU, copy_, move
+from lightning_decgan.gossip.model.device import CPU, copy_, empty_rows, move, upload
 from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Fragments, Span
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
@@ -25,7 +25,8 @@ _FIRST_BYTES = 8_500  # the size of the first messages: just enough to measure t
 _TINY_BLOCKS = 16  # a model this small is hardly larger than that, and is sent exactly until the link is measured
 _FEW_BLOCKS = 1024  # this many blocks are always allowed, as they take little time to process
 # Blocks per chunk: to fit the CPU's cache, or to need few kernels and little memory on a device.
-_CPU_BLOCKS, _DEVICE_BLOCKS = 1024, 1 << 14
+_CPU_BLOCKS, _DEVICE_BLOCKS = 2048, 1 << 14
+_CHECKSUM_STEPS = 4  # a checksum takes as many bytes as this many quantization steps
 _GOLDEN = 0.618  # multiples of the golden ratio, modulo 1, spread evenly
 _TRUST = 2.0  # a block's difference counts in full once its mean square reaches half the squared quantization step
 
@@ -50,9 +51,9 @@ class Auto:
     for as many as fit into 256 MB if that is more; its other links carry smaller fragments, exactly.
 
     Every message says how many bytes and blocks its sender requests, and the next message follows the smaller request.
-    The number of blocks is limited so that processing them takes about 20 ms of one core, however large the model is;
-    on a GPU, so that it takes a third of a step and half a model of memory. As all this depends on the network, the
-    same seed may give a different result.
+    The number of blocks is limited so that processing them takes about 20 ms of one core, however large the model is,
+    or a third of a step if training leaves the core idle. On a GPU it may take a third of a step and half a model of
+    memory. As all this depends on the network, the same seed may give a different result.
 
     Args:
         max_mbit: the average bandwidth, in Mbit/s, that this worker's gossip may use to send and to receive. It may
@@ -128,6 +129,7 @@ class AutoCodec(Codec):
 
     def __init__(self, vector: FlatVector, edge: tuple[int, int], most_bytes_a_second: float = math.inf) -> None:
         self.blocks, self._most_bytes_a_second = Blocks(vector), most_bytes_a_second
+        self._host_memory = vector.host_memory
         # A worker's links start at different blocks, so that they carry any one block at different times.
         self._start = int((edge[1] - edge[0]) * _GOLDEN % 1 * self.blocks.count)
         first_bytes = _FIRST_BYTES if self.blocks.count > _TINY_BLOCKS else math.inf
@@ -245,25 +247,27 @@ class AutoCodec(Codec):
     def _round(self, span: Span, size: Size, values: Tensor, body: Tensor) -> int:
         """Write the quantized `values - public point` to `body`; returns the checksum of that part of the point."""
         if self._public is None and self.may_keep_point:
-            self._public = torch.zeros(
-                self.blocks.count, BLOCK, dtype=torch.bfloat16, device=CPU, pin_memory=values.is_cuda
-            )
+            memory = self._host_memory.zeros(self.blocks.count * BLOCK * torch.bfloat16.itemsize)
+            self._public = memory.view(torch.bfloat16).view(self.blocks.count, BLOCK)
             if self.origin is not None:
                 self.origin.write(self.blocks, self._public)
         steps, levels = _split(body, size)
-        checksum = torch.zeros((), dtype=torch.int64, device=values.device)
+        # Each read from a device is a wait. So the checksum and all steps are collected there, and read together.
+        summary = torch.zeros(_CHECKSUM_STEPS + size.blocks, dtype=torch.bfloat16, device=values.device)
+        checksum, found_steps = summary[:_CHECKSUM_STEPS].view(torch.int64), summary[_CHECKSUM_STEPS:]
         for rows, point_rows in self._chunks(span, values.device):
             if point_rows is None:
                 public = torch.zeros_like(values[rows], dtype=torch.bfloat16)
             else:
-                public = move(point_rows, values.device)
+                public = upload(point_rows, values.device)
             checksum += public.view(torch.int64).sum()  # the sum overflows in the same way on every device
             errors = public.to(values.dtype)
             torch.sub(values[rows], errors, out=errors)
-            chunk_steps, chunk_levels = quantize(errors, size.bits)
-            copy_(steps[rows], chunk_steps)
+            found_steps[rows], chunk_levels = quantize(errors, size.bits)
             copy_(levels[rows], chunk_levels)
-        return int(move(checksum, CPU))
+        summary = move(summary, CPU)
+        steps.copy_(summary[_CHECKSUM_STEPS:])
+        return int(summary[:_CHECKSUM_STEPS].view(torch.int64))
 
     def decode(
         self, number: int, sent: Tensor, received: Tensor, difference: FlatBuffer | Fragments, weight: float = 1.0
@@ -287,7 +291,7 @@ class AutoCodec(Codec):
             values = torch.empty(0, BLOCK, dtype=self.blocks.dtype, device=device)
             norm = 0.0
         else:
-            values = torch.empty(span.blocks, BLOCK, dtype=self.blocks.dtype, device=device)
+            values = empty_rows(span.blocks, BLOCK, self.blocks.dtype, device)
             subtract = self._subtract_exact if self.size.is_exact else self._subtract_rounded
             norm = subtract(sent[_HEADER.size :], received[_HEADER.size :], weight, values)
             self._first = (span.first + span.blocks) % self.blocks.count
@@ -319,14 +323,14 @@ class AutoCodec(Codec):
         norms = torch.empty(self.size.blocks, 1, dtype=dtype, device=device)
         own_steps, own_levels = _split(sent, self.size)
         their_steps, their_levels = _split(received, self.size)
-        own_steps = move(own_steps, device).to(torch.float32)[:, None]
-        their_steps = move(their_steps, device).to(torch.float32)[:, None]
+        own_steps = upload(own_steps, device).to(torch.float32)[:, None]
+        their_steps = upload(their_steps, device).to(torch.float32)[:, None]
         # A block's difference counts in full from this squared norm on.
         thresholds = own_steps.to(dtype) * their_steps.to(dtype) * (BLOCK / _TRUST)
         for rows, point_rows in self._chunks(self.span, device):
             # Levels times steps are exact, so the two ends get opposite differences and the same point.
-            mine = unpack(move(own_levels[rows], device), bits)
-            theirs = unpack(move(their_levels[rows], device), bits).mul_(their_steps[rows])
+            mine = unpack(upload(own_levels[rows], device), bits)
+            theirs = unpack(upload(their_levels[rows], device), bits).mul_(their_steps[rows])
             torch.addcmul(theirs, mine, own_steps[rows], value=-1, out=values[rows])
             norm = torch.linalg.vector_norm(values[rows], dim=1, keepdim=True)
             trust = (norm * norm).div_(thresholds[rows]).nan_to_num_(1.0).clamp_(max=1.0)
@@ -335,8 +339,9 @@ class AutoCodec(Codec):
             if point_rows is not None:
                 # z += (q_own + q_neighbor) / 2, in place: `theirs` takes the sum, and `mine` the new point.
                 theirs.addcmul_(mine, own_steps[rows])
-                copy_(point_rows, mine.copy_(move(point_rows, device)).add_(theirs, alpha=0.5))
-        return float(move(torch.linalg.vector_norm(norms), CPU))
+                mine.copy_(upload(point_rows, device)).add_(theirs, alpha=0.5)
+                point_rows.copy_(mine if mine.is_cpu else mine.to(torch.bfloat16), non_blocking=True)
+        return float(move(torch.linalg.vector_norm(norms), CPU))  # this also waits for the copies to the point
 
     def _chunks(self, span: Span, device: torch.device = CPU) -> Iterator[tuple[slice, Tensor | None]]:
         """Yield a fragment's rows in chunks that suit the device, each with its part of the public point or None."""
@@ -354,6 +359,10 @@ class AutoCodec(Codec):
         for _, point_rows in self._chunks(self._last_span):
             if point_rows is not None:
                 point_rows.zero_()
+
+    def free_point(self) -> None:
+        """Free the memory of the public point."""
+        self._public = None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state without the public point, which takes half a model; a resumed link starts a new point."""

@@ -1,4 +1,4 @@
-"""Quantizes blocks of numbers to 1, 2, 4 or 8 bits, with plain torch operations that run on any device.
+"""Quantizes blocks of numbers to 1, 2, 4 or 8 bits, on any device. On the CPU, NumPy packs bits faster than torch.
 
 Each block has one step size, and each of its numbers is rounded to the nearest of 2^bits levels that lie one step apart
 around zero. With one bit the level is the number's sign.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from functools import cache
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.functional import embedding
@@ -20,6 +21,7 @@ BITS = (1, 2, 4, 8)
 # The step size as a multiple of the block's root mean square. It minimizes the squared error for normally distributed
 # numbers (Max, "Quantizing for minimum distortion", 1960). With more bits the levels span the block's largest number.
 _STEPS = {1: 1.6, 2: 1.0}
+_GATHER_PAIRS = np.uint32(0x01041040)  # a product with it has the lowest two bits of four bytes in its highest byte
 _SMALLEST_STEP = 1e-30  # so that 1 / step is finite for a block of zeros
 
 
@@ -35,8 +37,13 @@ def quantize(errors: Tensor, bits: int) -> tuple[Tensor, Tensor]:
         steps = torch.linalg.vector_norm(errors, dim=1).mul_(_STEPS[bits] / BLOCK**0.5).to(torch.bfloat16)
     else:
         steps = errors.abs().amax(1).div_(2 ** (bits - 1)).to(torch.bfloat16)
+    if bits == 1 and errors.is_cpu:
+        return steps, torch.from_numpy(np.packbits(errors.numpy() >= 0, bitorder="little")).view(-1, BLOCK // 8)
     errors.mul_(steps.to(errors.dtype).clamp_(min=_SMALLEST_STEP).reciprocal_()[:, None])
     levels = errors.add_(2 ** (bits - 1)).clamp_(0, 2**bits - 1).to(torch.int16).to(torch.uint8)
+    if bits == 2 and errors.is_cpu:
+        fours = levels.numpy().view(np.uint32)
+        return steps, torch.from_numpy((fours * _GATHER_PAIRS >> 24).astype(np.uint8))
     while bits < 8:  # pack two adjacent levels into one value of twice the bits
         pairs = levels.view(torch.int16)
         levels = (pairs >> (8 - bits)).bitwise_or_(pairs).to(torch.uint8)
@@ -51,6 +58,8 @@ def unpack(levels: Tensor, bits: int) -> Tensor:
         if bits != 8:  # give each half of a byte a byte of its own
             unpacked = (unpacked << 4).bitwise_or_(unpacked).bitwise_and_(0x0F0F).view(torch.uint8)
         return unpacked.to(torch.int16).to(torch.float32).sub_((2**bits - 1) / 2)
+    if levels.is_cpu:
+        return torch.from_numpy(_table(bits, CPU).numpy().take(levels.numpy(), axis=0, mode="clip")).view(-1, BLOCK)
     return embedding(levels.to(torch.int32), _table(bits, levels.device)).view(-1, BLOCK)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
+import time
 from collections import Counter, deque
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -63,12 +64,17 @@ class Budget:
         self.has_rounds, self.may_send_ahead = True, False
         self._costs = deque[_Cost](maxlen=_EXCHANGES)
         self._spent_seconds, self._blocks, self._links = 0.0, 0, 0  # summed since the last entry in `_costs`
+        self._clocks = deque[tuple[float, float]](maxlen=2 * _EXCHANGES)  # wall time and the training thread's CPU time
+        self._is_core_idle = False  # whether the training thread mostly waits, as it does for Apple's GPU
         self._logged_sizes: list[int] = []  # the last two message sizes that were logged, in bytes
         # Per neighbour, the exchanges since the bandwidth was measured; message sizes adapt with a delay.
         self._exchanges_since_measured = Counter[int]()
 
     def spend(self, core_seconds: float) -> None:
-        """Add CPU time that the training thread has spent on an exchange."""
+        """Add CPU time that the training thread has spent on an exchange. Call this on that thread."""
+        self._clocks.append((time.perf_counter(), time.thread_time()))
+        (began, core_began), (now, core_now) = self._clocks[0], self._clocks[-1]
+        self._is_core_idle = core_now - core_began < (now - began) / 2
         self._spent_seconds += core_seconds
 
     def count_post(self, codec: AutoCodec | None, is_ahead: bool = False) -> None:
@@ -101,6 +107,9 @@ class Budget:
         period_seconds = self.every * self.step_seconds
         if self._device_bytes is None:
             most_blocks = core_seconds(period_seconds) / spent_seconds * blocks / links if spent_seconds else math.inf
+            if self._is_core_idle and spent_seconds:  # wall time counts too, as other processes may want that core
+                in_idle_time = _MOST_PART * period_seconds / max(spent_seconds, busy_seconds) * blocks / links
+                most_blocks = max(most_blocks, in_idle_time)
         else:  # a device only has to finish in time, and its memory must suffice for an open swap on every link
             # The slowest recent exchange counts, because a single late one makes the device stand still.
             block_seconds = max(cost.busy_seconds / cost.blocks for cost in costs)

@@ -267,6 +267,7 @@ class Gossiper:
         with suppress(PeerError, TimeoutError):
             self.wait()
         self._thread.shutdown()
+        self.exchange.close()
 
 
 def _let_training_go_first() -> None:

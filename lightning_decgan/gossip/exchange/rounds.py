@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 Tamper = Callable[[Any], None]
 """A function that corrupts the `sections` of an outgoing snapshot, for fault injection."""
 
+_NO_BUFFER = FlatVector([]).new_buffer()
 _MOST_IDLE_ROUNDS = 1000  # a link that has not been used for more rounds is dropped
 _MOST_NON_FINITE_ROUNDS = 3  # a worker leaves the run after this many consecutive rounds with non-finite parameters
 
@@ -162,6 +163,15 @@ class Exchange:
         """Forget all links and restart the outer step, because this worker was alone or got other parameters."""
         self._links = {}
         self._restarts_outer = True
+
+    def close(self) -> None:
+        """Free the buffers that only another exchange would need. What a checkpoint holds stays."""
+        self.snapshot = _NO_BUFFER
+        for name in ("_scratch", "_mixed"):
+            vars(self).pop(name, None)
+        for link in self._links.values():
+            if link.auto:
+                link.auto.free_point()
 
     def begin_outer_step(self) -> None:
         """Start the outer step from the current parameters, which a hook may have set since this object was created."""

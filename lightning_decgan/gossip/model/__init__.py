@@ -2,7 +2,7 @@
 
 layout.py, codebooks.py            which tensors gossip
 vector.py, buffer.py               those tensors as one flat vector; fragments.py holds parts of it
-device.py, staging.py, memory.py   timing, copies and memory on a GPU
+device.py, staging.py, memory.py   timing, copies and memory on a GPU; pinned.py has its buffers in main memory
 optimizers.py, lr_scale.py         the optimizers that step, and the factor on their learning rates
 behaviour.py, stand_in.py          what an optimizer does, found out on a tiny parameter
 weight_copies.py, unsharded.py     optimizers that keep copies of the weights, or that shard their step

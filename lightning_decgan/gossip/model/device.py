@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -73,6 +74,20 @@ def move(tensor: Tensor, device: torch.device) -> Tensor:
     if tensor.device != device:
         DeviceEvent(device if tensor.is_cpu else tensor.device).wait()
     return tensor.to(device)
+
+
+def upload(tensor: Tensor, device: torch.device) -> Tensor:
+    """Queue a copy from main memory to a device, without waiting. `tensor` must not change until it is done."""
+    if device.type == "cuda":  # CUDA may wait for the stream before it copies from memory that is not pinned
+        tensor = tensor.pin_memory()
+    return tensor.to(device, non_blocking=True)
+
+
+def empty_rows(rows: int, width: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return an uninitialized matrix. Unlike torch, NumPy asks for huge pages, which cost far less to touch."""
+    if device != CPU or not rows:
+        return torch.empty(rows, width, dtype=dtype, device=device)
+    return torch.from_numpy(np.empty((rows, width * dtype.itemsize), np.uint8)).view(dtype)
 
 
 def copy_(target: Tensor, source: Tensor) -> None:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_decgan.gossip.model.device import CPU, has_streams, move
+from lightning_decgan.gossip.model.device import CPU, empty_rows, has_streams, move
 from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
 
 BLOCK = 256
@@ -59,7 +59,7 @@ class Blocks:
     @torch.no_grad()
     def read(self, tensors: Sequence[Tensor], span: Span, offsets: Sequence[Tensor | None] = ()) -> Tensor:
         """Copy a span to a (blocks, 256) tensor on the same device, adding each tensor's offset if it has one."""
-        values = torch.empty(span.blocks, BLOCK, dtype=self.dtype, device=tensors[0].device if tensors else "cpu")
+        values = empty_rows(span.blocks, BLOCK, self.dtype, tensors[0].device if tensors else CPU)
         for index, elements, target in self.pieces(span, values):
             source = _read_elements(tensors[index], elements)
             offset = offsets[index] if offsets else None

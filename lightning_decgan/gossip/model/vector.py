@@ -16,6 +16,7 @@ from torch import Tensor
 
 from lightning_decgan.gossip.model.buffer import FlatBuffer
 from lightning_decgan.gossip.model.device import has_streams
+from lightning_decgan.gossip.model.pinned import HostMemory
 from lightning_decgan.gossip.model.staging import Staging, StreamStaging
 
 if TYPE_CHECKING:
@@ -72,6 +73,7 @@ class FlatVector:
         self._anchor_offset = anchor_offset
         self._shapes = tuple((tensor.dtype, tensor.shape) for tensor in self.tensors)
         self._sections, self.size_bytes = _plan(self.tensors)
+        self.host_memory = HostMemory(self.device)
         self._staging: Staging | None = None
         if has_streams(self.device):
             self._staging = StreamStaging(self._new_buffer_on_device, self.device)
@@ -89,8 +91,7 @@ class FlatVector:
 
     def new_buffer(self) -> FlatBuffer:
         """Return a buffer of zeros in host memory, pinned if the tensors are on a GPU."""
-        is_pinned = self.device.type == "cuda"
-        return self.over(torch.zeros(self.size_bytes, dtype=torch.uint8, device="cpu", pin_memory=is_pinned))
+        return self.over(self.host_memory.zeros(self.size_bytes))
 
     def _new_buffer_on_device(self) -> FlatBuffer:
         return self.over(torch.zeros(self.size_bytes, dtype=torch.uint8, device=self.device))
@@ -156,9 +157,10 @@ class FlatVector:
             self._staging.free()
 
     def leave_device(self) -> None:
-        """Free the memory on the device for good: the tensors are about to move to the host."""
+        """Free the memory on the device for good, and unpin all buffers: the tensors are about to move to the host."""
         self.free_device_memory()
         self._staging = None
+        self.host_memory.unpin()
 
     def over(self, memory: Tensor) -> FlatBuffer:
         """View `size_bytes` bytes of existing memory, such as a neighbour's message, as a buffer."""
