@@ -6,7 +6,7 @@
     end_batch        publish this worker's progress                                  gossip/run/clock.py
     between_batches  send the state to joining workers, and rejoin after an eviction
     begin_step       skip what faster workers did, or wait for a straggler           gossip/run/pacing.py
-    average          compute the exact mean of all workers                           gossip/model/consensus.py
+    average          compute the mean of all workers                                 gossip/model/consensus.py
 
 A hand-written loop calls `step` after each batch, which calls all of these but `begin` and `average`. The strategy for
 Lightning calls the node from its hooks.
@@ -248,7 +248,7 @@ class Node:
         self.begin_step(self._loop)
 
     def average(self) -> None:
-        """Give the module the exact mean of all workers; all must call this at the same `progress`."""
+        """Give the module the mean of all workers; all must call this at the same `progress`."""
         with changed(self.consensus, is_for_good=True):
             self.take_average()
         # On a thin line the mean reaches some workers much later. They would not get it from one that has exited.
@@ -287,7 +287,7 @@ class Node:
         sameness.draw_own_random_numbers(self.peers.mesh.worker, self.steps)
 
     def close(self) -> None:
-        """End the training, and give the module the exact mean of all workers. All workers must call this."""
+        """End the training, and give the module the mean of all workers. All workers must call this."""
         try:
             self.end()
             self.average()

@@ -19,6 +19,7 @@ import many_workers
 import numpy as np
 import paper
 import pytest
+import real_size
 import shaped_network
 import theory
 import time_to_quality
@@ -206,6 +207,15 @@ def test_every_machine_of_a_whole_run_is_counted(run: Any) -> None:
     (result,) = run(whole_run.main, "--setups unequal --settle 0 --seconds 5", "whole_run")
     assert result["could"] == sorted(result["could"], reverse=True)
     assert all(did > 0 for did in result["did"])
+
+
+def test_a_part_that_fails_leaves_the_rest_of_the_table_for_real_size(run: Any, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(real_size, "why_unavailable", lambda: None)
+    monkeypatch.setattr(real_size.line_use, "short_steps_part", lambda: 0.37)
+    failed, _ = run(real_size.main, "--parts troubles gpu", "real_size")
+    table = (tmp_path / "real_size.md").read_text()
+    assert "needs copy_bytes from the part 'together'" in failed["error"]
+    assert (table.count("37 %"), table.count("not measured")) == (1, len(real_size.ROWS) - 1)
 
 
 # ---- quality ----
