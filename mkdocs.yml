@@ -31,6 +31,7 @@ nav:
   - How do I …:
       - train on my own images?: own-images.md
       - train the GAN I have?: existing-gan.md
+      - train on tables, sound or pairs?: beyond-images.md
       - train a tokenizer or a codec?: tokenizers.md
       - use it with Fabric?: fabric.md
       - use it without Lightning?: plain-loop.md
@@ -46,6 +47,7 @@ nav:
   - Good to know:
       - How it works: how-it-works.md
       - Is it as good as DDP?: quality.md
+      - Which optimizers can I use?: optimizers.md
       - When a worker is lost: lost-workers.md
       - What the key protects: keys.md
   - Contributing:

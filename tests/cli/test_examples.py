@@ -12,6 +12,7 @@ import pytest
 import torch
 from PIL import Image
 
+from lightning_decgan.data.fashion_mnist import SYSTEM_FOLDER
 from tests.distributed.workers import free_port
 
 ROOT = Path(__file__).parents[2]
@@ -77,6 +78,16 @@ def test_a_new_gan_draws_a_grid_of_samples(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["02_new_gan.py", "--epochs=1", "--workers=1"])
     runpy.run_path(str(EXAMPLES / "02_new_gan.py"), run_name="__main__")
     assert list(Path("outputs/samples").glob("*.png"))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not SYSTEM_FOLDER.exists(), reason="needs Debian's dataset-fashion-mnist")
+def test_a_generator_with_an_input_fills_a_hole(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["inpainting.py", "--batches=200", "--workers=1"])
+    runpy.run_path(str(EXAMPLES / "inpainting.py"), run_name="__main__")
+    before, after = re.search(r"gone from (\S+) to (\S+)", capsys.readouterr().out).groups()
+    assert float(after) < float(before)
+    assert Image.open("outputs/inpainting.png").size == (12 * 32, 3 * 32)
 
 
 def test_a_classifier_learns_digits(monkeypatch, capsys):
