@@ -293,11 +293,13 @@ class DecentralizedGossipStrategy(Strategy):
         self, module: Module, optimizer: Optimizer, max_norm: float, *args: Any, **kwargs: Any
     ) -> Any:
         max_norm *= self._begin().optimizers.scale.limit_factor(optimizer)
+        self._begin().correct_gradients(optimizer, getattr(self.precision, "scaler", None))
         return super().clip_gradients_norm(module, optimizer, max_norm, *args, **kwargs)
 
     @override
     def clip_gradients_value(self, module: Module, optimizer: Optimizer, clip_val: float) -> None:
         factor = self._begin().optimizers.scale.limit_factor(optimizer)
+        self._begin().correct_gradients(optimizer, getattr(self.precision, "scaler", None))
         super().clip_gradients_value(module, optimizer, clip_val * factor)
 
     def _refuse_step(self, optimizer: Optimizer, *_: Any) -> None:

@@ -21,6 +21,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Self
 
+import torch
 from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
@@ -28,9 +29,11 @@ from torch.optim import Optimizer
 from lightning_decgan.gossip import EventLog, Exchange, FlatVector, Gossiper, Neighborhood
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.exchange.bandwidth_check import BandwidthCheck
+from lightning_decgan.gossip.exchange.corrected import CorrectedExchange
+from lightning_decgan.gossip.exchange.correction import Correction
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.isolation import Isolation
-from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange, OwnPaceGossiper
+from lightning_decgan.gossip.exchange.own_pace import OwnPaceGossiper
 from lightning_decgan.gossip.exchange.rounds import uses_fragments
 from lightning_decgan.gossip.joining.joiner import Joiner
 from lightning_decgan.gossip.joining.training import Training
@@ -46,6 +49,7 @@ from lightning_decgan.gossip.model.weight_copies import moving_along
 from lightning_decgan.gossip.run import plain_loop
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock, Position
 from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness, FreshnessWatch
+from lightning_decgan.gossip.run.pace import share_of
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
@@ -80,9 +84,9 @@ class Node:
         schedulers: the learning rate schedulers. Your loop steps them; the node does so for the steps that it skips.
         **settings: arguments of `DecentralizedGossipStrategy`: `pace`, `topology`, `compression`, `gossip_every`,
             `outer`, `rounds`, `overlap`, `max_delay`, `buffers`, `seed`, `timeout`, `world_timeout`, `on_failure`,
-            `min_workers`, `max_mbit`, `lr_scale`, `data`, `site_weight`, `shared_attributes`, `own_attributes`. A node
-            does not see your data: with `data="own"` all machines have equal weight, unless each passes its number of
-            samples as `site_weight`.
+            `min_workers`, `max_mbit`, `lr_scale`, `data`, `site_weight`, `site_correction`, `shared_attributes`,
+            `own_attributes`. A node does not see your data: with `data="own"` all machines have equal weight, unless
+            each passes its number of samples as `site_weight`.
 
     Raises:
         ValueError, TypeError: a setting is not valid.
@@ -150,6 +154,8 @@ class Node:
         self.topology = settings.make_topology(1 if settings.mode.is_open else mesh.place.workers)
         scale = LearningRateScale(settings.lr_scale, should_log=lambda: peers.world.is_first)
         self.optimizers = Optimizers(module, training.optimizers, scale)
+        self.correction = Correction()
+        self.optimizers.correct = self.correction.apply
         self.interrupt: Callable[[], None] = lambda: None  # called during long waits; may raise
         fixed_border = self.border.between_sites(settings.data == "own")  # the layout must not change when a site joins
         self._layout = Layout(module, self.optimizers, settings.buffers, fixed_border)
@@ -211,8 +217,14 @@ class Node:
         if settings.mode.has_rounds:
             return Exchange(vector, everybody, *options)
         fast_workers = Neighborhood(worker, topology, roster.fast)
-        return OwnPaceExchange(
-            lambda: roster.weighting, fast_workers, vector, everybody, *options, freshness=self.freshness
+        return CorrectedExchange(
+            self.correction,
+            lambda: roster.weighting,
+            fast_workers,
+            vector,
+            everybody,
+            *options,
+            freshness=self.freshness,
         )
 
     # ---- for a hand-written loop ----
@@ -243,6 +255,17 @@ class Node:
         self.gossip()
         self.end_batch(samples)
         self._next_batch()
+
+    def correct_gradients(self, optimizer: Optimizer, scaler: Any = None) -> None:
+        """Correct the gradients for this site's data now, and not in the step. Call this before you clip them.
+
+        Args:
+            optimizer: the optimizer that is about to step.
+            scaler: a `GradScaler` that has not unscaled these gradients yet, if any.
+        """
+        if self.correction.share:
+            one = torch.ones((), device=self.gossiper.vector.device)
+            self.correction.subtract(optimizer, None if scaler is None else scaler.scale(one))
 
     def _next_batch(self) -> None:
         self.begin_step(self._loop)
@@ -405,6 +428,7 @@ class Node:
         if not self.steps:
             start_together(self._layout.codebooks.values(), self.peers.collectives)
         self._switch_to_auto_if_needed()
+        self.correction.end_batch(self._corrected_share, self.peers.mesh.view.workers)
         self.freshness.count_step(self.optimizers.pace_factor)
         self.gossiper.step()
         self._freshness_watch.follow(self.steps)
@@ -548,6 +572,7 @@ class Node:
         for codebook in self._layout.codebooks.values():
             codebook.follow(is_first=True)
         self.gossiper.close()
+        self.correction.begin_anew()  # frees its memory
         self.peers.swaps.close()
         self.gossiper.vector.leave_device()
         self.peers.collectives.forget_gossip()
@@ -558,6 +583,12 @@ class Node:
     def _has_weights(self) -> bool:
         """Whether workers are weighted by their speeds or their sites, rather than equally."""
         return self.settings.pace == "own" or self.roster.has_sites
+
+    @property
+    def _corrected_share(self) -> float:
+        """This worker's share in the training if its gradients are corrected for its site's data, else 0."""
+        is_corrected = self.settings.site_correction and self.roster.has_sites
+        return share_of(self.peers.mesh.worker, self.roster.weighting.weights) if is_corrected else 0.0
 
     def _before_collective(self) -> int:
         """Prepare for a collective, and return the number of the next exchange."""

@@ -337,6 +337,13 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
         return class_labels(batch, self.num_classes)
 
     @override
+    def before_clipping(self, optimizer: Optimizer) -> None:
+        """Correct the gradients for this site's data, if sites have data of their own."""
+        strategy: Any = None if self._trainer is None else self.trainer.strategy
+        if getattr(strategy, "has_sites", False) and self.schedule != "extragradient":
+            strategy.node.correct_gradients(optimizer, self.scaler)
+
+    @override
     def more_labels(self, labels: Tensor) -> Tensor | None:
         """Random classes of all sites, if these have data of their own and this one may lack some classes."""
         if self._trainer is None or not getattr(self.trainer.strategy, "has_sites", False):

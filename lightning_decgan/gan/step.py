@@ -135,6 +135,9 @@ class Game:
         """The weights of the penalties :func:`~lightning_decgan.gan.r1` and ``r2`` in this step, 0 for none."""
         return 0.0, 0.0
 
+    def before_clipping(self, optimizer: Optimizer) -> None:
+        """Called before an optimizer's gradients are clipped. They still have the factor of :attr:`scaler`."""
+
     def manual_backward(self, loss: Tensor, *args: Any, **kwargs: Any) -> None:
         """``loss.backward(...)``, with what the strategy and the precision add to it."""
         loss.backward(*args, **kwargs)
@@ -495,6 +498,7 @@ def _move(optimizer: Optimizer | None, clip_norm: float | None, game: Game, meth
     if optimizer is None:
         return
     if clip_norm is not None:
+        game.before_clipping(optimizer)
         nn.utils.clip_grad_norm_(_trained(optimizer), clip_norm * (game.scaler.get_scale() if game.scaler else 1.0))
     getattr(optimizer, method)()
 

@@ -132,6 +132,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             find out. At equal pace under launchers other than `decgan run`, a difference is only logged, and the data
             is split as under DDP.
         site_weight: the weight of a sample of this machine's own data, relative to the samples of other machines.
+        site_correction: whether sites with different data correct their gradients, so that they learn what pooled data
+            would teach. It takes 4 bytes for each weight. `None` means `True`, but `False` with `overlap=False`.
         shared_attributes: the names of buffers, attributes, metrics and checkpoint entries that hold no data and may
             leave a site, such as `"encoder.mask"` or `"MyCallback.history"`. A name covers all that is below it, and
             may contain `*`. A module, a layer or a callback can list its own in a class attribute of this name.
@@ -189,6 +191,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         lr_scale: float | Literal["auto"] | None = None,
         data: Literal["own", "shared"] | None = None,
         site_weight: float = 1.0,
+        site_correction: bool | None = None,
         shared_attributes: Sequence[str] = (),
         own_attributes: Sequence[str] = (),
         accelerator: Accelerator | None = None,
@@ -201,7 +204,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     ) -> None:
         gossip = topology, rounds, overlap, max_delay, compression, gossip_every, outer, buffers, seed
         faults = timeout, on_failure, min_workers, world_timeout
-        sites = data, site_weight, shared_attributes, own_attributes
+        sites = data, site_weight, shared_attributes, own_attributes, site_correction
         settings = Settings(*gossip, *faults, pace, max_mbit, lr_scale, *sites)
         check_choice("evaluate", evaluate, ("consensus", "local"))
         check_choice("start_method", start_method, ("popen", "spawn", "fork", "forkserver"))

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, cast
 
+import torch
 from torch import Tensor
 
 from lightning_decgan.gossip.compression.auto import Auto
@@ -286,7 +287,7 @@ class Exchange:
             tamper(point)
         return norm
 
-    def _post(self, link: Link, number: int, point: Buffer, head: Head) -> None:
+    def _post(self, link: Link, number: int, point: Buffer, head: Head, appendix: Tensor | None = None) -> None:
         """Encode this worker's message for a swap, and start sending it."""
         self.budget.count_post(link.auto, link.is_open)
         if link.auto is not None and not link.auto.has_point:
@@ -297,7 +298,8 @@ class Exchange:
         for codebook in self._vector.codebooks.values():
             codebook.note_post(posted)
         post = partial(self._messenger.post, is_ahead=True) if link.is_open else self._messenger.post
-        link.is_sent = post(link.neighbor, posted.head, posted.message)
+        payload = posted.message if appendix is None else torch.cat([posted.message, appendix])
+        link.is_sent = post(link.neighbor, posted.head, payload)
 
     def _free_snapshot(self) -> None:
         """Free the snapshot's fragments once their messages are encoded, because the differences need the memory."""

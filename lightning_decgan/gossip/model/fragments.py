@@ -61,12 +61,12 @@ class Blocks:
         """Copy a span to a (blocks, 256) tensor on the same device, adding each tensor's offset if it has one."""
         values = empty_rows(span.blocks, BLOCK, self.dtype, tensors[0].device if tensors else CPU)
         for index, elements, target in self.pieces(span, values):
-            source = _read_elements(tensors[index], elements)
+            source = read_elements(tensors[index], elements)
             offset = offsets[index] if offsets else None
             if offset is None:
                 target[: len(source)] = source
             else:
-                torch.add(source, _read_elements(offset, elements), out=target[: len(source)])
+                torch.add(source, read_elements(offset, elements), out=target[: len(source)])
             if tail := len(source) % BLOCK:  # pad the last block by repeating its elements
                 target[-BLOCK:] = target[-BLOCK:][:tail].repeat(_divide_up(BLOCK, tail))[:BLOCK]
         return values
@@ -203,6 +203,7 @@ def _rows(tensor: Tensor, elements: slice) -> tuple[Tensor, slice]:
     return real[first_row:end_row], slice(elements.start - skipped, elements.stop - skipped)
 
 
-def _read_elements(tensor: Tensor, elements: slice) -> Tensor:
+def read_elements(tensor: Tensor, elements: slice) -> Tensor:
+    """Return these elements of a tensor, flat. A complex number counts as two."""
     rows, inside = _rows(tensor, elements)
     return rows.reshape(-1)[inside]

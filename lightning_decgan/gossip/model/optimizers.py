@@ -64,6 +64,7 @@ class Optimizers:
         copies: the optimizers' copies of the weights, by parameter. A parameter's second copy is in a second mapping.
         pace_factor: scales the whole step of every optimizer, so that a slow worker makes up for taking fewer steps.
         scale: provides a second factor, which applies to learning rates but not to weight decay.
+        correct: corrects an optimizer's gradients for a site's data, and returns the callbacks that undo that.
         is_training: whether a batch is in progress; optimizer steps outside a batch are ignored.
         steps: the number of batches so far.
         stepped: the optimizers that have stepped since the caller last cleared this set.
@@ -76,6 +77,7 @@ class Optimizers:
         self.found: list[Optimizer] = []
         self.copies: list[dict[Tensor, Tensor]] = []
         self.pace_factor = 1.0
+        self.correct: Callable[[Optimizer], list[Callable[[], None]]] = lambda optimizer: []
         self.is_training = False
         self.steps = 0
         self.stepped: set[Optimizer] = set()
@@ -191,6 +193,7 @@ class Optimizers:
             for name in DECAY_NAMES:
                 if behaviour.has_decoupled_decay and group.get(name):
                     step.set(group, name, group[name] / divisor)
+        step.undo += self.correct(optimizer)
         if self.steps == _WATCHED_STEP and optimizer in self._finders:
             self._watch_for_overwriting(step)
 

@@ -119,6 +119,17 @@ def weigh_sites(works: Mapping[int, Work], sites: Sequence[tuple[Sequence[int], 
     }
 
 
+def share_of(worker: int, weights: Mapping[int, Weight]) -> float:
+    """Return the part of the mean's movement that comes from a worker's gradients; 0 if it has no weight.
+
+    Example:
+        >>> share_of(1, weigh_sites({0: Work(0.1, 32), 1: Work(0.4, 32)}, [([0], 0.75), ([1], 0.25)]))
+        0.25
+    """
+    parts = {each: weight.mass * weight.factor * weight.pace for each, weight in weights.items()}
+    return parts[worker] / sum(parts.values()) if worker in parts else 0.0
+
+
 def effective_workers(works: Mapping[int, Work], weights: Mapping[int, Weight]) -> float:
     """Return the effective number of workers, which is at least 1.
 

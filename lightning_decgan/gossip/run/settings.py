@@ -45,6 +45,7 @@ class Settings:
     site_weight: float = 1.0
     shared_attributes: Sequence[str] = ()
     own_attributes: Sequence[str] = ()
+    site_correction: bool | None = None
 
     def __post_init__(self) -> None:
         options = run_options()
@@ -81,6 +82,9 @@ class Settings:
         # Without overlap, training follows the paper's equations, which have no factor.
         if self.lr_scale is None and not self.overlap:
             self.lr_scale = 1.0
+        check_choice("site_correction", self.site_correction, (None, True, False))
+        if self.site_correction is None:  # nor do they have a correction
+            self.site_correction = self.overlap
         if self.timeout is not None:
             _check_duration("timeout", self.timeout)
         _check_duration("world_timeout", self.world_timeout)

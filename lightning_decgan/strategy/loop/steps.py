@@ -208,6 +208,10 @@ class Steps:
         """
         inner = getattr(optimizer, "_optimizer", optimizer)  # unwraps a LightningOptimizer
         if clip_val:
+            # With manual optimization and a scaler, only the program knows whether the gradients are still scaled.
+            has_scaler = getattr(self._trainer.precision_plugin, "scaler", None) is not None
+            if self._trainer.lightning_module.automatic_optimization or not has_scaler:
+                self._node.correct_gradients(inner)
             clip_val = clip_val * self._node.optimizers.scale.limit_factor(inner)
         original(optimizer, clip_val, *args, **kwargs)
 

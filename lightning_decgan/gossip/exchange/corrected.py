@@ -1,0 +1,79 @@
+"""Connects asynchronous gossip with the correction for sites (`correction.py`), which learns from its swaps."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from torch import Tensor
+from typing_extensions import override
+
+from lightning_decgan.gossip.exchange.correction import Correction, Offer
+from lightning_decgan.gossip.exchange.ledger import Stamp
+from lightning_decgan.gossip.exchange.link import Head, Link
+from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
+from lightning_decgan.gossip.exchange.rounds import _Tally
+from lightning_decgan.gossip.model.fragments import Buffer
+from lightning_decgan.peers.swaps import Arrived
+
+
+class CorrectedExchange(OwnPaceExchange):
+    """An `OwnPaceExchange` whose messages also carry what the correction needs. On shared data they carry no more.
+
+    Args:
+        correction: this worker's correction, which starts from zero.
+        *settings, **more: the arguments of `OwnPaceExchange`.
+    """
+
+    def __init__(self, correction: Correction, *settings: Any, **more: Any) -> None:
+        super().__init__(*settings, **more)
+        self._correction = correction
+        self._offers: dict[int, list[Offer]] = {}  # those of the latest swaps, by neighbour, oldest first
+        correction.follow(self._vector)
+
+    @override
+    def begin_anew(self) -> None:
+        super().begin_anew()
+        self._offers = {}
+        self._correction.begin_anew()
+
+    @override
+    def prepare(self, number: int, has_snapshot: bool = True) -> None:
+        began = time.thread_time()
+        # The distance of stale weights says nothing about the data.
+        may_learn = not (self._head.is_stale or self._weighting().is_untimed)
+        self._offers = {neighbor: offers for neighbor, offers in self._offers.items() if neighbor in self._open}
+        for link in self._partners(number) if self._correction.share else ():
+            stake = self._planned[link.neighbor] / self._mass if may_learn else 0.0
+            offer = self._correction.offer(link, stake)
+            self._offers[link.neighbor] = [*self._offers.get(link.neighbor, [])[-1:], offer]
+        self.budget.spend(time.thread_time() - began)
+        super().prepare(number, has_snapshot)
+
+    @override
+    def _post(self, link: Link, number: int, point: Buffer, head: Head, appendix: Tensor | None = None) -> None:
+        for offer in self._offers.get(link.neighbor, ()):
+            if not offer.is_posted:
+                appendix = offer.post()
+                head = head._replace(stamp=offer.stamp, appendix_bytes=0 if appendix is None else len(appendix))
+        super()._post(link, number, point, head, appendix)
+
+    @override
+    def _add(self, link: Link, arrived: Arrived, point: Buffer, weight: float, tally: _Tally) -> bool:
+        head = Head(*arrived.head)
+        end = len(arrived.payload) - head.appendix_bytes
+        increments = self.increments if tally.is_empty else self._scratch  # where the difference is written
+        if not super()._add(link, Arrived(arrived.head, arrived.payload[:end]), point, weight, tally):
+            return False
+        tally.bytes_sent += link.sent.appendix_bytes
+        for offer in self._offers.get(link.neighbor, ()):
+            if offer.stamp is link.sent.stamp and head.stamp:
+                self._correction.see_answer(offer, Stamp(*head.stamp), arrived.payload[end:], increments, weight)
+        return True
+
+    @override
+    def add_increments(self) -> None:
+        began = time.thread_time()
+        self._correction.learn()
+        self.budget.spend(time.thread_time() - began)
+        super().add_increments()

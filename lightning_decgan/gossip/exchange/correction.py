@@ -1,0 +1,292 @@
+"""Corrects the gradients of sites that have their own data, so that they learn what pooled data would teach.
+
+A site's gradient is everybody's plus a bias. The bias drives neighbours apart between their swaps, so their difference
+measures it. Worker i, whose data has the share w_i in the training, keeps a correction H_i:
+
+    before its optimizer steps    gradient -= H_i / w_i
+    after a swap with worker j    H_i += gain (x_j - x_i) / (R_i + R_j)
+
+R_i is how far one unit of H_i moves the worker's weights until the next swap of the same weights can take effect:
+
+    R_i = response (steps between two swaps of a block + steps of delay) / w_i
+
+A message carries R for each of its blocks; `model/response.py` has the response. So thin lines, late answers and high
+learning rates all make the correction learn more slowly, which keeps it stable.
+
+Both ends add opposite amounts, so the H of all workers add up to zero; `ledger.py` keeps that true when workers leave.
+Training can then rest only where all workers agree and the sum of w_i gradient_i is zero: at the pooled optimum.
+The correction is never sent and never saved. A worker that joins or resumes starts at zero.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Container
+from functools import partial
+from lightning_decgan.gossip.model.behaviour import behaviours
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_decgan.gossip.exchange.ledger import Ledger, Stamp
+from lightning_decgan.gossip.exchange.link import Link
+from lightning_decgan.gossip.model.device import CPU, has_streams, move
+from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Buffer, Fragments, Span
+from lightning_decgan.gossip.model.optimizers import held
+from lightning_decgan.gossip.model.response import Response
+from lightning_decgan.gossip.model.vector import FlatVector
+
+_log = logging.getLogger("lightning_decgan")
+
+_GAIN = 0.9  # without delay, 1 would remove a bias in one swap, and 2 would be unstable
+_DELAY_WEIGHT, _MOMENTUM_WEIGHT = 2.0, 0.5  # how much a step of delay counts in R, and a step of momentum's lag
+_LEAST_SHARE = 0.5  # if a worker's share falls below this fraction of what it was, H / w is worse than no correction
+_NOTICE_STEP = 20  # after this many batches, the log names the parameters that cannot be corrected
+
+
+@dataclass
+class Offer:
+    """This worker's part in a swap; `responses` holds R for each block, or is None if the swap teaches nothing."""
+
+    neighbor: int
+    step: int
+    stamp: Stamp
+    span: Span
+    responses: Tensor | None = None
+    is_posted: bool = False
+
+    def post(self) -> Tensor | None:
+        """Return the bytes to append to the message, if any. Call this on the gossip thread."""
+        self.is_posted = True
+        if self.responses is None:
+            return None
+        self.responses = move(self.responses, CPU)
+        return self.responses.view(-1).view(torch.uint8)
+
+
+class _Answer(NamedTuple):
+    """A finished swap. If it has a `change`, that is a fragment and a factor for each block, to be added to H."""
+
+    offer: Offer
+    stamp: Stamp
+    change: tuple[Tensor, Tensor] | None
+
+
+class Correction:
+    """One worker's correction. `see_answer` runs on the gossip thread, all else on the training thread.
+
+    Attributes:
+        ledger: counts the swaps that the correction holds.
+        share: w, or 0 while nothing is corrected, as in a run on shared data. Then this class takes no time or memory.
+        values: H in blocks, on the parameters' device; None while it is zero.
+    """
+
+    def __init__(self) -> None:
+        self.ledger = Ledger()
+        self.share = self._largest_share = 0.0
+        self.values: Tensor | None = None
+        self._views: dict[Tensor, Tensor] = {}  # each parameter's part of the values
+        self._generation = 0  # the generation to which the values belong
+        self._steps = 0  # the batches that this worker has trained among other sites
+        self._responses: dict[Tensor, Response] = {}
+        self._irregular = set[Tensor]()  # the parameters that have a gradient only in some steps
+        self._corrected = set[Tensor]()  # the parameters whose present gradient has been corrected
+        self.follow(FlatVector([]))
+
+    def follow(self, vector: FlatVector) -> None:
+        """Start from zero, for the tensors of this vector."""
+        self._vector, self._blocks = vector, Blocks(vector)
+        self.begin_anew()
+        self._follow_tensors()
+
+    def _follow_tensors(self) -> None:
+        self._tensors = self._vector.tensors
+        self._responses = {tensor: self._responses.get(tensor) or Response() for tensor in self._tensors}
+        self._make_views()
+
+    def begin_anew(self) -> None:
+        """Start from zero, and forget the swaps that are open."""
+        self._offer_steps: dict[int, int] = {}  # by neighbour: when the last swap began,
+        self._delay_steps: dict[int, int] = {}  # and how long the last answer took
+        self._answers: list[_Answer] = []
+        self.ledger.start_again()
+        self._follow_ledger()
+
+    def _follow_ledger(self) -> None:
+        if self._generation != self.ledger.generation:
+            self._generation, self.values, self._views = self.ledger.generation, None, {}
+            self._largest_share = self.share
+
+    def end_batch(self, share: float, members: Container[int]) -> None:
+        """Count a batch that this worker has trained, and set its share and the present workers for the next one."""
+        if not (share or self.share):
+            return
+        self.share, self._largest_share = share, max(self._largest_share, share)
+        self._steps += 1
+        self._corrected.clear()  # a gradient scaler may have skipped the step
+        if self._tensors is not self._vector.tensors:  # the program may have replaced a parameter
+            self._follow_tensors()
+        for response in self._responses.values():
+            response.end_batch()
+        if share < _LEAST_SHARE * self._largest_share:
+            self.ledger.start_again()
+        self.ledger.check_partners(members, self._steps)
+        self._follow_ledger()
+        if self._steps == _NOTICE_STEP:
+            unknown = {tensor for tensor in self._tensors if tensor.requires_grad and not self._learns(tensor)}
+            reason = "need dense gradients, a learning rate above 0, and an optimizer like SGD, Adam or RMSprop"
+            self._log_uncorrected(unknown - self._irregular, reason)
+
+    # ---- gradients ----
+
+    @torch.no_grad()
+    def subtract(self, optimizer: Optimizer, loss_scale: Tensor | None = None) -> list[Tensor]:
+        """Correct those gradients of an optimizer that have not been corrected yet, and return their parameters.
+
+        Args:
+            optimizer: the optimizer that is about to step.
+            loss_scale: the factor that a gradient scaler has yet to remove from the gradients, if any.
+        """
+        parameters = []
+        for parameter in held([optimizer]):
+            gradient = _dense_gradient(parameter)
+            if gradient is not None and parameter in self._responses and parameter not in self._corrected:
+                self._responses[parameter].see_gradient(gradient, loss_scale)
+                parameters.append(parameter)
+        self._corrected.update(parameters)
+        self._add_to_gradients(parameters, -1, loss_scale)
+        return parameters
+
+    def apply(self, optimizer: Optimizer) -> list[Callable[[], None]]:
+        """Correct the gradients for a step whose learning rates are set; returns what to call after the step."""
+        if not self.share:
+            return []
+        if torch.compiler.is_compiling():
+            return [*map(torch.compiler.disable, torch.compiler.disable(self.apply)(optimizer))]
+        self._see_step(optimizer)
+        loss_scale = getattr(optimizer, "grad_scale", None)  # a fused optimizer unscales the gradients itself
+        return [partial(self._restore, optimizer, self.subtract(optimizer, loss_scale))]
+
+    @torch.no_grad()
+    def _restore(self, optimizer: Optimizer, parameters: list[Tensor]) -> None:
+        """Give the program its own gradients back, since it may log them or add to them."""
+        self._add_to_gradients(parameters, 1)
+        self._corrected.difference_update(held([optimizer]))
+
+    def _see_step(self, optimizer: Optimizer) -> None:
+        """Measure the responses, and stop correcting the parameters that lack a gradient."""
+        if all(parameter.grad is None for parameter in held([optimizer])):
+            return
+        missing = set[Tensor]()
+        for group, behaviour in zip(optimizer.param_groups, behaviours(optimizer), strict=True):
+            for parameter in filter(self._responses.__contains__, group["params"]):
+                if _dense_gradient(parameter) is not None:
+                    self._responses[parameter].see_step(optimizer, group, parameter, behaviour.step == "proportional")
+                elif self._learns(parameter):
+                    missing.add(parameter)
+        if missing:  # the other workers subtract their part in this step, so the parts would not cancel
+            if not self._irregular:
+                self._log_uncorrected(missing, "have a gradient only in some steps")
+            self._irregular |= missing
+            self.ledger.start_again(is_forced=True)
+            self._follow_ledger()
+
+    def _add_to_gradients(self, parameters: list[Tensor], sign: int, loss_scale: Tensor | None = None) -> None:
+        for parameter in parameters if self._views else ():
+            if (gradient := parameter.grad) is None:
+                continue
+            factor = sign * self._responses[parameter].sign / self.share
+            if loss_scale is None:
+                gradient.add_(self._views[parameter], alpha=factor)
+            else:
+                gradient.addcmul_(self._views[parameter], loss_scale, value=factor)
+
+    def _learns(self, tensor: Tensor) -> bool:
+        return self._responses[tensor].is_known and tensor not in self._irregular
+
+    def _log_uncorrected(self, tensors: Container[Tensor], reason: str) -> None:
+        if names := [name for name, tensor in zip(self._vector.names, self._tensors, strict=True) if tensor in tensors]:
+            _log.warning(
+                "some parameters, such as %s, are not corrected so far for the sites' different data, because"
+                " they %s. They may end worse than on pooled data",
+                names[0],
+                reason,
+            )
+
+    # ---- swaps ----
+
+    @torch.no_grad()
+    def offer(self, link: Link, stake: float) -> Offer:
+        """Compute R for the next message on a link. `stake` is a fraction of the worker's mass; 0 learns nothing."""
+        neighbor = link.neighbor
+        span = link.next_span if link.auto else Span(0, self._blocks.count)
+        offer = Offer(neighbor, self._steps, self.ledger.stamp(neighbor, link.is_open), span)
+        interval_steps = self._steps - self._offer_steps.get(neighbor, self._steps)
+        self._offer_steps[neighbor] = self._steps
+        if not (stake and span.blocks and interval_steps):
+            return offer
+        part = span.blocks / self._blocks.count if link.auto else min(link.message_bytes / self._vector.size_bytes, 1)
+        steps = interval_steps / part + _DELAY_WEIGHT * self._delay_steps.get(neighbor, 1)
+        device = self._vector.device
+        responses = torch.full((span.blocks, 1), math.inf, dtype=torch.bfloat16, device=device)
+        for index, elements, target in self._blocks.pieces(span, responses):
+            if self._learns(tensor := self._tensors[index]):
+                response = self._responses[tensor]
+                factor = (steps + _MOMENTUM_WEIGHT * response.lag_steps) / (self.share * stake)
+                target[:] = response.of_blocks(elements) * factor
+        offer.responses = responses if has_streams(device) else responses.to(CPU)
+        return offer
+
+    def see_answer(self, offer: Offer, stamp: Stamp, appendix: Tensor, increments: Buffer, weight: float) -> None:
+        """Keep what `learn` needs of an accepted swap, whose `increments` are `weight * (x_j - x_i)`."""
+        change = None
+        if offer.responses is not None and len(appendix) == offer.responses.nbytes:
+            if isinstance(increments, Fragments):
+                values = dict(increments.parts).get(offer.span)  # None if the two codecs disagreed
+            else:
+                values = self._blocks.read(increments.views, offer.span)
+            if values is not None:
+                theirs = appendix.clone().view(torch.bfloat16)[:, None]  # the copy is aligned
+                both = offer.responses.to(values.dtype) + theirs.to(values.dtype)
+                change = values, move(torch.where(both > 0, _GAIN / weight / both, 0.0), values.device)
+        self._answers.append(_Answer(offer, stamp, change))
+
+    def learn(self) -> None:
+        """Add the swaps of the exchange that has just finished."""
+        for offer, stamp, change in self._answers:
+            self._delay_steps[offer.neighbor] = max(self._steps - offer.step, 1)
+            may_count = self.ledger.compare(offer.neighbor, offer.stamp, stamp)
+            self._follow_ledger()
+            if may_count and change is not None and self.share:
+                self.ledger.count(offer.neighbor, self._steps)
+                self._add(offer.span, *change)
+        self._answers = []
+
+    def _add(self, span: Span, values: Tensor, factors: Tensor) -> None:
+        device = self._vector.device
+        if self.values is None:
+            with torch.inference_mode(False):  # an exchange may be finished for a validation
+                self.values = torch.zeros(self._blocks.count, BLOCK, dtype=self._blocks.dtype, device=device)
+                self._make_views()
+        values, factors = values.to(device), factors.to(device)
+        before_wrap = min(span.blocks, self._blocks.count - span.first)
+        self.values[span.first : span.first + before_wrap].addcmul_(values[:before_wrap], factors[:before_wrap])
+        if before_wrap < span.blocks:
+            self.values[: span.blocks - before_wrap].addcmul_(values[before_wrap:], factors[before_wrap:])
+
+    def _make_views(self) -> None:
+        self._views = {}
+        if self.values is not None:
+            for index, elements, flat in self._blocks.pieces(Span(0, self._blocks.count), self.values):
+                tensor, part = self._tensors[index], flat[elements]
+                part = torch.view_as_complex(part.view(-1, 2)) if tensor.is_complex() else part
+                self._views[tensor] = part.view(tensor.shape)
+
+
+def _dense_gradient(parameter: Tensor) -> Tensor | None:
+    gradient = parameter.grad
+    return gradient if gradient is not None and gradient.layout == torch.strided and gradient.numel() else None

@@ -1,0 +1,78 @@
+"""Keeps the sum of all workers' corrections (`correction.py`) at zero when workers leave or messages are lost.
+
+In a swap, two workers add opposite amounts to their corrections. If one of them leaves, or never gets the message, the
+other's amount has no counterpart, and the run would follow a wrong objective for good. Taking just that amount back
+would need a model of memory for each neighbour. So all workers start again from zero instead, in a new *generation*.
+
+Every message names its sender's generation, and a worker that hears of a later one enters it. A swap counts only within
+one generation. No worker waits for another, and there is no tensor, thread or clock in this file.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container
+from typing import NamedTuple
+
+_LEAST_PATIENCE_STEPS = 64  # a partner counts as absent after this many steps without a swap,
+_PATIENCE_INTERVALS = 4  # or after this many of the longest intervals between their swaps, if that is more
+
+
+class Stamp(NamedTuple):
+    """A worker's generation, its swaps with the receiver that count there, and whether one more is still open."""
+
+    generation: int
+    swaps: int
+    is_ahead: bool
+
+
+class Ledger:
+    """Counts the swaps that a worker's correction holds. Whenever `generation` changes, the correction must be zeroed.
+
+    Example: the second worker has missed a swap, and the first notices it in the next one.
+        >>> first, second = Ledger(), Ledger()
+        >>> first.count(neighbor=1, step=1)
+        >>> first.compare(1, first.stamp(1), second.stamp(0)), first.generation
+        (False, 1)
+    """
+
+    def __init__(self) -> None:
+        self.generation = 0
+        self._swaps: dict[int, int] = {}  # by neighbour, as are the next two
+        self._last_steps: dict[int, int] = {}
+        self._patience_steps = defaultdict[int, int](lambda: _LEAST_PATIENCE_STEPS)
+
+    def stamp(self, neighbor: int, is_ahead: bool = False) -> Stamp:
+        """Return the stamp for the next message to a neighbour."""
+        return Stamp(self.generation, self._swaps.get(neighbor, 0), is_ahead)
+
+    def compare(self, neighbor: int, own: Stamp, theirs: Stamp) -> bool:
+        """Return whether a swap with these stamps may count, and enter a later generation if they call for one."""
+        self._enter(theirs.generation)
+        is_complete = theirs.swaps <= self._swaps.get(neighbor, 0) <= theirs.swaps + theirs.is_ahead
+        if theirs.generation == self.generation and not is_complete:
+            self.start_again(is_forced=True)
+        return own.generation == theirs.generation == self.generation
+
+    def count(self, neighbor: int, step: int) -> None:
+        """Record that the correction holds one more swap with a neighbour."""
+        interval_steps = step - self._last_steps.get(neighbor, step)
+        self._patience_steps[neighbor] = max(self._patience_steps[neighbor], _PATIENCE_INTERVALS * interval_steps)
+        self._swaps[neighbor] = self._swaps.get(neighbor, 0) + 1
+        self._last_steps[neighbor] = step
+
+    def check_partners(self, members: Container[int], step: int) -> None:
+        """Start again if a partner has left, or has stopped swapping because it sleeps or has no data."""
+        silent = [other for other, last in self._last_steps.items() if step - last > self._patience_steps[other]]
+        for other in silent:  # it may just swap rarely, which must not end every generation
+            self._patience_steps[other] *= 2
+        if silent or any(other not in members for other in self._swaps):
+            self.start_again()
+
+    def start_again(self, is_forced: bool = False) -> None:
+        """Enter the next generation if the correction holds a swap, or in any case if `is_forced`."""
+        self._enter(self.generation + (is_forced or bool(self._swaps)))
+
+    def _enter(self, generation: int) -> None:
+        if generation > self.generation:
+            self.generation, self._swaps, self._last_steps = generation, {}, {}

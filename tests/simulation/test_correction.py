@@ -1,0 +1,225 @@
+"""Sites with unlike quadratic losses reach the pooled optimum, and their corrections add up to zero."""
+
+import copy
+import time
+from dataclasses import dataclass, field
+from functools import partial
+
+import pytest
+import torch
+from lightning.fabric import Fabric
+from lightning.fabric.plugins import MixedPrecision
+from lightning.pytorch import LightningModule
+from torch.utils.data import DataLoader
+
+from lightning_decgan import DecentralizedGossipStrategy, Node
+from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
+from lightning_decgan.optim import OptimisticAdam, OptimisticSGD
+from tests.distributed.models import make_trainer
+from tests.simulation.lab import Lab
+from tests.simulation.runners import simulate, simulated
+
+SGD = partial(torch.optim.SGD, lr=0.15)
+
+
+class Bowl(LightningModule):
+    def __init__(self, site):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(site.size, dtype=site.dtype))
+        self.site = lambda: site  # hidden in a function, as it is no state of the program
+
+    def forward(self):
+        site = self.site()
+        time.sleep(site.seconds * site.lab.random.uniform(0.97, 1.03))
+        return (site.curvature * (self.weight - site.centre).square()).sum() / 2
+
+    def training_step(self, batch):
+        return self()
+
+    def configure_optimizers(self):
+        return self.site().optimizer(self.parameters())
+
+
+@dataclass(eq=False)
+class Site:
+    """A machine whose loss has a centre and a curvature of its own."""
+
+    lab: Lab
+    steps: int = 200
+    weight: float = 1.0
+    seconds: float = 0.02
+    size: int = 300
+    dtype: torch.dtype = torch.float64
+    optimizer: object = SGD
+    rate_falls: bool = False
+    settings: dict = field(default_factory=dict)
+    checkpoint: dict | None = None
+    node: Node | None = None
+
+    def start(self, first=None, program="plain_loop", mbit=1000, number=None):
+        random = torch.Generator().manual_seed(len(self.lab.workers) if number is None else number)
+        self.centre = torch.randn(self.size, generator=random, dtype=self.dtype)
+        self.curvature = 0.5 + torch.rand(self.size, generator=random, dtype=self.dtype)
+        self.settings = {"data": "own", "site_weight": self.weight} | self.settings
+        self.module, self.machine = Bowl(self), self.lab.network.add(mbit=mbit, latency_seconds=0.001)
+        self.worker = self.lab.run(getattr(self, program), self.machine, first and first.machine)
+        return self
+
+    def plain_loop(self):
+        optimizer = self.module.configure_optimizers()
+        falling = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: max(1 - 1.1 * step / self.steps, 0))
+        with Node(self.module, [optimizer], [falling] * self.rate_falls, **self.settings) as self.node:
+            if self.checkpoint:
+                self.node.load_state_dict(self.checkpoint)
+            while self.node.progress < self.steps:
+                optimizer.zero_grad()
+                (self.module() * (-1 if optimizer.defaults["maximize"] else 1)).backward()
+                optimizer.step()
+                if self.rate_falls:
+                    falling.step()
+                self.node.step()
+            self.node.average()  # ends the open swaps
+            self.correction = self.node.correction.values
+
+    def trainer(self):
+        options = {"max_steps": self.steps, "accumulate_grad_batches": 2, "gradient_clip_val": 6.0}
+        trainer = make_trainer(DecentralizedGossipStrategy(**self.settings), 1, **options)
+        trainer.fit(self.module, DataLoader(torch.zeros(1000)))
+
+    def fabric(self):
+        precision = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", growth_interval=20))
+        strategy = FabricStrategy(**self.settings)
+        fabric = Fabric(accelerator="cpu", strategy=strategy, devices=1, plugins=precision)
+        fabric.launch()
+        module, optimizer = fabric.setup(self.module, self.module.configure_optimizers())
+        while strategy.progress < self.steps:
+            optimizer.zero_grad()
+            fabric.backward(module())
+            if not optimizer.defaults["fused"]:
+                fabric.clip_gradients(module, optimizer, max_norm=6.0)
+            optimizer.step()
+
+
+def start(lab, *sites, **how):
+    for site in sites:
+        site.start(sites[0], **how)
+        lab.wait(0.1)
+    return sites
+
+
+def error(sites):
+    """Wait for the end, and return the largest distance of a weight from the optimum of all sites' losses."""
+    sites[0].lab.finish()
+    assert all(site.worker.has_succeeded for site in sites)
+    optimum = sum(s.weight * s.curvature * s.centre for s in sites) / sum(s.weight * s.curvature for s in sites)
+    largest = max(float((site.module.weight.detach() - optimum).abs().max()) for site in sites)
+    sites[0].lab.note(f"the largest error is {largest:.2g}")
+    return largest
+
+
+def assert_sum_is_zero(sites):
+    assert all(site.correction.abs().max() > 0.1 for site in sites)
+    assert sum(site.correction for site in sites).abs().max() < 1e-12
+
+
+@simulated
+def test_sites_of_unequal_weight_and_pace_reach_the_pooled_optimum(lab):
+    sites = start(lab, Site(lab, 400), Site(lab, 400, weight=3), Site(lab, 400, weight=2, seconds=0.05))
+    assert error(sites) < 1e-10
+    assert_sum_is_zero(sites)
+
+
+@pytest.mark.parametrize("settings", [{"site_correction": False}, {"overlap": False}, {"data": "shared"}], ids=str)
+@simulated
+def test_nothing_is_corrected_if_turned_off_or_in_the_exact_order_or_on_shared_data(lab, settings):
+    sites = start(lab, *(Site(lab, 40, settings=settings | {"min_workers": 2}) for _ in range(2)))
+    lab.finish()
+    assert [site.correction for site in sites] == [None, None]
+
+
+@pytest.mark.slow
+@simulated
+def test_without_the_correction_sites_miss_the_pooled_optimum(lab):
+    assert error(start(lab, *(Site(lab, settings={"site_correction": False}) for _ in range(2)))) > 0.02
+
+
+OPTIMIZERS = {
+    "momentum": partial(torch.optim.SGD, lr=0.02, momentum=0.8),
+    "maximize": partial(SGD, maximize=True),
+    "optimistic": partial(OptimisticSGD, lr=0.15),
+    "adam": partial(torch.optim.Adam, lr=0.1),
+    "optimistic adam": partial(OptimisticAdam, lr=0.1, betas=(0.5, 0.999)),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@simulated
+def test_optimizers_reach_the_pooled_optimum_with_a_rate_that_falls_to_zero(lab, name):
+    program = {"optimizer": OPTIMIZERS[name], "rate_falls": True, "settings": {"min_workers": 2}}
+    sites = start(lab, Site(lab, 400, **program), Site(lab, 400, weight=2, **program))
+    assert error(sites) < 1e-3
+    assert_sum_is_zero(sites)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("program", "is_fused"), [("trainer", False), ("fabric", False), ("fabric", True)])
+@simulated
+def test_accumulation_clipping_and_loss_scaling_keep_the_pooled_optimum(lab, program, is_fused):
+    """At the optimum each site's own gradient is longer than the limit, so it must be corrected before it is cut."""
+    options = {"dtype": torch.float32, "optimizer": partial(SGD, fused=is_fused), "settings": {"min_workers": 2}}
+    assert error(start(lab, Site(lab, 160, **options), Site(lab, 160, weight=2, **options), program=program)) < 1e-4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{}, {"compression": "int8"}, {"gossip_every": 4}], ids=str)
+@simulated
+def test_fragments_and_other_messages_keep_the_sum_at_zero(lab, settings):
+    sites = [
+        Site(lab, 300, weight, 0.05, 300 if settings else 30_000, settings=settings | {"min_workers": 2})
+        for weight in (1, 2)
+    ]
+    assert error(start(lab, *sites, mbit=100 if settings else 0.4)) < 0.02
+    assert_sum_is_zero(sites)
+    assert [site.node.correction.ledger.generation for site in sites] == [1, 1]  # only the end has reset it
+
+
+def _come_and_go(lab):
+    sites = [*start(lab, *(Site(lab, 10**6, weight, 0.1) for weight in (1, 2, 3)))]
+    faults = [
+        lambda: sites.pop(lab.random.randrange(len(sites))).worker.kill(),
+        lambda: sites.append(Site(lab, 10**6, 2, 0.1).start(sites[0])),
+        lambda: lab.network.reset(lab.random.choice(sites).machine),
+        lambda: lab.suspend(lab.random.choice(sites).machine, lab.random.choice([3, 12])),
+    ]
+    for fault in lab.random.sample(faults, len(faults)):
+        lab.wait(lab.random.uniform(2, 4))
+        fault()
+    lab.wait(15)
+    last_step = max(site.node.steps for site in sites) + 200
+    for site in sites:
+        site.steps = last_step
+    assert error(sites) < 1e-8
+    assert_sum_is_zero(sites)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1])
+def test_the_sum_is_zero_after_sites_have_left_joined_slept_and_lost_connections(seed):
+    simulate(_come_and_go, seed=seed)
+
+
+@pytest.mark.slow
+@simulated
+def test_a_checkpoint_holds_no_correction_and_the_resumed_run_reaches_the_pooled_optimum(lab):
+    first, second = start(lab, Site(lab), Site(lab))
+    lab.until(lambda: first.node and first.node.correction.values is not None and first.node.steps > 40)
+    checkpoint = copy.deepcopy(first.node.state_dict())
+    assert checkpoint["gossip"] is None
+    first.worker.kill()
+    second.worker.kill()
+    first = Site(lab, 300, checkpoint=checkpoint).start(number=0)
+    lab.wait(0.1)
+    sites = first, Site(lab, 300).start(first, number=1)
+    assert error(sites) < 1e-10
+    assert_sum_is_zero(sites)
