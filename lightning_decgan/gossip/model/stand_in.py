@@ -93,6 +93,8 @@ class StandIn:
                 self._left_out |= held - {id(parameter)} if id(parameter) in held else held | {id(group)}
         self.optimizer: Any = self._copy(original)
         for each in with_inner(self.optimizer):
+            for name in ("grad_scale", "found_inf"):  # a gradient scaler sets these for one step of a fused optimizer
+                vars(each).pop(name, None)
             for group in each.param_groups:
                 _reset_numbers(group, each.defaults, keeps_others=keeps != "settings")
                 if not is_third_party(original):  # it is tried on the CPU
