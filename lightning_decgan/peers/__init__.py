@@ -3,6 +3,7 @@
 members.py                     tracks which workers take part, as a state machine; read this first
 status.py, tables.py           define what a worker publishes about itself, and encode the membership table
 link.py, dial.py, security.py  carry one connection, open it, and authenticate it
+tcp.py, stripes.py             keep it fast on a line with long queues or lost packets
 switchboard.py, mesh.py        keep connections to all workers, send messages and wait for them
 dispatcher.py, speed.py        hand arriving messages to their handlers, and measure bandwidth and latency
 limits.py                      decides how large a message may be

@@ -1,7 +1,8 @@
 """Opens connections to other workers, and accepts theirs.
 
 A caller without the key learns nothing and costs little. After the handshake of `security.py` the caller sends a
-greeting, and the listener answers with its own greeting or with a refusal.
+greeting, and the listener answers with its own greeting or with a refusal. A caller's greeting gives its link a
+random token. A later call with the same kind of key and that token becomes a stripe of the link (`stripes.py`).
 """
 
 from __future__ import annotations
@@ -11,16 +12,19 @@ import collections
 import ipaddress
 import logging
 import os
+import secrets
 import socket
 import time
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 
-from lightning_decgan.peers import security
+from lightning_decgan.peers import security, stripes
 from lightning_decgan.peers.link import Head, Link
 from lightning_decgan.peers.refusals import Refusals
 from lightning_decgan.peers.security import Key
+from lightning_decgan.peers.tcp import Flow
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -38,6 +42,7 @@ _MOST_STRANGERS = 64  # limit on callers that have not authenticated yet
 # Checking a guessed key takes about 20 ms of CPU time. So an address may fail 30 times, and then once a second.
 _MOST_GUESSES, _REMEMBERED_ADDRESSES = 30, 1024
 _BUFFER_BYTES, _UNSENT_BYTES = 1 << 21, 1 << 16  # the limits of the receive buffer and of the send buffers
+_STRIPES_AT_ONCE = 4  # each handshake takes CPU time, and counts as a guess until it has succeeded
 _KEEPALIVE_SECONDS = 30  # idle time after which the system sends a TCP keep-alive
 
 
@@ -46,23 +51,64 @@ async def call(address: str, port: int, kind: Key, key: str, greeting: Head) -> 
 
     Raises one of `FAILURES` if any step fails.
     """
+    link = await _connect(address, port, kind, key)
+    try:
+        if link.flow:
+            token = secrets.token_hex(16)
+            greeting = greeting | {"token": token}
+            link.open_stripes = partial(_open_stripes, address, port, kind, key, token)
+        link.post({**greeting, "version": VERSION})
+        async with asyncio.timeout(_GREETING_SECONDS):
+            answer, _ = await link.receive()
+        return link, answer
+    except BaseException:
+        link.close()
+        raise
+
+
+async def _connect(address: str, port: int, kind: Key, key: str) -> Link:
+    """Connect to an address, and prove the key."""
     try:
         opening = asyncio.open_connection(address, port, limit=_BUFFER_BYTES, happy_eyeballs_delay=0.25)
         reader, writer = await asyncio.wait_for(opening, CALL_SECONDS)
     except UnicodeError as error:  # Python does not even look up a malformed name, such as one with two dots in a row
         raise socket.gaierror(socket.EAI_NONAME, str(error)) from error
-    link = None
     try:
         async with asyncio.timeout(_GREETING_SECONDS):
-            _configure_socket(writer)
+            flow = _configure_socket(writer)
             await security.prove(reader, writer, kind, key)
-            link = Link(reader, writer, is_caller=True)
-            link.post({**greeting, "version": VERSION})
-            answer, _ = await link.receive()
-            return link, answer
+            return Link(reader, writer, is_caller=True, flow=flow)
     except BaseException:
-        _hang_up(link, writer)
+        writer.transport.abort()
         raise
+
+
+async def _open_stripes(address: str, port: int, kind: Key, key: str, token: str, link: Link) -> None:
+    """Give a link its further connections. It goes on without those that cannot be opened."""
+
+    async def open_in_turn(numbers: range) -> None:
+        for number in numbers:
+            other = None
+            try:
+                other = await _connect(address, port, kind, key)
+                other.post({"version": VERSION, "token": token, "stripe": number})
+                _add_stripe(link, number, other)
+            except FAILURES as error:
+                _log.debug("a stripe was not opened: %r", error)
+                if other:
+                    other.writer.transport.abort()  # before its greeting leaves
+                    other.close()
+                return
+
+    _log.info("the line to %s loses packets, so it gets up to %d more connections", address, len(stripes.NUMBERS))
+    await asyncio.gather(*(open_in_turn(stripes.NUMBERS[first::_STRIPES_AT_ONCE]) for first in range(_STRIPES_AT_ONCE)))
+
+
+def _add_stripe(link: Link, number: int, other: Link) -> None:
+    """Make a new connection a stripe of a link, with the link's timeout."""
+    if link.flow and (option := getattr(socket, "TCP_USER_TIMEOUT", None)):
+        end_when_unacknowledged(other.writer, link.flow.socket.getsockopt(socket.IPPROTO_TCP, option) / 1000)
+    link.add_stripe(number, other)
 
 
 class Door:
@@ -84,6 +130,7 @@ class Door:
         # Unauthenticated callers and their networks, oldest first.
         self._strangers: dict[asyncio.StreamWriter, str] = {}
         self._guesses_expire: dict[str, float] = {}  # by network; each guess postpones this time by a second
+        self._links = weakref.WeakValueDictionary[tuple[Key, str], Link]()  # by their kind of key and their token
 
     async def open(self, listener: socket.socket) -> asyncio.Server:
         """Accept connections on this socket until the returned server is closed."""
@@ -102,11 +149,11 @@ class Door:
                 del self._strangers[oldest]
                 oldest.transport.abort()
             async with asyncio.timeout(_GREETING_SECONDS):
-                _configure_socket(writer)
+                flow = _configure_socket(writer)
                 kind = await self._check_key(reader, writer, origin)
                 if origin in self._guesses_expire:
                     self._guesses_expire[origin] -= 1.0  # a correct key does not count as a guess
-                link = Link(reader, writer, is_caller=False)
+                link = Link(reader, writer, is_caller=False, flow=flow)
                 try:
                     greeting, _ = await link.receive()
                 except ValueError as error:
@@ -117,7 +164,13 @@ class Door:
                 reason = f"it speaks {versions}: install the same lightning_decgan everywhere"
                 self.refusals.note(_describe_caller(writer), reason)
                 refuse(link, reason)
+            elif "stripe" in greeting:
+                if (first := self._links.get((kind, str(greeting.get("token"))))) is None:
+                    raise ConnectionRefusedError("the caller's token belongs to no link")
+                _add_stripe(first, greeting["stripe"], link)
             else:
+                if "token" in greeting:
+                    self._links[kind, str(greeting.pop("token"))] = link
                 self._answer(link, greeting, kind)
         except (*FAILURES, asyncio.CancelledError) as error:
             _log.debug("a call was refused: %r", error)
@@ -195,20 +248,26 @@ def _network(address: str) -> str:
     return str(int(parsed) >> 64) if is_ipv6 else address
 
 
-def _configure_socket(writer: asyncio.StreamWriter) -> None:
+def _is_remote(stream: socket.socket) -> bool:
+    return bool(stream.getsockname()[0] != stream.getpeername()[0])
+
+
+def _configure_socket(writer: asyncio.StreamWriter) -> Flow | None:
+    """Set the options of a new connection, and return its `Flow` if it leads to another machine."""
     stream = writer.get_extra_info("socket")
     _closed_in_child.add(stream._sock)
     stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # An urgent message cannot overtake bytes that are already in the send buffers, so keep those buffers small.
     writer.transport.set_write_buffer_limits(_UNSENT_BYTES)
-    is_remote = stream.getsockname()[0] != stream.getpeername()[0]
-    if is_remote and hasattr(socket, "TCP_NOTSENT_LOWAT"):
-        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+    flow = Flow(writer.transport) if _is_remote(stream) else None
+    if flow:
+        flow.keep_unsent_below(_UNSENT_BYTES)
     # Routers drop connections that are idle for minutes, as most connections in a large run are.
     stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     # MacOS calls the option TCP_KEEPALIVE.
     if idle_option := getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE", None):
         stream.setsockopt(socket.IPPROTO_TCP, idle_option, _KEEPALIVE_SECONDS)
+    return flow
 
 
 _closed_in_child: weakref.WeakSet[socket.socket] = weakref.WeakSet()

@@ -3,7 +3,7 @@
 A message has a JSON head and a body of bytes. There are three priorities, called lanes, and each keeps its messages in
 order. A frame is sent only when all more urgent lanes are empty, so a copy for a joining worker or an average never
 holds up gossip. All heads are compressed as one deflate stream: each repeats most of an earlier one, and uncompressed
-heartbeats would saturate a slow connection.
+heartbeats would saturate a slow connection. On a lossy line a link may get further connections (`stripes.py`).
 """
 
 from __future__ import annotations
@@ -16,14 +16,16 @@ import threading
 import time
 import zlib
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
+from lightning_decgan.peers import stripes
 from lightning_decgan.peers.speed import LEAST_TIMED_BYTES, MOST_TIMED_BYTES, Speedometer
 from lightning_decgan.peers.tables import TableStream
+from lightning_decgan.peers.tcp import Flow
 
 Head = dict[str, Any]
 NOTHING = np.empty(0, np.uint8)
@@ -42,6 +44,8 @@ PASSED_ON_BYTES = 1 << 22
 """How many bytes of relayed messages may be queued in one lane of a link."""
 
 _FRAME = struct.Struct("!BIIQ")  # the lane, and the sizes of the head, this piece of the body, and the whole body
+_LANE_VALUES = 4  # the lane's byte also holds the number of the stripe that has the piece, times this
+_POLL_SECONDS = 0.005  # the pause while no stripe has room
 _PIECE_BYTES, _LOCAL_PIECE_BYTES = 1 << 16, 1 << 20  # a remote piece takes 50 ms at 10 Mbit/s
 _MOST_GREETING_BYTES = 1 << 24  # a greeting holds the whole membership table
 _WINDOW_BITS = 14  # the compressor remembers 16 kB of earlier heads
@@ -96,13 +100,22 @@ class Link:
         speedometer: measures the messages that arrive.
         tables: encodes and decodes the membership tables that the two ends send each other.
         on_sent: a callback that runs whenever the `sent` event of a message has been set.
+        flow: the TCP connection, if it leads to another machine.
+        open_stripes: at the caller's end, opens the link's further connections.
     """
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_caller: bool) -> None:
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_caller: bool, flow: Flow | None = None
+    ) -> None:
         self.name, self.is_caller, self.is_local = 0, is_caller, False
         self.opened = self.heard = time.perf_counter()
         self.speedometer, self.tables = Speedometer(), TableStream()
         self.writer, self._reader = writer, reader
+        self.flow, self._stripes = flow, stripes.Stripes()
+        self.open_stripes: Callable[[Link], Coroutine[Any, Any, None]] | None = None
+        self._has_wanted_stripes = False
+        if flow:  # TLS has a buffer of its own, in which no urgent message could overtake half a megabyte
+            writer.transport.set_write_buffer_limits(_PIECE_BYTES)
         self._passed_on_bytes = [0 for _ in Lane]
         self._deflater = zlib.compressobj(level=1, wbits=-_WINDOW_BITS)
         self._inflater = zlib.decompressobj(-_WINDOW_BITS)
@@ -147,9 +160,26 @@ class Link:
 
         Raises an OSError, EOFError or ValueError when the link ends.
         """
+        try:
+            while True:
+                head, body = await self._receive(admit)
+                if head == {"stripe": "wanted"}:
+                    self._want_stripes()
+                elif head.keys() == {"stripe"}:
+                    self._stripes.use(head["stripe"])
+                else:
+                    return head, body
+        except BaseException:
+            self._stripes.abort()
+            raise
+
+    async def _receive(self, admit: Admit | None) -> tuple[Head, np.ndarray]:
         most_head_bytes = MOST_HEAD_BYTES if admit else _MOST_GREETING_BYTES
         while True:
             lane, head_bytes, piece_bytes, body_bytes = _FRAME.unpack(await self._reader.readexactly(_FRAME.size))
+            source = self._reader
+            if stripe := self._stripes.open.get(lane // _LANE_VALUES):
+                source, lane = stripe.reader, lane % _LANE_VALUES
             if lane not in tuple(Lane) or head_bytes > most_head_bytes or (body_bytes and not admit):
                 raise ValueError(
                     f"a frame announces lane {lane}, and {head_bytes} + {body_bytes} bytes; expected was a head of at"
@@ -164,7 +194,7 @@ class Link:
             message = self._incoming[lane]
             end = message.done_bytes + piece_bytes
             while message.done_bytes < end:
-                piece = await self._reader.read(end - message.done_bytes)
+                piece = await source.read(end - message.done_bytes)
                 if not piece:
                     raise EOFError
                 message.add(piece)
@@ -193,7 +223,35 @@ class Link:
         self._is_closing = True
         self._has_work.set()
         self._drop(Lane.SWAPS)
-        asyncio.get_running_loop().call_later(seconds, self.writer.transport.abort)
+        asyncio.get_running_loop().call_later(seconds, self._abort)
+
+    def _abort(self) -> None:
+        self.writer.transport.abort()
+        self._stripes.abort()
+
+    def add_stripe(self, number: int, other: Link) -> None:
+        """Take over the connection of a new link, which still sends its greeting. Raises a ValueError if it cannot.
+
+        The caller does so first. The listener follows when it has read the greeting, and then both may send pieces.
+        """
+        if other.flow is None:
+            raise ValueError("a connection within one machine cannot be a stripe")
+        self._stripes.add(number, stripes.Stripe(other._reader, other.writer, other.flow))
+        other._is_closing = True  # this ends its task, and leaves its connection open
+        other._has_work.set()
+        if not self.is_caller:
+            self._stripes.use(number)
+            self.post({"stripe": number})
+
+    def _want_stripes(self) -> None:
+        """Open stripes, once. A listener asks the caller, as a router may allow calls in one direction only."""
+        if self._has_wanted_stripes or not self._stripes.may_grow:
+            return
+        self._has_wanted_stripes = True
+        if self.open_stripes:
+            self._opener = asyncio.create_task(self.open_stripes(self))
+        else:
+            self.post({"stripe": "wanted"})
 
     async def _send(self) -> None:
         """Send frames from the most urgent lane that has any, until the link is closing and all lanes are empty."""
@@ -201,7 +259,13 @@ class Link:
             while True:
                 lane = next((lane for lane in Lane if self._outgoing[lane]), None)
                 if lane is not None:
-                    self._send_frame(lane)
+                    is_striped = lane != Lane.CONTROL and self._stripes.are_in_use
+                    if not is_striped:
+                        self._send_frame(lane)
+                    elif stripe := self._stripes.next_free():
+                        self._send_frame(lane, stripe)
+                    else:
+                        await asyncio.sleep(_POLL_SECONDS)
                     await self.writer.drain()
                 elif self._is_closing:
                     break
@@ -209,25 +273,30 @@ class Link:
                     self._has_work.clear()
                     await self._has_work.wait()
         except OSError:
-            self.writer.transport.abort()  # so that `receive` ends too
+            self._abort()  # so that `receive` ends too
         finally:
             self._is_closing = True
             self._drop(Lane.CONTROL)
 
-    def _send_frame(self, lane: Lane) -> None:
+    def _send_frame(self, lane: Lane, stripe: int = 0) -> None:
         message = self._outgoing[lane][0]
         piece_bytes = _LOCAL_PIECE_BYTES if self.is_local else _PIECE_BYTES
-        piece = message.body[message.done_bytes :][:piece_bytes]
+        piece = message.body[message.done_bytes :][: stripes.PIECE_BYTES if stripe else piece_bytes]
         head = b""
         if message.head:
             head = self._deflater.compress(message.head) + self._deflater.flush(zlib.Z_SYNC_FLUSH)
-        frame = _FRAME.pack(lane, len(head), len(piece), len(message.body)) + head
+        frame = _FRAME.pack(lane + _LANE_VALUES * stripe, len(head), len(piece), len(message.body)) + head
         # TLS delivers whole records, so the receiver can time a short body only if the body has records of its own.
         is_timed = lane == Lane.SWAPS and LEAST_TIMED_BYTES <= len(message.body) < MOST_TIMED_BYTES
-        parts = [frame, piece.tobytes()] if is_timed else [frame + piece.data]
-        for part in parts:
-            if not self.writer.transport.is_closing():
-                self.writer.write(part)
+        carrier = self._stripes.open[stripe].writer if stripe else self.writer
+        parts = [frame, piece.tobytes()] if is_timed or stripe else [frame + piece.data]
+        for writer, part in zip((self.writer, carrier), parts, strict=False):
+            if not writer.transport.is_closing():
+                writer.write(part)
+        if self.flow and len(piece) > stripes.PIECE_BYTES:
+            self.flow.look()
+            if self.flow.is_held_back:
+                self._want_stripes()
         message.head = b""  # only the first frame carries the head
         message.done_bytes += len(piece)
         if message.done_bytes == len(message.body):
