@@ -55,12 +55,13 @@ class Budget:
         has_rounds: whether a swap begins only after the previous one has ended. Otherwise latencies overlap, and do not
             reduce the message size.
         may_send_ahead: whether a link may have a second open swap.
+        codec_part: the fraction of a message's bytes that are the codec's; sites append some more.
     """
 
     def __init__(self, events: EventLog, rounds: int, device_bytes: int | None = None) -> None:
         self._events, self._rounds, self._device_bytes = events, rounds, device_bytes
         self.step_seconds = 0.0
-        self.every = 1
+        self.every, self.codec_part = 1, 1.0
         self.has_rounds, self.may_send_ahead = True, False
         self._costs = deque[_Cost](maxlen=_EXCHANGES)
         self._spent_seconds, self._blocks, self._links = 0.0, 0, 0  # summed since the last entry in `_costs`
@@ -120,11 +121,11 @@ class Budget:
             most_blocks = min(blocks_in_time, blocks_in_memory)
         line = Line(speed.bytes_a_second, speed.latency_seconds, self.step_seconds, busy_seconds, self.every)
         usable_line = line._replace(
-            bytes_a_second=speed.bytes_a_second / self._rounds,
+            bytes_a_second=self.codec_part * speed.bytes_a_second / self._rounds,
             latency_seconds=self._rounds * speed.latency_seconds if self.has_rounds else 0.0,
             busy_seconds=busy_seconds if self.has_rounds else 0.0,
         )
-        codec.follow(usable_line, most_blocks, links, self.may_send_ahead)
+        codec.follow(usable_line, most_blocks, links / self.codec_part, self.may_send_ahead)
 
         size_bytes = codec.size.bytes
         has_changed = all(not 1 / _LOG_RATIO < size_bytes / logged < _LOG_RATIO for logged in self._logged_sizes)

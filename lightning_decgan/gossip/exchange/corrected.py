@@ -62,6 +62,7 @@ class CorrectedExchange(OwnPaceExchange):
     def _add(self, link: Link, arrived: Arrived, point: Buffer, weight: float, tally: _Tally) -> bool:
         head = Head(*arrived.head)
         end = len(arrived.payload) - head.appendix_bytes
+        self.budget.codec_part = 1 / (1 + link.sent.appendix_bytes / max(link.message_bytes, 1))
         increments = self.increments if tally.is_empty else self._scratch  # where the difference is written
         if not super()._add(link, Arrived(arrived.head, arrived.payload[:end]), point, weight, tally):
             return False

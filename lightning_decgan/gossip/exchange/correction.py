@@ -23,9 +23,8 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Container
-from functools import partial
-from lightning_decgan.gossip.model.behaviour import behaviours
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -34,6 +33,7 @@ from torch.optim import Optimizer
 
 from lightning_decgan.gossip.exchange.ledger import Ledger, Stamp
 from lightning_decgan.gossip.exchange.link import Link
+from lightning_decgan.gossip.model.behaviour import behaviours
 from lightning_decgan.gossip.model.device import CPU, has_streams, move
 from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Buffer, Fragments, Span
 from lightning_decgan.gossip.model.optimizers import held
