@@ -25,8 +25,9 @@ _LOOK_SECONDS = 0.05  # the least time between two samples
 _QUEUE_MICROSECONDS = 20_000  # a round trip that has grown by this much shows a queue
 _FAR_MICROSECONDS = 10_000  # with a shorter round trip TCP recovers from a loss quickly enough
 _SMALL_WINDOW, _LOSSES = 48, 3  # a connection is held back if it loses packets this often with a smaller window
-# The limit, as a multiple of the best recent rate. Below 1, a queue of other traffic would starve this connection.
-_HEADROOM, _KEPT_RATES = 1.02, 30
+# With a queue, the limit is these multiples of the best recent rate, each for some samples in turn. The first empties
+# the queue. The second keeps that rate up, so that a queue of other traffic cannot starve this connection.
+_FACTORS, _TURN_SAMPLES, _KEPT_RATES = (0.88, 1.05), 12, 30
 _LEAST_BYTES_A_SECOND = 125_000  # an outage must not leave a limit under which no further sample is taken
 _GROWTH_A_SECOND = 0.25  # of the limit, while there is no queue
 
@@ -52,6 +53,7 @@ class Congestion:
         self.most_bytes_a_second = math.inf
         self._rates = deque[int](maxlen=_KEPT_RATES)
         self._resent_packets = self._losses = 0
+        self._queued_samples = 0  # counts consecutive samples only
 
     @property
     def is_lossy(self) -> bool:
@@ -61,13 +63,16 @@ class Congestion:
     def see(self, sample: Sample, seconds: float = _LOOK_SECONDS) -> None:
         """Take in a sample that comes `seconds` after the last one."""
         self._rates.append(sample.bytes_a_second)
+        best_rate = max(*self._rates, _LEAST_BYTES_A_SECOND)
         has_lost, self._resent_packets = sample.resent_packets > self._resent_packets, sample.resent_packets
         if sample.round_trip - sample.least_round_trip > _QUEUE_MICROSECONDS:
             self._losses = 0
             if len(self._rates) == _KEPT_RATES:
-                self.most_bytes_a_second = _HEADROOM * max(*self._rates, _LEAST_BYTES_A_SECOND)
+                self.most_bytes_a_second = best_rate * _FACTORS[self._queued_samples // _TURN_SAMPLES % 2]
+                self._queued_samples += 1
         else:
-            self.most_bytes_a_second *= 1 + _GROWTH_A_SECOND * seconds
+            self._queued_samples = 0
+            self.most_bytes_a_second = max(self.most_bytes_a_second, best_rate) * (1 + _GROWTH_A_SECOND * seconds)
             if has_lost and sample.window_packets < _SMALL_WINDOW and sample.least_round_trip > _FAR_MICROSECONDS:
                 self._losses += 1
 

@@ -30,16 +30,23 @@ def test_only_losses_that_keep_a_line_empty_count(sample, is_lossy):
     assert congestion.is_lossy == is_lossy
 
 
-def test_a_queue_limits_the_rate_to_that_of_the_line_and_the_limit_fades():
+def test_a_queue_limits_the_rate_to_less_than_that_of_the_line_and_the_limit_fades():
     congestion = Congestion()
     congestion.see(QUEUED)
     assert congestion.most_bytes_a_second == math.inf
-    for _ in range(40):
+    for _ in range(30):
         congestion.see(QUEUED)
-    assert 1e6 < congestion.most_bytes_a_second < 1.1e6
+    assert 0.8e6 < congestion.most_bytes_a_second < 1e6
     for _ in range(100):
         congestion.see(CALM)
     assert congestion.most_bytes_a_second > 2e6
+
+
+def test_a_lasting_queue_of_other_traffic_does_not_starve_a_connection():
+    congestion = Congestion()
+    for _ in range(1000):
+        congestion.see(QUEUED._replace(bytes_a_second=min(congestion.most_bytes_a_second, 1e6)))
+        assert congestion.most_bytes_a_second > 0.8e6
 
 
 @pytest.fixture(autouse=True)
