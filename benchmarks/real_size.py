@@ -11,8 +11,8 @@ The reference case has 70 M parameters, two Adam optimizers, a moving average of
     uplink, loss, gpu    See `line_use.py`.
 
 "The wire alone" is the time that the busier uplink needs for the bytes that were sent. A silence is a time within `fit`
-in which a machine neither ends a batch nor prints a line. It takes 16 minutes, 6 GB of memory and 4 GB of disk.
-`--millions 7 --minutes 1` tries it out.
+in which a machine neither ends a batch nor prints a line. Two homes do not share a disk, so the friend's folder is in
+memory. It takes 16 minutes, 8 GB of memory and 3 GB of disk. `--millions 7 --minutes 1` tries it out.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import itertools
 import json
 import math
 import os
+import shutil
 import signal
 import statistics
 import subprocess
@@ -42,6 +43,7 @@ from shaped_network import HOME, ShapedNetwork, why_unavailable
 SCRIPT = str(Path(__file__).resolve().with_name("real_size_script.py"))
 STEP_SECONDS, SLOWER_SECONDS, OUTAGE_SECONDS, SLEEP_SECONDS = 0.4, 0.6, 15.0, 25.0
 PATIENCE_SECONDS = 200.0
+MEMORY = "/dev/shm"
 ROWS = {
     "join": ("from joining to the first batch", "60 s"),
     "break": ("a copy that breaks at 80 %", "1.1 copies"),
@@ -63,7 +65,9 @@ class Machine:
     """A command that runs the script in a folder of its own. Leaving its block ends all its processes."""
 
     def __init__(self, name: str, words: Sequence[str], is_verbose: bool, **settings: Any) -> None:
-        self._name, self._is_verbose, self._temporary = name, is_verbose, tempfile.TemporaryDirectory()
+        is_in_memory = name == "friend" and shutil.disk_usage(MEMORY).free > 50e6 * settings["millions"]
+        self._temporary = tempfile.TemporaryDirectory(dir=MEMORY if is_in_memory else None)
+        self._name, self._is_verbose = name, is_verbose
         self.folder, self.started = Path(self._temporary.name), time.time()
         self.lines: list[tuple[float, str]] = []
         self._events: list[Result] = []
@@ -211,6 +215,9 @@ class Table:
             most = 2 - 8e-6 * (copy_bytes + 2 * mean_bytes) / HOME["mbit"] / seconds
             self._add("batches", f"{batches * alone_seconds / seconds:.2f} in {seconds:.0f} s", wire=f"{most:.2f}")
             self.found["peak_bytes"] = [end["peak_bytes"] for end in ends.values()]
+            moments = first.wait_for("batch", friend.started), first.wait_for("batch", joined), *lasts.values()
+            text = "peak GB of the first alone {:.2f}, after the copy {:.2f}; of both at the last batch {:.2f}, {:.2f}"
+            say(text.format(*(event["peak_bytes"] / 1e9 for event in moments)))
             own, theirs = (machine.wait_for("weights")["checksums"] for machine in ends)
             self._add("weights", "the same" if own == theirs else "different")
 
@@ -243,14 +250,15 @@ class Table:
             self._add("sleep", f"{sent_bytes / copy_bytes:.2f} copies, back after {seconds:.0f} s", sent_bytes)
 
     def ddp(self) -> None:
-        """The peak memory of the first of two processes to finish under DDP."""
+        """The peak memory of two processes under DDP, with their last checkpoint."""
         peaks, millions = self._of_together("peak_bytes"), self._options.millions
         settings = {"strategy": "ddp_find_unused_parameters_true", "devices": 2, "max_steps": 6, "step_seconds": 0.0}
         with Machine("DDP", [sys.executable, SCRIPT], self._options.verbose, millions=millions, **settings) as machine:
-            ddp_bytes = machine.wait_for("returned")["peak_bytes"]
-        sizes = " and ".join(f"{peak / 1e9:.2f}" for peak in peaks)
-        models = (max(peaks) - ddp_bytes) / (4e6 * millions)
-        self._add("memory", f"{models:.1f} models ({sizes} GB, to {ddp_bytes / 1e9:.2f})")
+            end = machine.wait_for("returned")
+            ends = end, machine.wait_for("returned", fits=lambda event: event is not end)
+        ddp_peaks = sorted((end["peak_bytes"] for end in ends), reverse=True)
+        ours, ddps = (" and ".join(f"{peak / 1e9:.2f}" for peak in each) for each in (peaks, ddp_peaks))
+        self._add("memory", f"{(max(peaks) - max(ddp_peaks)) / (4e6 * millions):.1f} models ({ours} GB; DDP {ddps})")
 
     def uplink(self) -> None:
         found = line_use.uplink_share(millions=math.ceil(self._options.millions))

@@ -55,6 +55,7 @@ from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Data, Sites
 from lightning_decgan.peers import WorkerLost
+from lightning_decgan.peers.busy import busy_with
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.members import State
 from lightning_decgan.peers.open_run import OpenRun
@@ -527,7 +528,8 @@ class Node:
         mass *= STALE_MASS if lag is Lag.STALE else 1.0
         self.consensus.gossiped = {*map(id, self._layout.tensors().values())}
         world, bytes_a_second = self.peers.world, self.roster.bandwidth_for(self.gossiper.vector.size_bytes)
-        is_new = self.consensus.take(self.peers.collectives, mass, lag, bytes_a_second, self._references())
+        with busy_with("averaging the models of all workers", self.settings.mode.is_open):
+            is_new = self.consensus.take(self.peers.collectives, mass, lag, bytes_a_second, self._references())
         if is_new:
             correct_means(self._layout.codebooks.values(), self.consensus.means, self.peers.collectives)
         if world.moment == (LAST, LAST, 0) and (world.is_outside or {*world.workers} - {*world.present()}):

@@ -17,7 +17,7 @@ world.py, collectives.py       provide ranks and collectives; averages.py applie
 stop.py                        makes all workers stop at the same point
 transfer.py, objects.py        send a large file so that it outlives a break, and serialise objects
 results.py                     keeps the results of finished trainings for workers that join a later one
-meter.py                       logs the progress of a long transfer
+meter.py, busy.py              log the progress of a long transfer, and other work that takes seconds
 
 A worker has three identifiers. Its *name* is a random integer that identifies its process. Its *number* is what users
 see in the log. Its *rank* is its index among the workers that are present. A variable called `worker` holds a number.

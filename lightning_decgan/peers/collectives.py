@@ -358,6 +358,9 @@ class Attempt:
     """One attempt at a collective call among a fixed set of `workers`.
 
     `current_workers` returns the workers that should take part now. They differ from `workers` after a loss or a join.
+
+    Attributes:
+        meanwhile: work to do between sending shares and waiting for the others', so that the line is not idle for it.
     """
 
     def __init__(
@@ -371,6 +374,7 @@ class Attempt:
         self._collectives, self._mesh = collectives, collectives.mesh
         self._key, self._what = key, what
         self.workers, self._current_workers = workers, current_workers
+        self.meanwhile: Callable[[], None] = lambda: None
         self._sent: list[tuple[int, Shares]] = []  # each phase and its shares, to send again if a connection breaks
         self._connections = {
             worker: self._mesh.connection_to(worker) for worker in workers if worker != self._mesh.worker
@@ -386,6 +390,7 @@ class Attempt:
         if not self._connections:
             return shares
         self.send(shares, phase)
+        self.meanwhile()
         return self.receive(self.workers, phase)
 
     def send(self, shares: Shares, phase: int) -> None:

@@ -14,6 +14,8 @@ from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.gossip.model.consensus import Consensus, Lag
+from lightning_decgan.strategy.checkpoints import format as stored
+from lightning_decgan.temporary import changed
 from tests.distributed.models import make_trainer
 from tests.simulation.runners import run_peers, run_workers, simulate, simulated
 
@@ -130,7 +132,7 @@ class Wanders(LightningModule):
 class Home:
     """A machine with 0.3 Mbit/s, on which the exact weights and their average would take over a minute."""
 
-    def __init__(self, lab, seconds, first=None, saver=(), **settings):
+    def __init__(self, lab, seconds, first=None, saver=(), workers=2, **settings):
         self.times = {"batch": [], "validation": []}
         self.module = Wanders(seconds, lambda kind: self.times[kind].append(lab.kernel.now))
         self.saver = ModelCheckpoint(disk := lab.folder / f"disk {len(lab.workers)}", **dict(saver))
@@ -138,7 +140,7 @@ class Home:
         def train():
             usual = {"max_steps": 30, "callbacks": [self.saver], "enable_checkpointing": True}
             trainer = make_trainer(
-                DecentralizedGossipStrategy(min_workers=2), 1, default_root_dir=disk, **usual | settings
+                DecentralizedGossipStrategy(min_workers=workers), 1, default_root_dir=disk, **usual | settings
             )
             trainer.fit(self.module, DataLoader(torch.zeros(1000)), DataLoader(torch.zeros(20)))
             return lab.kernel.now
@@ -194,6 +196,16 @@ def test_a_slow_first_machine_fetches_only_the_best_checkpoint_and_only_after_th
     (file,) = (lab.folder / "disk 0").glob("step*")
     assert file.read_bytes() == (lab.folder / "disk 1" / "step=40.ckpt").read_bytes()
     assert slow.worker.said(f"step=20.ckpt stays on the machine {fast.machine.address}")
+
+
+@simulated
+def test_a_machine_with_a_slow_disk_says_what_it_is_doing(lab):
+    home = Home(lab, 0.1, workers=1, max_steps=2)
+    with changed(stored, flush=lambda *_, **__: time.sleep(12)):
+        lab.finish()
+    lines = [float(line.split()[0]) for line in lab.story if f"{home.worker.name}: " in line]
+    assert home.worker.said("waiting until a checkpoint is on disk")
+    assert longest_gap([*lines, home.worker.result]) < 5
 
 
 def losses_on_digits(lab, rate, steps_before):

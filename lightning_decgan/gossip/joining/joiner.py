@@ -27,6 +27,7 @@ from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.peers import RunEnded
+from lightning_decgan.peers.busy import busy_with
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import Participants
@@ -86,7 +87,8 @@ class Joiner:
                 reason = mesh.members.own.reason
                 _log.warning("worker %d was given up: %s. It joins the others again.", mesh.worker, reason)
                 entry.wait_for_own_side(mesh)
-            self._enter(is_new=about is not None)
+            with busy_with("joining the run", is_watched=True):
+                self._enter(is_new=about is not None)
         except RunEnded:
             if open_run := OpenRun.of_this_process():
                 open_run.note_end(True)  # no worker should be restarted for a run that has ended

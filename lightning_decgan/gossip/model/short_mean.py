@@ -14,6 +14,7 @@ nearly agree, it is what 8 bits lose of the way from the origin. Both shrink wit
 
 from __future__ import annotations
 
+import itertools
 import math
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -28,7 +29,7 @@ from torch.nn import Parameter
 from lightning_decgan.gossip.model.fragments import BLOCK
 from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks, rounded_bytes
 from lightning_decgan.peers.averages import squared_norm
-from lightning_decgan.peers.collectives import Attempt, Collectives, Share
+from lightning_decgan.peers.collectives import Attempt, Collectives, Share, Shares
 
 References = Mapping[str, Mapping[str, Tensor]]
 """Tensors in main memory that the other workers may have too, by their kind and then by their name."""
@@ -94,6 +95,8 @@ class ShortMean:
         self.distance = 0.0
         self._references: dict[str, Tensor] = {}
         self._bits: dict[str, int] = {}  # of the tensors that must be sent
+        self._unread: list[tuple[list[_Part], Shares]] = []  # a piece that has arrived
+        self._ahead: tuple[object, Shares] = None, {}  # a piece and its workers, with their `_outgoing` shares
 
     @property
     def size_bytes(self) -> int:
@@ -201,14 +204,16 @@ class ShortMean:
     def send(self, piece_bytes: int) -> None:
         """Fill `means`, in one collective for about each `piece_bytes`. A broken connection repeats only that one."""
         for names in (self._trained, self._untrained):  # the means of the first are references for the second
-            for piece in self._pieces([name for name in names if name in self._bits], piece_bytes):
-                shares = self._collectives.gather("a rounded mean", partial(self._share, piece))
+            pieces = self._pieces([name for name in names if name in self._bits], piece_bytes)
+            for piece, following in itertools.pairwise([*pieces, []]):
+                shares = self._collectives.gather("a rounded mean", partial(self._share, piece, following))
                 if self._collectives.is_alone or len(shares) == 1:
                     for part in piece:
                         self.means[part.name].view(-1)[part.numbers] = self._own(part)
                 else:
-                    self._read(piece, shares)
+                    self._unread.append((piece, shares))
                 self._collectives.count_bytes(sum(part.size_bytes for part in piece))
+            self._work_ahead([], ())
 
     def _pieces(self, names: Sequence[str], piece_bytes: int) -> Iterator[list[_Part]]:
         piece, size_bytes = [], 0
@@ -225,14 +230,35 @@ class ShortMean:
         if piece:
             yield piece
 
-    def _share(self, piece: list[_Part], attempt: Attempt) -> Share:
+    def _share(self, piece: list[_Part], following: list[_Part], attempt: Attempt) -> Share:
         """Return this worker's own numbers if there are two workers. With more, each averages a shard for all."""
         workers = attempt.workers
-        if len(workers) <= 2:
-            return self._rounded(piece, workers) if len(workers) == 2 else Share()
-        shards = {worker: piece[rank :: len(workers)] for rank, worker in enumerate(workers)}
-        shares = attempt.all_to_all({worker: self._rounded(shard, workers) for worker, shard in shards.items()}, 0)
-        return _joined([_encode(mean, part) for part, mean in self._averaged(shards[self._worker], shares)])
+        if len(workers) == 1:
+            return Share()
+        outgoing = self._outgoing(piece, workers)
+        attempt.meanwhile = partial(self._work_ahead, following, workers)
+        if len(workers) == 2:
+            return outgoing[self._worker]
+        shard = piece[workers.index(self._worker) :: len(workers)]
+        return _joined([_encode(mean, part) for part, mean in self._averaged(shard, attempt.all_to_all(outgoing, 0))])
+
+    def _outgoing(self, piece: list[_Part], workers: Sequence[int]) -> Shares:
+        """Return the rounded numbers that each worker gets from this one. The last result is kept."""
+        if self._ahead[0] != (piece, workers):
+            if len(workers) == 2:
+                shares = dict.fromkeys(workers, self._rounded(piece, workers))
+            else:
+                shares = {
+                    each: self._rounded(piece[rank :: len(workers)], workers) for rank, each in enumerate(workers)
+                }
+            self._ahead = (piece, workers), shares
+        return self._ahead[1]
+
+    def _work_ahead(self, following: list[_Part], workers: Sequence[int]) -> None:
+        """While a piece is under way, read the one before it and round the one after it."""
+        while self._unread:
+            self._read(*self._unread.pop())
+        self._outgoing(following, workers)
 
     def _read(self, piece: list[_Part], shares: Mapping[int, Share]) -> None:
         """Write a piece of the means, from what `_share` has returned on all workers."""

@@ -32,7 +32,7 @@ _log = logging.getLogger("lightning_decgan")
 _REPORT_SECONDS = 0.25  # the time between two reports of this worker's speed
 _LASTING_REPORTS = 5  # after this many reports in a row, a difference in speed is not due to an outdated report
 _NEARLY_ALL = 0.99  # the highest pace that `pace_of` returns for a worker that skips steps
-_MEASURE_SECONDS, _LARGE_BYTES = 3.0, 1 << 24
+_MEASURE_SECONDS, _LARGE_BYTES = 3.0, 1 << 22
 _AVERAGE_LATENCIES = 10  # an exact average is assumed to wait for this many one-way latencies
 
 

@@ -29,6 +29,7 @@ import torch
 from lightning_decgan.files import replaced, stamp_of
 from lightning_decgan.lightning_api import ModelCheckpoint, rank_zero_info, rank_zero_warn
 from lightning_decgan.peers import WorkerLost
+from lightning_decgan.peers.busy import busy_with
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import Participants
 from lightning_decgan.strategy import patches
@@ -225,6 +226,10 @@ class Checkpoints:
     def write(self, checkpoint: dict[str, Any], path: str | Path, storage_options: Any) -> None:
         """Write the checkpoint file and, for a run that can resume bit for bit, each worker's shard."""
         self.finish()  # a pending task may be about to remove an older checkpoint of this name
+        with busy_with(f"saving {os.path.basename(path)}", self._run.settings.mode.is_open):
+            self._write(checkpoint, path, storage_options)
+
+    def _write(self, checkpoint: dict[str, Any], path: str | Path, storage_options: Any) -> None:
         run, together = self._run, self._together
         checkpoint = stored.with_plain_settings(checkpoint)
         write = partial(self._plugin.save_checkpoint, checkpoint, storage_options=storage_options)
@@ -436,7 +441,8 @@ class Checkpoints:
         """Wait until what was saved is on disk, and what was removed is gone."""
         tasks, self._tasks = self._tasks, []
         if self._thread is not None:
-            self._thread.shutdown()
+            with busy_with("waiting until a checkpoint is on disk", self._run.settings.mode.is_open):
+                self._thread.shutdown()
             self._thread = None
         for task in tasks:
             task.result()
