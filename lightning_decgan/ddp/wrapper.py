@@ -32,7 +32,7 @@ class DistributedDataParallel(TorchWrapper):
         self.module = module
         self.parameters_to_ignore = {*getattr(module, "_ddp_params_and_buffers_to_ignore", ())}
         self._check(given)
-        self.process_group = dist.group.WORLD
+        self.process_group: Any = dist.group.WORLD
         self.device = next(module.parameters()).device
         self.device_type = self.device.type
         devices = given["device_ids"] if self.device_type != "cpu" else None

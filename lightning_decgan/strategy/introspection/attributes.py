@@ -191,7 +191,8 @@ class Attributes:
 def is_number(value: Any) -> bool:
     """Whether a value is one number or flag, in whatever form."""
     if isinstance(value, Tensor | np.ndarray):
-        return not is_lazy(value) and all(size == 1 for size in value.shape)
+        is_unset = isinstance(value, Tensor) and is_lazy(value)
+        return not is_unset and all(size == 1 for size in value.shape)
     return isinstance(value, int | float | np.generic)
 
 

@@ -53,7 +53,7 @@ class Snapshots:
             return ["array", torch.from_numpy(np.array(value)), None]
         if isinstance(value, Module):
             return ["module", self._take(dict(value.state_dict())), None]
-        if isinstance(value, tuple(_CONTAINERS.values())):
+        if isinstance(value, list | tuple | set | deque | dict):
             items = [*map(self._take, value.items() if isinstance(value, dict) else value)]
             return [type(value).__name__, items, getattr(value, "maxlen", None)]
         raise NotCopied
