@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Self
 
 import torch
@@ -54,12 +55,14 @@ from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Data, Sites
+from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.busy import busy_with
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.members import State
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.transfer import is_over
+from lightning_decgan.peers.waits import Wait, waiting
 from lightning_decgan.peers.world import LAST
 from lightning_decgan.temporary import changed
 from lightning_decgan.topology import PowerTopology, merges_well
@@ -142,6 +145,7 @@ class Node:
         mesh, _, collectives, swaps = peers
         module = training.modules()[0]
         self.events = EventLog(mesh.worker)
+        self.recorder = Recorder(mesh)
         self.sites = Sites(peers, settings)
         self.border = self.sites.border(module)
         self.drift = Drift(self.events)
@@ -214,7 +218,9 @@ class Node:
         if self._may_use_auto:
             self._origin.follow(vector)
         everybody = Neighborhood(worker, topology, roster.everybody)
-        options = self.peers.swaps, rounds, self._compression, settings.outer, settings.seed, self.drift, self._origin
+        count_swap = partial(self.recorder.count_swap, weights=sum(tensor.numel() for tensor in vector.tensors))
+        encoding = self._compression, settings.outer, settings.seed
+        options = self.peers.swaps, rounds, *encoding, self.drift, self._origin, count_swap
         if settings.mode.has_rounds:
             return Exchange(vector, everybody, *options)
         fast_workers = Neighborhood(worker, topology, roster.fast)
@@ -342,6 +348,7 @@ class Node:
         module = self._training.modules()[0]
         self.consensus.trained = {id(parameter) for parameter in module.parameters() if parameter.requires_grad}
         self.peers.collectives.is_by_moment = self.clock.is_shared = not self.settings.mode.has_rounds
+        self.recorder.begin()
         mesh.on("about", lambda message: message.head == session and self._about)
         if self._open_run is not None:
             self._open_run.note_end(False)
@@ -452,6 +459,7 @@ class Node:
         has_stepped = self.steps > self._steps_before_batch
         waited_seconds = collectives.seconds - self._collective_seconds_before_batch
         roster.stopwatch.stop(samples, self.steps if has_stepped else None, waited_seconds)
+        self.recorder.count_batch(samples, has_stepped)
         call, moment = collectives.last
         if moment == self.peers.world.moment:  # the last collective was called in this batch
             self._batches_with_collectives += 1
@@ -517,6 +525,11 @@ class Node:
 
     def take_average(self) -> None:
         """Compute the mean of all workers and store it in `consensus`; all workers must call this."""
+        with waiting(Wait.MEANS):
+            self._take_average()
+        self.recorder.flush()
+
+    def _take_average(self) -> None:
         swaps, has_rounds = self.peers.swaps, self.settings.mode.has_rounds
         if not has_rounds:
             swaps.close()
@@ -562,6 +575,7 @@ class Node:
             self.clock.flush()
             self.pacing.let_others_go_ahead()
         self.peers.world.enter((LAST, LAST, 0))
+        self.recorder.flush()
         self.peers.mesh.tell(over=self.peers.mesh.session)
         if self._open_run is not None:
             self._open_run.note_end(True)
@@ -578,6 +592,7 @@ class Node:
         self.peers.swaps.close()
         self.gossiper.vector.leave_device()
         self.peers.collectives.forget_gossip()
+        self.recorder.close()
 
     # ---- internals ----
 
@@ -655,6 +670,7 @@ class Node:
         self.roster.report(self.steps)
         self.sites.log_changes()
 
+    @waiting(Wait.JOINING)
     def _serve_and_pause(self) -> None:
         """Send the training state to joining workers, and pause without a timeout while there are too few workers."""
         mesh = self.peers.mesh

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Iterator
 
 import pytest
+
+logging.getLogger("lightning_decgan").setLevel(logging.INFO)  # as in a worker, whichever test comes first
 
 collect_ignore = ["distributed/behaviours.py"]  # a script with arguments, not a module with doctests
 

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import re
+import shutil
 import sys
 import time
 from collections.abc import Mapping
@@ -18,6 +20,9 @@ from torch import Tensor
 from lightning_decgan.checks import check_integer
 from lightning_decgan.data.images import LINE_SECONDS
 from lightning_decgan.lightning_api import Callback, LightningModule, TQDMProgressBar, Trainer
+from lightning_decgan.terminal import COLUMNS, fitting
+
+_BAR_COLUMNS = 58  # a bar with its counts and times
 
 
 def training_batches(trainer: Trainer) -> int:
@@ -162,15 +167,25 @@ class BatchProgressBar(TQDMProgressBar):
     def _line(self, batches: int, metrics: Mapping[str, Any]) -> str:
         first, began = self._began
         seconds_left = (time.perf_counter() - began) / max(batches - first, 1) * max(self.steps - batches, 0)
-        values = [f"{name}={value:.3g}" for name, value in metrics.items() if isinstance(value, int | float)]
-        return ", ".join([f"step {batches} of {self.steps}", f"{timedelta(seconds=round(seconds_left))} left", *values])
+        left = f"{timedelta(seconds=round(seconds_left))} left"
+        return ", ".join(fitting([f"step {batches} of {self.steps}", left, *map(_shown, metrics.items())]))
 
     def print(self, *args: Any, sep: str = " ", **kwargs: Any) -> None:
         """Prints for `LightningModule.print`, which Lightning drops where there is no bar."""
         (print if self.is_disabled else super().print)(*args, sep=sep, **kwargs)
 
     def get_metrics(self, trainer: Trainer, pl_module: LightningModule) -> dict[str, int | str | float | dict]:
-        """The metrics without Lightning's version number, which says nothing inside one folder a run."""
-        metrics = super().get_metrics(trainer, pl_module)
-        metrics.pop("v_num", None)
-        return metrics
+        """The metrics that fit beside the bar, with short names, and without Lightning's version number."""
+        logged = super().get_metrics(trainer, pl_module)
+        logged.pop("v_num", None)
+        names = sorted(logged, key=lambda name: name.startswith("gossip/"))
+        metrics = {re.sub(r"^fidelity/.*/(\w+)_distance$", r"\1", name): logged[name] for name in names}
+        if self.is_disabled:
+            return metrics
+        kept = fitting(map(_shown, metrics.items()), max(shutil.get_terminal_size().columns, COLUMNS) - _BAR_COLUMNS)
+        return dict(metric for metric in metrics.items() if _shown(metric) in kept)
+
+
+def _shown(metric: tuple[str, Any]) -> str:
+    name, value = metric
+    return f"{name}={value:.3g}" if isinstance(value, int | float) else f"{name}={value}"

@@ -38,7 +38,8 @@ class RunSummary(Callback):
     `relative_consensus_distance`, `features` (the feature network's name), `scores_before`, `scores`,
     `last_sample_grid`, `file_suffix` (of checkpoints and logs, where they have other names than usual),
     `checkpoint_elsewhere` (MACHINE:FILE of the last one, if another worker has written it), `data` (what each worker
-    trains on, see `ClassHistogram.facts`), `versions`. What does not apply is null. Steps, images and seconds go on
+    trains on, see `ClassHistogram.facts`), `machines` (what each has trained, sent and waited since this `fit` began,
+    see `payoff.figures.Machine`), `versions`. What does not apply is null. Steps, images and seconds go on
     counting across a resume. What a lost worker saw is not in the sums.
 
     Args:
@@ -122,6 +123,8 @@ class RunSummary(Callback):
         totals = getattr(trainer.strategy, "totals", None)
         counts = [float(getattr(totals, name, 0)) for name in COUNTERS]
         images, *columns = gather_rows(trainer, [self._images, *counts]).T.tolist()
+        # Workers that have finished may exit before this one writes the file.
+        self._gathered |= {"workers": len(images), "topology": getattr(trainer.strategy, "topology", None)}
         self._gathered["images"] = sum(images)
         self._gathered["shares"] = [round(its / sum(images), 3) for its in images] if sum(images) > 0 else None
         if totals is not None:
@@ -163,7 +166,8 @@ class RunSummary(Callback):
         """The fields of the file but `status` and `error`, as they are now."""
         self._read_clock()
         strategy: Any = trainer.strategy
-        topology = getattr(strategy, "topology", None)
+        node = getattr(strategy, "node", None)
+        topology = self._gathered.get("topology", getattr(strategy, "topology", None))
         if topology is not None and self._spectral_gap[0] != tuple(topology.members):
             # Only then: of thousands of workers it takes its time.
             self._spectral_gap = tuple(topology.members), float(topology.spectral_gap())
@@ -174,7 +178,7 @@ class RunSummary(Callback):
         images = self._gathered.get("images", self._images * trainer.world_size)
         training_seconds = self._seconds - self._validation_seconds
         return {
-            "workers": trainer.world_size,
+            "workers": self._gathered.get("workers", trainer.world_size),
             "strategy": type(strategy).__name__,
             "members": None if topology is None else list(topology.members),
             "topology": getattr(topology, "name", None),
@@ -188,6 +192,7 @@ class RunSummary(Callback):
             "images_per_second": round(images / training_seconds, 1) if training_seconds > 0 else None,
             "share_per_worker": self._gathered.get("shares"),
             **{f"{name}_per_worker": self._gathered.get(name) for name in COUNTERS},
+            "machines": [machine._asdict() for machine in node.recorder.machines] if node else None,
             "lost_workers": list(getattr(strategy, "lost_workers", ())),
             "events": self._gathered.get("events", [vars(event) for event in getattr(strategy, "events", ())]),
             **{name: getattr(strategy, name, None) for name in ("consensus_distance", "relative_consensus_distance")},

@@ -24,6 +24,7 @@ from lightning_decgan.checks import check_integer
 from lightning_decgan.cli import joining
 from lightning_decgan.cli.arguments import UsageError, one_line
 from lightning_decgan.cli.config import check_keys, is_referred_to, trained_steps
+from lightning_decgan.cli.runs import OWN_CURVES
 from lightning_decgan.cli.words import nearest
 from lightning_decgan.files import import_from_here
 from lightning_decgan.invitation import FOLDERS, is_open_run
@@ -56,6 +57,7 @@ def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Tr
         UsageError: if something cannot be made with the values given; it names the section.
     """
     from lightning_decgan.cli.checkpoint import EmbedConfig
+    from lightning_decgan.cli.own_curves import OwnCurves
     from lightning_decgan.cli.sites import OwnResults
     from lightning_decgan.cli.stopping import SaveAndStop
     from lightning_decgan.lightning_api import Checkpoint, LightningEnvironment, ProgressBar, _SubprocessScriptLauncher
@@ -72,7 +74,7 @@ def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Tr
     named = {name: make(config, f"callbacks.{name}") for name, entry in config.callbacks.items() if entry is not None}
     last = Path(config.run_dir, "checkpoints", "last.ckpt")
     callbacks = [*for_sites, *named.values(), EmbedConfig(config), SaveAndStop(last)]
-    callbacks += [OwnResults(last)] * is_open_run()
+    callbacks += [OwnResults(last), OwnCurves(Path(config.run_dir, OWN_CURVES))] * is_open_run()
     loggers = [make(config, f"logger.{name}") for name, entry in config.logger.items() if entry is not None]
     trainer = make(
         config,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import json
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
@@ -68,6 +68,13 @@ def read_metrics(path: Path) -> dict[str, Series]:
                     steps.append(int(row["step"]) + 1)  # Lightning's step is the index of the batch
                     values.append(float(text))
     return series
+
+
+def read_own_curves(path: Path) -> Iterator[tuple[str, int, float]]:
+    """The name, the step and the value of all that `OwnCurves` has written so far, if it is finite."""
+    for line in path.read_text().split("\n")[:-1] if path.is_file() else ():  # the last may be half written
+        step, values = json.loads(line)
+        yield from ((name, step, value) for name, value in values.items() if math.isfinite(value))
 
 
 def charts_of(series: dict[str, Series], last_step: int) -> tuple[list[Chart], list[Chart]]:

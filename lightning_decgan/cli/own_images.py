@@ -19,7 +19,7 @@ from lightning_decgan.cli.arguments import UsageError, one_line, usable_cores
 from lightning_decgan.cli.conf_folder import config_dir
 from lightning_decgan.cli.joining import SHARED, Offer
 from lightning_decgan.cli.runs import holds_run, path_option
-from lightning_decgan.cli.words import nearest
+from lightning_decgan.cli.words import asks_for_sweep, nearest
 from lightning_decgan.invitation import is_open_run
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 RECIPE = "own_images"
 LEAST_IMAGES, LEAST_IMAGES_A_CLASS = 64, 20
 MOST_GROUPS, LEAST_IMAGES_A_GROUP = 32, 100
+_LEAST_SCORED_GROUPS = 4
 SPARE_SLOTS = 96
 """Under `decgan run` the networks have room for at least so many classes of machines that join."""
 
@@ -177,6 +178,11 @@ def with_recipe(words: Sequence[str], offer: Offer | None = None) -> tuple[list[
     for player in ("generator", "discriminator") if "class_slots" in options else ():
         OmegaConf.update(values, f"model.{player}.num_classes", "${class_slots}", force_add=True)
     callbacks = (offer and offer.callbacks) or "no_scores"
+    if asks_for_sweep(words) and "callbacks" not in typed:  # its runs are compared by their scores
+        callbacks = "default"
+        if folder.classes is None:
+            data = _with_fixed_groups(folder, [*options, *typed])
+            OmegaConf.update(values, "callbacks.fidelity.features.datamodule", data, force_add=True)
     if is_open_run() and typed.get("callbacks", callbacks) != "no_scores":
         values.data.name = "images"  # scores are named after the data, and other sites see those names
     overrides = [{"override /data": "image_folder"}, {"override /callbacks": callbacks}]
@@ -196,6 +202,14 @@ def with_recipe(words: Sequence[str], offer: Offer | None = None) -> tuple[list[
     ]
     lines += textwrap.wrap(f"chosen, and yours to set: {' '.join(chosen)}", 110, subsequent_indent="  ")
     return [f"experiment={RECIPE}" if word.startswith("data=") else word for word in words], "\n".join(lines)
+
+
+def _with_fixed_groups(folder: Folder, options: Sequence[str]) -> dict[str, Any]:
+    """The data for the classifier that scores a sweep. Its groups stay the same, whatever `num_classes` a run has."""
+    names = ["root", "image_size", "channels", *(name.split(".")[1] for name in options if name.startswith("data."))]
+    groups = max(min(MOST_GROUPS, folder.images // LEAST_IMAGES_A_GROUP), _LEAST_SCORED_GROUPS)
+    fixed = {"_target_": "lightning_decgan.data.ImageFolderDataModule", "labels": False, "groups": groups}
+    return {name: f"${{data.{name}}}" for name in names + ["name"] * is_open_run()} | fixed
 
 
 def _for_sites(folder: Folder, classes: int | None, typed: Mapping[str, str], offer: Offer | None) -> dict[str, Any]:

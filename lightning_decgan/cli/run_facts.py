@@ -16,9 +16,20 @@ import numpy as np
 from omegaconf import OmegaConf
 from PIL import Image
 
-from lightning_decgan.cli.charts import Chart, Series, charts_of, read_metrics
+from lightning_decgan.cli.charts import Chart, Series, charts_of, read_metrics, read_own_curves
 from lightning_decgan.cli.migration import read_options, with_members
-from lightning_decgan.cli.runs import CONFIG, TYPED, holds_run, leaves, read_summary, run_folder, sample_grids
+from lightning_decgan.cli.runs import (
+    CONFIG,
+    OWN_CURVES,
+    TYPED,
+    holds_run,
+    leaves,
+    read_summary,
+    run_folder,
+    sample_grids,
+)
+from lightning_decgan.payoff.figures import Machine
+from lightning_decgan.payoff.summary import estimated, measured, table
 from lightning_decgan.topology import TOPOLOGIES, build_topology
 
 SILENT_SECONDS = 900.0
@@ -100,6 +111,15 @@ class Run:
         return any(event["kind"].endswith("joined") for event in self.events)
 
     @property
+    def payoff(self) -> dict[str, Any] | None:
+        """What each machine has done, and whether that paid; None for a run on one machine."""
+        machines = [Machine(**fields) for fields in self.summary["machines"] or ()]
+        if len(machines) < 2:
+            return None
+        heading, *rows = table(machines)
+        return {"heading": heading, "rows": rows, "measured": measured(machines), "estimated": estimated(machines)}
+
+    @property
     def members(self) -> list[dict[str, Any]]:
         """What is known of each worker, also of those that were lost."""
         lost, data = self.summary["lost_workers"] or [], self.summary["data"] or {}
@@ -171,6 +191,8 @@ def _history(folder: Path, later: tuple[Path, ...] = ()) -> tuple[dict[str, Seri
     for path in folder.glob("csv*/metrics.csv"):  # there are several if the network had split the run, say
         for name, series in read_metrics(path).items():
             points[name] += zip(*series, strict=True)
+    for name, step, value in read_own_curves(folder / OWN_CURVES):
+        points[name].append((step, value))
     grids = sample_grids(folder)
     begin = min([*grids, *(step for own in points.values() for step, _ in own)], default=0)
     checkpoint = _options(folder).get("ckpt_path")

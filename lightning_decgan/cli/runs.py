@@ -17,6 +17,8 @@ from lightning_decgan.invitation import is_open_run
 
 CONFIG = "config.yaml"
 """The options of a run. Where this file is, nobody else trains."""
+OWN_CURVES = "own_curves.jsonl"
+"""What a worker of `decgan run` has logged while another one had the loggers."""
 TYPED = "typed.json"
 """The options that were on its command line."""
 

@@ -9,6 +9,8 @@ from lightning_decgan.cli.arguments import Parser, UsageError, invitation
 from lightning_decgan.cli.lobby import call
 from lightning_decgan.cli.run import hide_key
 from lightning_decgan.invitation import Invitation, explain_failed_call
+from lightning_decgan.payoff import summary
+from lightning_decgan.payoff.figures import by_machine
 from lightning_decgan.peers import dial
 from lightning_decgan.peers.members import Members, Row, State, Table
 from lightning_decgan.peers.tables import decode
@@ -38,7 +40,7 @@ def look(run: Invitation) -> tuple[Table, list[Any]]:
 
 
 def describe(table: Table, losses: Sequence[Any] = ()) -> list[str]:
-    r"""A line for each worker and each machine that has gone.
+    r"""A line for each worker and each machine that has gone, and whether the run pays.
 
     Example:
         >>> from lightning_decgan.peers.members import Endpoint
@@ -80,6 +82,7 @@ def describe(table: Table, losses: Sequence[Any] = ()) -> list[str]:
         *(form.format(*line).rstrip() for line in lines),
         *_sites([view.rows[worker] for worker in view.workers]),
         *_missing([*view.rows.values()], losses),
+        *summary.describe(by_machine(view.rows.values()), is_running=True),
     ]
 
 

@@ -48,6 +48,8 @@ from lightning_decgan.temporary import changed, restored_environment
 
 log = logging.getLogger(__name__)
 
+_HYDRA_FORMAT = "[%(asctime)s][%(name)s][%(levelname)s] - %(message)s"
+
 
 def main(argv: Sequence[str]) -> int:
     """Runs `decgan train`.
@@ -69,6 +71,7 @@ def main(argv: Sequence[str]) -> int:
     def job(config: DictConfig) -> float | None:
         """One run; returns its last Frechet distance, for Hydra's sweepers to minimize."""
         _quiet_lightning()
+        _shorten_progress()
         is_sweep = HydraConfig.get().mode == RunMode.MULTIRUN
         finished = _go_on_with_sweep(config) if is_sweep else None
         folder = Path(config.run_dir).absolute()
@@ -333,6 +336,18 @@ def _quiet_lightning() -> None:
     if logging.getLogger().hasHandlers():
         logger.handlers.clear()
         logger.propagate = True
+
+
+def _shorten_progress() -> None:
+    """Leaves Hydra's prefix, which takes half a line, to warnings and to the log file."""
+    for handler in logging.getLogger().handlers:
+        if handler.name == "console" and getattr(handler.formatter, "_fmt", None) == _HYDRA_FORMAT:
+            handler.setFormatter(_PlainProgress(_HYDRA_FORMAT))
+
+
+class _PlainProgress(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return record.getMessage() if record.levelno == logging.INFO else super().format(record)
 
 
 @contextmanager

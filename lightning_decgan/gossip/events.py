@@ -48,11 +48,12 @@ class GossipEvent:
 
 
 _FREQUENT = ("payload_rejected", "not_published", "network")  # may happen at every step
+_ROUTINE = ("worker_joined", "worker_left", "joined", "copied", "whole", "network", "epoch")  # these are no warnings
 _DAY_SECONDS = 86_400.0
 
 
 class EventLog:
-    """Logs the events of one worker as warnings, and keeps the last 100 of each kind.
+    """Logs the events of one worker, and keeps the last 100 of each kind.
 
     For kinds that may occur at every step, only the first 100 events of a day are kept and logged.
 
@@ -89,4 +90,5 @@ class EventLog:
             event = GossipEvent(kind, step, self.worker, neighbor, detail, time.time())
             self.events.append(event)
             is_last = kind in _FREQUENT and self._counts[kind_today] == self.LIMIT
-        _log.warning("%s%s", event, f" (no more {kind!r} are logged today)" if is_last else "")
+        level = logging.INFO if kind in _ROUTINE else logging.WARNING
+        _log.log(level, "%s%s", event, f" (no more {kind!r} are logged today)" if is_last else "")

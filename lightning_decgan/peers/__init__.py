@@ -15,6 +15,7 @@ swaps.py                       exchanges messages between two neighbours
 world.py, collectives.py       provide ranks and collectives; averages.py applies them to models, and
                                backend.py offers them to torch.distributed
 stop.py                        makes all workers stop at the same point
+waits.py                       adds up how long the training waits, and for what
 transfer.py, objects.py        send a large file so that it outlives a break, and serialise objects
 results.py                     keeps the results of finished trainings for workers that join a later one
 meter.py, busy.py              log the progress of a long transfer, and other work that takes seconds

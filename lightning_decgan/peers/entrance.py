@@ -39,7 +39,7 @@ class Entrance:
             if listener is not None and active[0].name == own.name:
                 invitation = Invitation(*_address_of(listener), "KEY")  # readers of the log should not learn the key
                 who = "machines of the same network" if is_private(invitation.address) else "others"
-                _log.warning("%s can join from now on by: decgan run --join %s ...", who, invitation)
+                _log.info("%s can join from now on by: decgan run --join %s ...", who, invitation)
         should_log = is_first_of_machine(own, active)
         guests = {row.name for row in active if row.endpoint.machine != own.endpoint.machine}
         cut_off = {row.name for row in known if row.state is State.ACTIVE} & (self._guests - guests)
@@ -57,7 +57,7 @@ class Entrance:
         self._guests = guests
         if listener is not None:
             if self._is_closed and should_log:
-                _log.warning("the run can be reached again, on %s", listener.endpoint.host)
+                _log.info("the run can be reached again, on %s", listener.endpoint.host)
             self._address, self._row = _address_of(listener), listener
             self._is_closed = False
         elif self._row is not None and not self._is_closed:

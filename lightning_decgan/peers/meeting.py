@@ -188,5 +188,5 @@ def wait_for(mesh: Mesh, describe_missing: Callable[[], str], seconds: float) ->
                 raise TimeoutError(f"{text} (after {seconds:g} s)")
             if time.perf_counter() - last_logged > NEWS_SECONDS:
                 last_logged = time.perf_counter()
-                _log.warning("%s", text)
+                _log.info("%s", text)
             mesh.changed.wait(TICK_SECONDS / 2)

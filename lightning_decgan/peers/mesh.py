@@ -31,6 +31,7 @@ from lightning_decgan.peers.members import FAILED, FINISHED, TICK_SECONDS, Endpo
 from lightning_decgan.peers.place import Place, machine_name
 from lightning_decgan.peers.speed import Speed
 from lightning_decgan.peers.switchboard import Switchboard
+from lightning_decgan.peers.waits import Wait, waiting
 
 _log = logging.getLogger("lightning_decgan")
 _T = TypeVar("_T")
@@ -220,7 +221,7 @@ class Mesh(Dispatcher):
         began = shown = time.perf_counter()
         is_watched = self.members.is_open and not is_in_background
         patience = self.patience if patience is None else patience
-        with self.changed:
+        with waiting(Wait.WORKERS), self.changed:
             # `ready` comes before `check`, so that if all workers hit the same error, each raises its own.
             while not (result := ready()):
                 waited_for = [worker for worker in missing() if worker != self.worker]
@@ -255,7 +256,8 @@ class Mesh(Dispatcher):
             f"{worker} on {rows[worker].endpoint.host}" if worker in rows else str(worker) for worker in workers
         )
         line = "worker %d has waited %.0f s for worker %s %s"
-        self._without_lock(lambda: _log.warning(line, self.worker, seconds, names, purpose))
+        level = logging.INFO if seconds < NEWS_SECONDS else logging.WARNING
+        self._without_lock(lambda: _log.log(level, line, self.worker, seconds, names, purpose))
 
     def _without_lock(self, log: Callable[[], None]) -> None:
         self.changed.release()  # logging may block

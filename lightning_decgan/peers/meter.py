@@ -38,10 +38,10 @@ class Meter:
         now, (then, bytes_then) = time.perf_counter(), self._lines[0]
         self._lines.append((now, done_bytes))
         if not self.total_bytes:
-            _log.warning("%s: waiting for the first bytes", self.what)
+            _log.info("%s: waiting for the first bytes", self.what)
             return
         outlook = "stalled"
         if done_bytes > bytes_then:
             seconds = math.ceil(max(self.total_bytes - done_bytes, 0) * (now - then) / (done_bytes - bytes_then))
             outlook = f"{seconds} s left" if seconds < 120 else f"{seconds / 60:.0f} min left"
-        _log.warning("%s: %.1f of %.1f MB, %s", self.what, done_bytes / 1e6, self.total_bytes / 1e6, outlook)
+        _log.info("%s: %.1f of %.1f MB, %s", self.what, done_bytes / 1e6, self.total_bytes / 1e6, outlook)

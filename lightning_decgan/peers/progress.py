@@ -10,6 +10,7 @@ from typing import Protocol
 
 from lightning_decgan.peers.entrance import is_first_of_machine
 from lightning_decgan.peers.members import Row, View
+from lightning_decgan.terminal import fitting
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -61,5 +62,5 @@ class Progress:
         part = details.part_done(own.step) if details else None
         values = details.values() if details else {}
         percent = "" if part is None else f" ({int(100 * min(part, 1.0))} %)"
-        losses = "".join(f", {name}: {value:.4g}" for name, value in values.items())
-        _log.warning("step %d%s, workers: %d%s", own.step, percent, len(view.workers), losses)
+        losses = [f"{name}: {value:.4g}" for name, value in values.items()]
+        _log.info("%s", ", ".join(fitting([f"step {own.step}{percent}", f"workers: {len(view.workers)}", *losses])))

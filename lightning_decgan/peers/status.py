@@ -57,6 +57,10 @@ class Status(TypedDict, total=False):
     #: For `decgan status`: how far its parameters are from those of its neighbours.
     distance: float
 
+    # ---- for the user: payoff/recorder.py ----
+    #: The fields of `Figures`: what it has trained and sent, and how long it has waited.
+    figures: Sequence[Any]
+
     # ---- its progress: clock.py, slack.py and entry.py in gossip/run/; ends.py and equal_pace.py in strategy/ ----
     #: The session, and the furthest batch record (`BatchRecord`) that the worker knows of.
     furthest: Sequence[Any]

@@ -48,6 +48,14 @@ def test_every_worker_has_a_full_batch_also_of_few_images(cores, gpus):
     assert options["workers"] * options["batch_size"] <= 0.9 * 64
 
 
+def test_a_sweep_is_scored_on_the_same_groups_whatever_classes_its_runs_have(tmp_path):
+    (_, recipe, *_), _ = with_recipe(["-m", f"data={paint(tmp_path / 'plain', 70)}", "num_classes=null,2"])
+    for value, groups in (("null", None), ("2", 2)):
+        config = compose([recipe, f"num_classes={value}"])
+        scored = config.callbacks.fidelity.features.datamodule
+        assert (config.data.groups, scored.groups, scored.root) == (groups, 4, config.data.root)
+
+
 def test_what_was_typed_decides_about_the_rest():
     folder = Folder(30_000, 1000, False, None)
     assert choose(folder, cores=2, gpus=0)["data.num_workers"] == 0

@@ -2,6 +2,7 @@
 
 import csv
 import json
+import math
 import os
 import re
 import shutil
@@ -13,7 +14,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from lightning_decgan.cli import own_curves
 from lightning_decgan.cli.charts import BOTTOM, LEFT, RIGHT, TOP, charts_of, read_metrics
+from lightning_decgan.cli.runs import OWN_CURVES
+from lightning_decgan.payoff.figures import Machine
 from tests.cli.conftest import GOSSIP
 
 SCORE = "fidelity/digits_cnn/frechet_distance"
@@ -161,6 +165,22 @@ def test_a_page_says_how_its_run_ended(copy, decgan, tmp_path, fields, text):
     change_summary(copy, **fields)
     assert decgan("report", copy, cwd=tmp_path).code == 0
     assert text in Page(copy / "report.html").text
+
+
+def test_the_page_of_a_machine_that_has_joined_has_its_curves_and_all_machines(copy, decgan, tmp_path):
+    shutil.rmtree(copy / "csv")
+    trainer = SimpleNamespace(is_global_zero=False, loggers=[None], sanity_checking=False, world_size=2)
+    curves = own_curves.OwnCurves(copy / OWN_CURVES)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(own_curves, "training_batches", lambda trainer: 4)
+        patch.setattr(own_curves.patches, "last_logged", lambda trainer: ({}, {"d_loss": 0.4321, "g_loss": math.nan}))
+        curves.on_validation_end(trainer)
+    anna = Machine("anna", 600, 4800, 60.0, {"averaging": 2.0}, 12.0, 80.0, 60.0, 160.0, 0.0, 0.15, 20.0, False)
+    change_summary(copy, machines=[anna._asdict(), anna._replace(host="ben")._asdict()])
+    assert decgan("report", copy, cwd=tmp_path).code == 0
+    text = Page(copy / "report.html").text
+    for words in ("0.4321", "by 2 workers on 2 machines", "averaging 2 s", "160 samples a second", "1.5 to 1.9 times"):
+        assert words in text
 
 
 def test_a_run_that_fell_silent_is_not_said_to_train(copy, decgan, tmp_path):

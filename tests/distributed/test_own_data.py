@@ -55,7 +55,7 @@ class Lines(logging.Handler):
         super().__init__()
         self.text = ""
         logging.getLogger("lightning_decgan").addHandler(self)
-        logging.getLogger("lightning_decgan").setLevel(logging.WARNING)
+        logging.getLogger("lightning_decgan").setLevel(logging.INFO)
 
     def emit(self, record):
         self.text += record.getMessage() + "\n"

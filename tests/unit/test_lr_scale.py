@@ -128,7 +128,7 @@ def test_an_optimizer_that_holds_nothing_of_the_module_is_left_alone(worker):
 
 def test_the_log_tells_the_factor_and_tells_it_again_when_workers_have_come(worker, caplog):
     one = worker(adam, workers=1)
-    with caplog.at_level(logging.WARNING):
+    with caplog.at_level(logging.INFO):
         for one.watch.scale.workers in (1, 2, 2, 2.1, 4, 4):
             one.step()
     assert [line.partition(", so")[0] for line in caplog.messages] == [

@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -26,6 +26,7 @@ from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport, Tamp
 from lightning_decgan.gossip.model.device import BatchTimer
 from lightning_decgan.gossip.model.vector import FlatVector
 from lightning_decgan.peers import PeerError
+from lightning_decgan.peers.waits import Wait, add_wait, waiting
 
 _POLL_SECONDS = 0.001
 
@@ -136,7 +137,9 @@ class Gossiper:
             self.finish()
             self.exchange.begin_anew()
         else:
-            self._step()
+            # A GPU may compute meanwhile, so there only `finish` knows what was lost.
+            with waiting(Wait.GOSSIP) if self.vector.device.type == "cpu" else nullcontext():
+                self._step()
         self._timer.begin_batch()
 
     def _step(self) -> None:
@@ -214,6 +217,7 @@ class Gossiper:
         wait_seconds = 0.0 if self._timer.is_computing else time.perf_counter() - started
         self.last_report = replace(report, wait_seconds=wait_seconds, late_steps=late_steps)
         self.totals.add(self.last_report)
+        add_wait(Wait.GOSSIP, wait_seconds)
 
     def forget(self) -> None:
         """Discard the exchange in flight, because the parameters are about to be replaced.

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch import Tensor
 
+from lightning_decgan.gossip.compression import PowerGossip, Sparse
 from lightning_decgan.gossip.compression.auto import Auto
 from lightning_decgan.gossip.compression.exact import Exact
 from lightning_decgan.gossip.events import EventLog
@@ -109,6 +110,7 @@ class Exchange:
         seed: the seed for the compression's random numbers.
         drift: records the distance to each neighbour, and warns if it stays large. It also holds the event log.
         origin: the weights that all workers began with, for the links of `Auto`.
+        count_swap: is called for each swap with the neighbour, the fraction of the model, and the bytes sent.
 
     Attributes:
         budget: limits the time and the bytes that `Auto` uses.
@@ -126,7 +128,9 @@ class Exchange:
         seed: int = 0,
         drift: Drift | None = None,
         origin: Origin | None = None,
+        count_swap: Callable[[int, float, int], None] = lambda *_: None,
     ) -> None:
+        self._count_swap = count_swap
         self.neighborhood, self.rounds, self.tag = neighborhood, rounds, vector.tag
         self._vector, self._seed, self._origin = vector, seed, origin
         # Exact messages need no codec: the snapshot's buffer is sent as it is, without a copy.
@@ -316,6 +320,7 @@ class Exchange:
             return False
         tally.swaps += 1
         tally.bytes_sent += link.message_bytes
+        self._count_swap(link.neighbor, self._part_of_model(link), link.message_bytes)
         # The first difference is written straight to the increments, which saves two passes over memory.
         target = self.increments if tally.is_empty else self._scratch
         span = link.auto.span if link.auto else None  # reading moves on to the next fragment
@@ -341,6 +346,13 @@ class Exchange:
             speed = self._messenger.measure(link.neighbor)
             self.budget.follow(link.auto, link.neighbor, speed, tally.step, all_links=len(self._links))
         return reason is None
+
+    def _part_of_model(self, link: Link) -> float:
+        """Return the fraction of the weights that a link's message carries, in whatever precision."""
+        if link.auto:
+            return link.auto.span.blocks / max(link.auto.blocks.count, 1)
+        is_partial = isinstance(self._compression, Sparse | PowerGossip)
+        return link.message_bytes / max(self._vector.size_bytes, 1) if is_partial else 1.0
 
     def _finish(self, tally: _Tally, has_snapshot: bool) -> GossipReport:
         """Complete the increments with the outer step, if there is one, and return the report of the exchange."""

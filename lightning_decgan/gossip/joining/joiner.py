@@ -30,6 +30,7 @@ from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.busy import busy_with
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.open_run import OpenRun
+from lightning_decgan.peers.waits import Wait, waiting
 from lightning_decgan.peers.world import Participants
 
 _log = logging.getLogger("lightning_decgan")
@@ -76,6 +77,7 @@ class Joiner:
         with self._worker.peers.world.among(Participants.SOLO):  # hooks that save a checkpoint may have collectives
             self._server.serve(Age(self._steps, freshness.amount, freshness.is_stale))
 
+    @waiting(Wait.JOINING)
     def join(self, about: Mapping[str, Any] | None = None) -> None:
         """Join the run. A new worker passes the description of what it trains, and an evicted one nothing."""
         worker, mesh, began = self._worker, self._mesh, time.perf_counter()
@@ -103,6 +105,7 @@ class Joiner:
         detail = f"worker {mesh.worker} has joined {others} {noun}, which took {time.perf_counter() - began:.1f} s"
         worker.events.add("joined", worker.clock.furthest.steps, mesh.worker, detail)
 
+    @waiting(Wait.JOINING)
     def announce_first_batch(self) -> None:
         """Tell the others from which batch on this worker takes part, and wait until the run is there."""
         worker = self._worker

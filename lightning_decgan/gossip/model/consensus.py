@@ -204,7 +204,7 @@ class Consensus:
             what = "averaging the models of all workers"
             is_long = is_slow and total_bytes > _LONG_SECONDS * bytes_a_second
             if is_long:
-                _log.warning("%s: %.1f MB, about %.0f s", what, total_bytes / 1e6, total_bytes / bytes_a_second)
+                _log.info("%s: %.1f MB, about %.0f s", what, total_bytes / 1e6, total_bytes / bytes_a_second)
             with collectives.metered(what, total_bytes):
                 short.send(piece_bytes)
                 distance = short.distance
@@ -223,7 +223,7 @@ class Consensus:
                     distance, norm = math.hypot(distance, exact.distance), math.hypot(norm, exact.norm)
             if is_long:
                 collectives.gather_values("the end of a mean", None)  # the last piece may still be on its way to some
-                _log.warning("%s: done", what)
+                _log.info("%s: done", what)
         self.distance, self.relative_distance = distance, distance / norm if norm else 0.0
         return own, means
 

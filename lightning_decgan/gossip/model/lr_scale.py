@@ -131,7 +131,7 @@ class LearningRateScale:
         if has_enough_workers and not 1 / _LOG_RATIO < factor / logged < _LOG_RATIO:
             self._logged_factors[type(optimizer)] = factor
             if self._should_log():
-                _log.warning("%s", line)
+                _log.log(logging.WARNING if factor == 1 else logging.INFO, "%s", line)
         return factor
 
 

@@ -13,6 +13,7 @@ from lightning_decgan.peers.backend import make_default_group
 from lightning_decgan.peers.meeting import Peers
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.place import Place
+from lightning_decgan.terminal import show_log
 
 
 def connect(
@@ -31,6 +32,7 @@ def connect(
         find_place: returns the rendezvous point of those workers.
         check_workers: called during the rendezvous; raises an error if one of the workers has exited.
     """
+    show_log()
     if run := OpenRun.of_this_process():
         peers = meeting.stay_connected(lambda: run.connect(*settings.waits, settings.min_workers))
         settings.override(run.options)

@@ -257,7 +257,7 @@ class Sites:
         sites = find_sites(rows.values(), self._common_setting)
         own_site = next([rows[worker] for worker in site.workers] for site in sites if own_row.number in site.workers)
         texts = [self._explain_sites(sites, rows)] if len(sites) > 1 else []
-        published = [*map(data_of, own_site)]
+        published, level = [*map(data_of, own_site)], logging.WARNING
         is_guessed = all(data.setting is None and data.session >= 0 for data in published)
         if is_guessed and len({*map(_machine, own_site)}) > 1:
             if not all(data.digests for data in published):
@@ -268,13 +268,14 @@ class Sites:
                 )
             elif not texts:
                 texts.append(f"the machines have the same {sites[0].samples:,} samples, and share them out")
+                level = logging.INFO
         if not (text := "\n".join(texts)):
             return
         on_this_machine = (number for number, row in rows.items() if _machine(row) == _machine(own_row))
         is_first_on_machine = own_row.number == min(on_this_machine)
         if text != self._last_logged and is_first_on_machine:
             self._last_logged = text
-            _log.warning("%s", text)
+            _log.log(level, "%s", text)
 
     def _explain_sites(self, sites: Sequence[Site], rows: dict[int, Row]) -> str:
         def describe(site: Site) -> str:

@@ -87,7 +87,7 @@ def _bring(run: Run, checkpoints: Checkpoints, file: str, stamp: list[int]) -> s
         size_bytes, _ = stamp
         if is_wanted or is_first:
             text = "the training is done. %s (%.1f MB) is sent to the machines that lack it, as the script may open it"
-            _log.warning(text, os.path.basename(file), size_bytes / 1e6)
+            _log.info(text, os.path.basename(file), size_bytes / 1e6)
         target = file if is_first else _free_name(file)
         try:
             with at_hand(target, run, is_wanted=is_wanted) as received:

@@ -107,7 +107,7 @@ def take_result(run: Run) -> bool:
     open_run, mesh = OpenRun.of_this_process(), run.peers.mesh
     if open_run is None or not run.is_outside or not is_over(mesh) or not (later := _wait_for_later_fit(mesh)):
         return False
-    _log.warning("the run has finished this fit and is in a later one, so this worker copies the finished model")
+    _log.info("the run has finished this fit and is in a later one, so this worker copies the finished model")
     if (result := results.fetch(mesh)) is None:
         _refuse(mesh, f"no machine has sent its model (each keeps {results.MOST_BYTES / 1e9:g} GB of such models)")
     digests = [*data_of(mesh.members.own).digests]

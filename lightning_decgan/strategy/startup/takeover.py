@@ -16,6 +16,7 @@ import torch
 from lightning_decgan.peers.meeting import is_connected
 from lightning_decgan.peers.open_run import OpenRun, refuse
 from lightning_decgan.strategy.startup.devices import choose_gpu
+from lightning_decgan.terminal import show_log
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -73,7 +74,8 @@ def take_over(arguments: dict[str, Any], make_strategy: Callable[..., Any]) -> N
         gossip.is_for_one_device = True
     vars(gossip).update({name: part for name in _PARTS if (part := getattr(strategy, name, None)) is not None})
     if os.environ.get("LOCAL_RANK") == "0":
-        _log.warning("decgan run uses the strategy '%s' in the place of the script's %r", _NAME, names[0])
+        show_log()
+        _log.info("decgan run uses the strategy '%s' in the place of the script's %r", _NAME, names[0])
 
 
 def _listed(devices: Any) -> list[int]:

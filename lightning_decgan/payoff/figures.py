@@ -1,0 +1,103 @@
+"""What each worker measures about its training, and the sums for each machine."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from lightning_decgan.peers.members import Row
+from lightning_decgan.peers.waits import Wait
+
+
+class Figures(NamedTuple):
+    """A worker's figures for one `fit`. Time is "shared" while another machine trains too.
+
+    Attributes:
+        session: the number of that `fit` (`Mesh.session`).
+        workers: the most workers that its machine has had at once.
+        batches, samples: what it has trained. A batch of unknown size counts as one sample.
+        seconds: the time since it began to train or to join.
+        waits: the seconds that it has waited for each `Wait`.
+        models: how often it has exchanged the whole model with other machines.
+        own_rate: its samples in a second in which it does not wait.
+        shared_seconds: the shared time, to which the following refer.
+        run_rate: the samples a second of all workers.
+        waiting: the fraction of that time for which it has waited.
+        bits, mbit: its gossip to other machines, in bits for each weight and step, and in Mbit/s while it trains.
+    """
+
+    session: int
+    workers: int
+    batches: int
+    samples: int
+    seconds: float
+    waits: Sequence[float]
+    models: float
+    own_rate: float
+    shared_seconds: float
+    run_rate: float
+    waiting: float
+    bits: float
+    mbit: float
+
+
+class Machine(NamedTuple):
+    """The `Figures` of a machine. Times are means over its workers; amounts and rates are sums."""
+
+    host: str
+    batches: int
+    samples: int
+    seconds: float
+    waits: dict[str, float]
+    models: float
+    own_rate: float
+    shared_seconds: float
+    run_rate: float
+    waiting: float
+    bits: float
+    mbit: float
+    has_own_data: bool
+
+
+def figures_of(row: Row) -> Figures:
+    """Return the figures that a worker has published."""
+    return Figures(*row.status["figures"])
+
+
+def by_machine(rows: Iterable[Row]) -> list[Machine]:
+    """Sum the figures of the latest `fit` for each machine, the oldest machine first."""
+    published = sorted((row for row in rows if "figures" in row.status), key=lambda row: row.number)
+    session = max((figures_of(row).session for row in published), default=0)
+    machines = defaultdict[str, list[Row]](list)
+    for row in published:
+        if figures_of(row).session == session:
+            machines[row.endpoint.machine].append(row)
+    return [_sum(its_rows) for its_rows in machines.values()]
+
+
+def _sum(rows: Sequence[Row]) -> Machine:
+    """Sum the processes of a machine, which may have run side by side or one after the other."""
+    parts = [*map(figures_of, rows)]
+    workers = min(max(part.workers for part in parts), len(parts))
+    longest = max(parts, key=lambda part: part.shared_seconds)
+    batches = sum(part.batches for part in parts)
+
+    def mean(name: str) -> float:
+        return float(sum(getattr(part, name) * part.batches for part in parts) / batches)
+
+    return Machine(
+        host=rows[0].endpoint.host,
+        batches=batches,
+        samples=sum(part.samples for part in parts),
+        seconds=sum(part.seconds for part in parts) / workers,
+        waits={wait.value: sum(part.waits[index] for part in parts) / workers for index, wait in enumerate(Wait)},
+        models=sum(part.models for part in parts),
+        own_rate=workers * mean("own_rate"),
+        shared_seconds=longest.shared_seconds,
+        run_rate=longest.run_rate,
+        waiting=mean("waiting"),
+        bits=workers * mean("bits"),
+        mbit=workers * mean("mbit"),
+        has_own_data=any(row.status.get("site") for row in rows),
+    )

@@ -1,0 +1,171 @@
+"""Puts the machines' figures into words: first what was measured, then what is estimated from it."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import textwrap
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from lightning_decgan.payoff.figures import Machine
+from lightning_decgan.payoff.worth import ENOUGH_BITS, WORTHWHILE, gain
+from lightning_decgan.peers.waits import Wait
+from lightning_decgan.terminal import COLUMNS
+
+_LEAST_SECONDS = 10.0  # figures travel once a second, so a shorter time gives no rate
+_NOTICEABLE = 0.05  # a loss of speed that gets advice, as a fraction of the fastest machine's
+_LESS_WAITING = {
+    Wait.WORKERS: "fewer places where all workers meet, such as short epochs, collectives or steps at equal pace",
+    Wait.GOSSIP: "compression='auto' with pace='own', or longer steps",
+    Wait.MEANS: "a longer run, fewer validations and checkpoints, or a faster line",
+    Wait.JOINING: "a longer run, or a steadier line",
+}
+
+
+class Estimate(NamedTuple):
+    """How many times as fast as the fastest machine the run learns, and what holds it back."""
+
+    least: float
+    most: float
+    advice: list[str]
+
+    @property
+    def pays(self) -> bool:
+        """Whether even the low end is worthwhile."""
+        return self.least >= WORTHWHILE
+
+    @property
+    def verdict(self) -> str:
+        """The estimate in a word or three."""
+        return "pays" if self.pays else "may not pay" if self.most >= WORTHWHILE else "does not pay"
+
+
+def describe(machines: Sequence[Machine], is_running: bool = False) -> list[str]:
+    """Return the lines for a terminal."""
+    if not machines:
+        return []
+    cells = table(machines)
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    lines = ["Measured so far:" if is_running else "Measured:"]
+    for host, *numbers, waits in cells:
+        start = "  ".join(["", host.ljust(widths[0]), *map(str.rjust, numbers, widths[1:]), ""])
+        width = max(COLUMNS, len(start) + 20)
+        lines += textwrap.wrap(waits, width, initial_indent=start, subsequent_indent=" " * len(start))
+    lines += _indented(measured(machines))
+    if sentences := estimated(machines):
+        lines += ["Estimated:", *_indented(sentences)]
+    return lines
+
+
+def table(machines: Sequence[Machine]) -> list[tuple[str, ...]]:
+    """Return a heading, and a row for each machine."""
+    rows: list[tuple[str, ...]] = [("machine", _unit(machines), "time", "whole model exchanged", "waited for")]
+    for machine in machines:
+        longest_first = sorted(machine.waits.items(), key=lambda wait: -wait[1])
+        waits = ", ".join(f"{reason} {_duration(seconds)}" for reason, seconds in longest_first if round(seconds))
+        exchanged = f"{_number(machine.models)} times"
+        rows.append((machine.host, f"{machine.samples:,}", _duration(machine.seconds), exchanged, waits or "nothing"))
+    return rows
+
+
+def measured(machines: Sequence[Machine]) -> list[str]:
+    """Return sentences on the speed of the run and of its fastest machine."""
+    if not _can_compare(machines):
+        return []
+    fastest, witness = _fastest(machines), _witness(machines)
+    unit = f"{_unit(machines)} a second"
+    return [
+        f"Together, for {_duration(witness.shared_seconds)}: {_number(witness.run_rate, 3)} {unit}.",
+        f"The fastest machine alone ({fastest.host}, without its waits): {_number(fastest.own_rate, 3)} {unit}.",
+    ]
+
+
+def estimated(machines: Sequence[Machine]) -> list[str]:
+    """Return the verdict, and advice if the run may not pay."""
+    if (found := estimate(machines)) is None:
+        return []
+    times = " to ".join(dict.fromkeys(f"{end:.1f}" for end in (found.least, found.most)))
+    verdict = (
+        f"Training together {found.verdict}: the model learns about {times} times as fast as on"
+        f" {_fastest(machines).host} alone."
+    )
+    basis = "This rests on the speeds, the traffic and our runs of small models, and not on your loss."
+    return [verdict, *([] if found.pays else found.advice), basis]
+
+
+def estimate(machines: Sequence[Machine]) -> Estimate | None:
+    """Estimate what the run is worth. None if it is too short, or if no machine has all the data to train alone."""
+    if not _can_compare(machines) or any(machine.has_own_data for machine in machines):
+        return None
+    fastest = _fastest(machines)
+    rest = [machine for machine in machines if machine is not fastest]
+    speed = _witness(machines).run_rate / fastest.own_rate
+    own = min(1 - fastest.waiting, speed)
+    others = speed - own
+    gains = [gain(others, machine.bits) for machine in rest]
+    samples = [machine.samples for machine in rest]
+    least, most = (own + statistics.fmean(ends, samples) for ends in zip(*gains, strict=True))
+
+    advice = []
+    thinnest = min(rest, key=lambda machine: machine.bits)
+    if gain(others, ENOUGH_BITS)[0] - gain(others, thinnest.bits)[0] > _NOTICEABLE:
+        advice.append(_explain_thin_line(thinnest))
+    if fastest.waiting > _NOTICEABLE:
+        reason = max(Wait, key=lambda wait: fastest.waits[wait.value])
+        advice.append(
+            f"{fastest.host} waits {100 * fastest.waiting:.0f} % of the time, mostly for {reason.value}. What would"
+            f" help: {_LESS_WAITING[reason]}."
+        )
+    too_slow = f"The other machines are too slow: they add {100 * others:.0f} % to the {_unit(machines)}."
+    return Estimate(least, most, advice or [too_slow])
+
+
+def _explain_thin_line(machine: Machine) -> str:
+    if not machine.bits:
+        return f"No gossip of {machine.host} has reached another machine."
+    factor = ENOUGH_BITS / machine.bits
+    return (
+        f"The line is too thin for this model: at {_number(machine.mbit)} Mbit/s of gossip, little of what"
+        f" {machine.host} learns reaches the others. What would help: {_number(factor * machine.mbit)} Mbit/s each way"
+        f" (check max_mbit and gossip_every), a model {_number(factor)} times smaller, or steps that much longer"
+        " (larger batches, or accumulated gradients)."
+    )
+
+
+def _can_compare(machines: Sequence[Machine]) -> bool:
+    return len(machines) > 1 and _witness(machines).shared_seconds >= _LEAST_SECONDS and _fastest(machines).own_rate > 0
+
+
+def _fastest(machines: Sequence[Machine]) -> Machine:
+    return max(machines, key=lambda machine: machine.own_rate)
+
+
+def _witness(machines: Sequence[Machine]) -> Machine:
+    """Return the machine that has seen most of the run."""
+    return max(machines, key=lambda machine: machine.shared_seconds)
+
+
+def _unit(machines: Sequence[Machine]) -> str:
+    return "batches" if all(machine.samples == machine.batches for machine in machines) else "samples"
+
+
+def _indented(sentences: Sequence[str]) -> list[str]:
+    return [f"  {line}" for sentence in sentences for line in textwrap.wrap(sentence, COLUMNS - 2)]
+
+
+def _number(value: float, digits: int = 2) -> str:
+    """Format a number with at least this many digits, and no exponent.
+
+    Example:
+        >>> _number(0.01234), _number(3.14), _number(12345.6), _number(0)
+        ('0.012', '3.1', '12,346', '0')
+    """
+    decimals = max(digits - 1 - math.floor(math.log10(value)), 0) if value > 0 else 0
+    return f"{value:,.{decimals}f}"
+
+
+def _duration(seconds: float) -> str:
+    if seconds < 300:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"

@@ -1,0 +1,58 @@
+"""Shows the package's log on the terminal, clear of progress bars. Progress has the level INFO."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Iterable
+
+from typing_extensions import override
+
+COLUMNS = 100
+
+_log = logging.getLogger("lightning_decgan")
+_STDERR = 2  # the file descriptor: scripts and progress bars replace sys.stderr
+
+
+def show_log() -> None:
+    """Show progress as well as warnings, unless the program has chosen a level."""
+    if _log.level == logging.NOTSET and _log.getEffectiveLevel() == logging.WARNING:
+        _log.setLevel(logging.INFO)
+    if not any(isinstance(handler, _Terminal) for handler in _log.handlers):
+        _log.handlers.insert(0, _Terminal())  # it must run before the program's handlers
+
+
+def fitting(parts: Iterable[str], columns: int = COLUMNS) -> list[str]:
+    """Return the parts that fit into a line if commas join them. Earlier parts go first.
+
+    Example:
+        >>> fitting(["step 7", "a_very_long_name: 1", "loss: 2"], columns=15)
+        ['step 7', 'loss: 2']
+    """
+    kept: list[str] = []
+    for part in parts:
+        if len(", ".join([*kept, part])) <= columns:
+            kept.append(part)
+    return kept
+
+
+class _Terminal(logging.Handler):
+    """Moves to an empty line before each record, and prints the record if the program has no handler for it."""
+
+    @override
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            _leave_bar()
+            if _log.handlers == [self] and not (_log.propagate and logging.getLogger().handlers):
+                print(f"{self.format(record)}\n", end="", file=sys.stderr, flush=True)  # one write, as workers share it
+        except Exception:  # as in every handler: a closed terminal must not end the training
+            self.handleError(record)
+
+
+def _leave_bar() -> None:
+    """Erase the cursor's line, where any worker of this machine may have a bar. Its next update draws it again."""
+    if os.isatty(_STDERR) and sys.platform != "win32":
+        os.write(_STDERR, b"\r\x1b[K")
+    elif getattr(getattr(sys.modules.get("tqdm"), "tqdm", None), "_instances", None):  # a file cannot erase
+        print(file=sys.stderr, flush=True)

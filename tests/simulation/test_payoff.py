@@ -1,0 +1,92 @@
+"""What a run says about each machine, and about whether training together pays."""
+
+import logging
+
+import pytest
+
+from lightning_decgan.cli import status
+from tests.simulation.climbers import Climber
+from tests.simulation.runners import simulated
+
+SECONDS = 1.0  # of a fast machine's step
+
+
+def two_homes(lab, second_seconds=SECONDS, delay_seconds=2.0, mbit=20.0, steps=80, **program):
+    first = Climber(lab, steps, SECONDS, **program).start(mbit=mbit)
+    lab.wait(delay_seconds)
+    return first, Climber(lab, steps, second_seconds, **program).start(first, mbit=mbit)
+
+
+def last_words(climber):
+    return " ".join(climber.worker.said("Measured")[-1].split())
+
+
+@pytest.mark.parametrize("epoch_samples", [0, 1000])
+@simulated
+def test_both_machines_report_what_each_has_trained_and_warn_of_nothing(lab, epoch_samples):
+    warnings, handler = [], logging.Handler(logging.WARNING)
+    handler.emit = lambda record: warnings.append(record.getMessage())
+    logging.getLogger("lightning_decgan").addHandler(handler)
+    climbers = two_homes(lab, delay_seconds=20.0, steps=60, epoch_samples=epoch_samples, settings={"data": "shared"})
+    lab.wait(30)
+    assert "Training together pays" in "".join(status.describe(climbers[0].node.peers.mesh.members.table()))
+    lab.finish()
+    for climber in climbers:
+        machines = climber.node.recorder.machines
+        assert [machine.batches for machine in machines] == [len(each.batches) for each in climbers]
+        for machine in machines:
+            assert machine.own_rate == pytest.approx(1 / SECONDS, rel=0.03)
+            assert machine.run_rate == pytest.approx(2 / SECONDS, rel=0.08)
+            assert machine.models == pytest.approx(climber.node.gossiper.totals.swaps, abs=2)
+        assert "Training together pays" in last_words(climber)
+    assert not warnings
+
+
+@simulated
+def test_waiting_for_a_slower_machine_is_measured_and_does_not_pay(lab):
+    first, second = two_homes(lab, 3 * SECONDS, steps=30, settings={"pace": "equal"})
+    lab.finish()
+    fast, slow = second.node.recorder.machines
+    assert fast.waits["other workers"] == pytest.approx(2 * SECONDS * len(second.batches), rel=0.1)
+    assert slow.waits["other workers"] < 3 * SECONDS
+    assert fast.run_rate / fast.own_rate == pytest.approx(2 / 3, rel=0.08)
+    assert "does not pay" in last_words(first)
+    assert "mostly for other workers" in last_words(first)
+
+
+@simulated
+def test_a_thin_line_is_named_within_two_minutes_on_both_machines(lab):
+    climbers = two_homes(lab, steps=1000, size=1_000_000, settings={"max_mbit": 0.002})
+    lab.until(lambda: all(climber.worker.said("Measured so far") for climber in climbers), 120)
+    for climber in climbers:
+        assert "not pay" in last_words(climber)
+        assert "The line is too thin" in last_words(climber)
+        assert "What would help: 0.15 Mbit/s" in last_words(climber)
+        assert max(map(len, climber.worker.said("Measured")[0].splitlines())) <= 100
+
+
+@simulated
+def test_gossip_within_a_machine_is_no_exchange_and_a_machine_that_left_is_listed(lab):
+    first = Climber(lab, 60, SECONDS).start()
+    lab.wait(1)
+    sibling = Climber(lab, 60, SECONDS).start(first, first.machine)
+    lab.wait(15)
+    (machine,) = first.node.recorder.machines
+    assert machine.models == 0 < first.node.gossiper.totals.swaps
+    guest = Climber(lab, 60, SECONDS).start(first)
+    lab.wait(30)
+    guest.error = SystemExit(143)
+    lab.finish()
+    here, there = first.node.recorder.machines
+    assert here.own_rate == pytest.approx(2 / SECONDS, rel=0.03)
+    assert here.run_rate == pytest.approx(3 / SECONDS, rel=0.1)
+    assert there.batches == len(guest.batches) - 1
+    assert [len(each.worker.said("Measured:")) for each in (first, sibling, guest)] == [1, 0, 1]
+
+
+@simulated
+def test_sites_with_their_own_data_get_no_verdict(lab):
+    first, _ = two_homes(lab, steps=20, settings={"data": "own"})
+    lab.finish()
+    assert "Together, for" in last_words(first)
+    assert "Estimated" not in last_words(first)
