@@ -182,8 +182,10 @@ class BatchProgressBar(TQDMProgressBar):
         metrics = {re.sub(r"^fidelity/.*/(\w+)_distance$", r"\1", name): logged[name] for name in names}
         if self.is_disabled:
             return metrics
-        kept = fitting(map(_shown, metrics.items()), max(shutil.get_terminal_size().columns, COLUMNS) - _BAR_COLUMNS)
-        return dict(metric for metric in metrics.items() if _shown(metric) in kept)
+        # Lightning's bar pads each number to five characters.
+        padded = {name: _shown((name, value)).ljust(len(f"{name}=0.000")) for name, value in metrics.items()}
+        kept = fitting(padded.values(), max(shutil.get_terminal_size().columns, COLUMNS) - _BAR_COLUMNS)
+        return {name: value for name, value in metrics.items() if padded[name] in kept}
 
 
 def _shown(metric: tuple[str, Any]) -> str:

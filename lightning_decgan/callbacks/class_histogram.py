@@ -58,7 +58,8 @@ class ClassHistogram(Callback):
                 f"(partition={datamodule.partition!r}): their shards would overlap. Give all workers the same files "
                 f"and settings, or partition='iid'"
             )
-        row = datamodule.class_histograms(trainer.world_size)[trainer.global_rank]
+        # In this hook a joining worker's `world_size` is that of the run's start, which may not exceed its rank.
+        row = datamodule.class_histograms(len(digests))[trainer.global_rank]
         widest = int(max(sizes))
         table = gather_rows(trainer, row + [0] * (widest - classes)).long().tolist()
         self.facts = {

@@ -270,7 +270,7 @@ def take_offer(config: DictConfig, offer: Offer, typed: Mapping[str, str]) -> No
     shown = {where: value for where, value in changed.items() if written.get(where, "${") == value}
     words = [f"{where}={'null' if value is None else value}" for where, value in shown.items()]
     text = f"options are the run's{', in place of yours: ' * bool(words)}{' '.join(words)}"
-    log.info("%s", textwrap.fill(text, 110, subsequent_indent="  "))
+    log.info("%s", textwrap.fill(text, 100, subsequent_indent="  "))
 
 
 def _shared_values(config: DictConfig) -> dict[str, Any]:

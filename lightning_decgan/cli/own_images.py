@@ -200,7 +200,7 @@ def with_recipe(words: Sequence[str], offer: Offer | None = None) -> tuple[list[
         for name, option in shown.items()
         if name not in typed and name.split(".")[0] not in of_the_run
     ]
-    lines += textwrap.wrap(f"chosen, and yours to set: {' '.join(chosen)}", 110, subsequent_indent="  ")
+    lines += textwrap.wrap(f"chosen, and yours to set: {' '.join(chosen)}", 100, subsequent_indent="  ")
     return [f"experiment={RECIPE}" if word.startswith("data=") else word for word in words], "\n".join(lines)
 
 

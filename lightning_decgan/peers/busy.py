@@ -36,7 +36,7 @@ def busy_with(what: str, is_watched: bool) -> Iterator[None]:
             while not ended.wait_for(lambda: has_ended, seconds):
                 if time.perf_counter() - _last_line_time >= _SILENT_SECONDS:
                     _note_line()  # the logger may be turned off
-                    _log.warning("%s: %.0f s so far", what, time.perf_counter() - began)
+                    _log.info("%s: %.0f s so far", what, time.perf_counter() - began)
                 seconds = max(_last_line_time + _SILENT_SECONDS - time.perf_counter(), 0.01)
 
     _log.addFilter(_note_line)
