@@ -68,7 +68,7 @@ class CorrectedExchange(OwnPaceExchange):
             return False
         tally.bytes_sent += link.sent.appendix_bytes
         for offer in self._offers.get(link.neighbor, ()):
-            if offer.stamp is link.sent.stamp and head.stamp:
+            if offer.stamp == link.sent.stamp and head.stamp:
                 self._correction.see_answer(offer, Stamp(*head.stamp), arrived.payload[end:], increments, weight)
         return True
 

@@ -262,7 +262,7 @@ class Correction:
             may_count = self.ledger.compare(offer.neighbor, offer.stamp, stamp)
             self._follow_ledger()
             if may_count and change is not None and self.share:
-                self.ledger.count(offer.neighbor, self._steps)
+                self.ledger.count(offer.neighbor, offer.stamp, stamp, self._steps)
                 self._add(offer.span, *change)
         self._answers = []
 

@@ -1,0 +1,113 @@
+"""Sites in one thread, with the package's own exchange, codec, correction and factor on the learning rates.
+
+Only the network is imitated. In each step a site swaps one message of a fixed size, which takes effect a step later.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from threading import Event
+from typing import Any
+
+from torch import Tensor
+from torch.nn import Module
+from torch.optim import Optimizer
+
+from lightning_decgan.gossip import FlatVector, Neighborhood
+from lightning_decgan.gossip.compression import Auto, auto
+from lightning_decgan.gossip.compression.line import Size
+from lightning_decgan.gossip.exchange.corrected import CorrectedExchange
+from lightning_decgan.gossip.exchange.correction import Correction
+from lightning_decgan.gossip.model.fragments import BLOCK, Blocks
+from lightning_decgan.gossip.model.lr_scale import LearningRateScale, Setting
+from lightning_decgan.gossip.model.optimizers import Optimizers
+from lightning_decgan.gossip.model.origin import Origin
+from lightning_decgan.gossip.run.pace import Weighting
+from lightning_decgan.peers.swaps import Arrived
+from lightning_decgan.temporary import changed
+from lightning_decgan.topology import build_topology
+
+BLOCK_BITS = BLOCK + 16 + 16
+"""A block at one bit a number, with its quantization step and the number for the correction."""
+
+
+class _Mail:
+    """What `peers.Swaps` is between processes. Messages arrive only while `is_delivered`."""
+
+    def __init__(self, worker: int, boxes: dict[tuple[int, int], deque[Arrived]]) -> None:
+        self._worker, self._boxes = worker, boxes
+        self.is_delivered = False
+        self._sent = Event()
+        self._sent.set()
+
+    def waiting(self) -> list[int]:
+        return []  # both ends begin a swap in the same step
+
+    def post(self, neighbor: int, head: Any, payload: Tensor) -> Event:
+        self._boxes[self._worker, neighbor].append(Arrived(head, payload.clone()))
+        return self._sent
+
+    def wait_for_any(self, neighbors: list[int], is_hurried: object) -> list[int]:
+        return neighbors if self.is_delivered else []
+
+    def take(self, neighbor: int) -> Arrived:
+        return self._boxes[neighbor, self._worker].popleft()
+
+    def measure(self, neighbor: int) -> None:
+        return None
+
+    def resign(self, reason: str) -> None:
+        raise FloatingPointError(reason)
+
+
+class Site:
+    """The parts of a `Node` that do arithmetic."""
+
+    def __init__(self, worker: int, sites: int, module: Module, optimizers: Sequence[Optimizer], boxes: Any) -> None:
+        def offset(parameter: Tensor) -> Tensor | None:
+            offsets = (each.anchor_offset(parameter) for each in optimizers if hasattr(each, "anchor_offset"))
+            return next((each for each in offsets if each is not None), None)
+
+        self.vector = FlatVector((each for each in module.named_parameters() if each[1].requires_grad), offset)
+        self.correction, self._mail, origin = Correction(), _Mail(worker, boxes), Origin()
+        origin.take(self.vector)
+        around = Neighborhood(worker, build_topology("one_peer_exponential", sites))
+        settings = self.vector, around, self._mail, 1, Auto(), None, 0, None, origin
+        self._exchange = CorrectedExchange(self.correction, Weighting, around, *settings)
+
+    def exchange(self, is_sending: bool) -> None:
+        """Send the next message, or add the answer to the last one."""
+        self._mail.is_delivered = not is_sending
+        self._exchange.plan(is_due=is_sending)
+        self._exchange.prepare(0, has_snapshot=is_sending)
+        self._exchange.run(0, 0)
+        if not is_sending:
+            self._exchange.add_increments()
+
+
+@contextmanager
+def gossiping(
+    modules: Sequence[Module], optimizers: Sequence[Any], bits: float, is_corrected: bool, lr_scale: Setting = None
+) -> Iterator[Any]:
+    """Yield the function to call after each step of all sites; a site sends at most `bits` a weight and step."""
+    count, boxes = len(modules), defaultdict[Any, Any](deque)
+    sites = [Site(worker, count, modules[worker], optimizers[worker], boxes) for worker in range(count)]
+
+    def gossip() -> None:
+        for site in sites:
+            site.correction.end_batch(is_corrected / count, range(count))
+            site.exchange(is_sending=False)
+        for site in sites:
+            site.exchange(is_sending=True)
+
+    vector = sites[0].vector
+    blocks = min(int(bits * sum(map(Tensor.numel, vector.tensors)) / BLOCK_BITS), Blocks(vector).count)
+    with ExitStack() as stack:
+        stack.enter_context(changed(auto, choose=lambda *_, **__: Size(blocks, 1)))
+        for site, module, own in zip(sites, modules, optimizers, strict=True):
+            hooks = Optimizers(module, own.copy, LearningRateScale(lr_scale))
+            stack.callback(hooks.close)
+            hooks.is_training, hooks.scale.workers, hooks.correct = True, count, site.correction.apply
+        yield gossip if count > 1 else lambda: None
