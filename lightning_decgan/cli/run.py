@@ -120,7 +120,12 @@ def main(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(argv)
     if arguments.join:
         hide_key(arguments.join)
-    line = shlex.join([*(["-m"] if arguments.module else []), arguments.script, *arguments.arguments])
+    words = arguments.arguments
+    if arguments.script == "train" and not arguments.module:
+        from lightning_decgan.cli.join_line import words_for_others
+
+        words = words_for_others(words)
+    line = shlex.join([*(["-m"] if arguments.module else []), arguments.script, *words])
     command = worker_command(arguments.script, arguments.arguments, arguments.module)
     check_flags(arguments)
     run = arguments.join or invite(arguments.address, arguments.port)

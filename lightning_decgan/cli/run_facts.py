@@ -63,7 +63,7 @@ class Run:
 
     def __init__(self, folder: Path, name: str, most_grids: int) -> None:
         self.folder, self.name = folder, name
-        self.options, self.typed = _options(folder), _typed(folder)
+        self.options, self.typed = _options(folder), typed_options(folder)
         self.summary: dict[str, Any] = defaultdict(lambda: None, with_members(read_summary(folder)))
         files = folder / CONFIG, folder / "summary.json"
         self.heard = max(file.stat().st_mtime for file in files if file.is_file())
@@ -206,7 +206,7 @@ def _history(folder: Path, later: tuple[Path, ...] = ()) -> tuple[dict[str, Seri
     return {name: ([step for step, _ in own], [value for _, value in own]) for name, own in ordered.items()}, grids
 
 
-def _typed(folder: Path, later: tuple[Path, ...] = ()) -> dict[str, str] | None:
+def typed_options(folder: Path, later: tuple[Path, ...] = ()) -> dict[str, str] | None:
     """What was on a run's command line, and on those of the runs that it resumes; None if it has not noted that."""
     try:
         own = dict(json.loads((folder / TYPED).read_text()))
@@ -214,7 +214,7 @@ def _typed(folder: Path, later: tuple[Path, ...] = ()) -> dict[str, str] | None:
         return None
     earlier = run_folder(Path(str(_options(folder).get("ckpt_path"))))
     goes_on = "resume" in own and holds_run(earlier) and earlier not in later
-    return ((_typed(earlier, (*later, earlier)) or {}) if goes_on else {}) | own
+    return ((typed_options(earlier, (*later, earlier)) or {}) if goes_on else {}) | own
 
 
 @lru_cache(maxsize=256)

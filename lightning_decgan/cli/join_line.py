@@ -1,0 +1,33 @@
+"""The command that `decgan run train` prints for other machines."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from lightning_decgan.cli.runs import run_folder
+from lightning_decgan.cli.words import options_in, plain_words
+
+_TYPED_EVERYWHERE = re.compile(r"data(\..+)?|experiment|num_classes|(model|optim|strategy)\b.*\._target_")
+
+
+def words_for_others(words: Sequence[str]) -> list[str]:
+    """Return the words behind `train` with which another machine joins a run that was started with these.
+
+    That machine does not have the checkpoint from which a run resumes. It gets the weights and most options from the
+    run, and types only how to find the data, and the Python classes that it does not take from another machine.
+
+    Example:
+        >>> words_for_others(["photos", "steps=500"]), words_for_others(["photos", "ckpt_path=a.ckpt", "steps=+500"])
+        (['photos', 'steps=500'], ['data=photos'])
+    """
+    typed = options_in(plain_words(words))
+    if not typed.keys() & {"resume", "ckpt_path"}:
+        return [*words]
+    if "resume" in typed:
+        from lightning_decgan.cli.run_facts import typed_options
+
+        earlier = typed_options(run_folder(Path(typed["resume"].strip("'\"")).expanduser()))
+        typed = ({"data": "FOLDER"} if earlier is None else earlier) | typed
+    return [f"{key}={value}" for key, value in typed.items() if _TYPED_EVERYWHERE.fullmatch(key)]
