@@ -1,4 +1,4 @@
-"""Keeps the last checkpoint from before a site left, because a GAN that trains on without it forgets its classes."""
+"""Keeps the last checkpoint from before a site left, because the GAN can only imitate its images from then on."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class AbsentSites:
             kept = _save(strategy, self._path(strategy.node.steps))
             which = "No checkpoint was saved while that site took part, so the current model"
         host, _, _ = site
-        text = "the site on %s has left, and the GAN will forget the classes that only it has. %s is kept as %s"
+        text = "the site on %s has left, so the GAN no longer learns from its images. %s is kept as %s"
         log.warning(text, host, which, kept)
 
     def _path(self, step: int) -> Path:

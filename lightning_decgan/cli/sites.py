@@ -29,13 +29,15 @@ TABLE_KEY, SITE_KEY = "decgan_class_table", "decgan_site"
 """In checkpoints: the table of classes, and the name of the site that has written the file."""
 
 _TOPIC, _ASK_SECONDS = "classes", 2.0
+_SILENT_SECONDS = 3.0  # a site counts as absent before it is evicted, because a GPU forgets much until then
 
 
 class SharedClasses(Callback):
     """Keeps a GAN's `class_table` the same on all workers, and tells the GAN the slots of this site's labels.
 
     A newcomer asks the first worker for its slots, so two that come at once get different ones. At each validation the
-    workers compare their tables, and only from then on are a new site's classes drawn.
+    workers compare their tables, and only from then on are a new site's classes drawn. The GAN replays the
+    classes that only absent sites have.
 
     Args:
         uses_labels: False makes the whole site one class, also if its images have labels.
@@ -74,6 +76,21 @@ class SharedClasses(Callback):
         else:
             self._compare(strategy, pl_module)
         strategy.peers.mesh.on(_TOPIC, lambda message: _reserve(pl_module.class_table, message))
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, *_: Any) -> None:
+        """Tells the GAN which classes no present site has."""
+        table = pl_module.class_table
+        if self._claim is None or (own := table.find(self._claim)) is None:
+            return
+        present = {own.name}
+        if getattr(trainer.strategy, "is_open", False):
+            mesh = trainer.strategy.peers.mesh
+            if mesh.members.own.status.get("site_name") != own.name:
+                mesh.tell(site_name=own.name)
+            with mesh.changed:
+                heard = [worker for worker in mesh.view.workers if mesh.silence(worker) < _SILENT_SECONDS]
+                present |= {status.get("site_name") for status in mesh.statuses(heard).values()}
+        pl_module.class_replay.follow(pl_module, table.absent_shares(present))
 
     def on_validation_start(self, trainer: Trainer, pl_module: Any) -> None:
         """Learns of the sites that have come."""

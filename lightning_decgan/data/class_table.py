@@ -10,7 +10,7 @@ import heapq
 import itertools
 import math
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
@@ -138,6 +138,11 @@ class ClassTable:
             share = each.weight / sum(other.weight for other in sites) / len(each.slots)
             shares |= {slot: shares.get(slot, 0.0) + share for slot in each.slots}
         return dict(sorted(shares.items()))
+
+    def absent_shares(self, present: Container[str]) -> dict[int, float]:
+        """The part of `shares` with the slots that none of the sites of these names has."""
+        covered = {slot for site in self.sites if site.name in present for slot in site.slots}
+        return {slot: share for slot, share in self.shares().items() if slot not in covered}
 
     def draw(self, n: int, site: str | None = None) -> list[int]:
         """The slots of `n` samples: the sites in proportion to their weights, and each site's classes in turn."""

@@ -36,6 +36,7 @@ from lightning_decgan.gan.ema import averaged_copy, precisely, update_average
 from lightning_decgan.gan.losses import LossSpec, get_loss
 from lightning_decgan.gan.networks.base import ImageGenerator
 from lightning_decgan.gan.penalties import LazyPenalty, Penalty, r1, r2
+from lightning_decgan.gan.replay import Replay
 from lightning_decgan.gan.sampling import Sampling, seeded
 from lightning_decgan.gan.step import (
     Game,
@@ -144,6 +145,7 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
     shared_attributes: Sequence[str] = ("batches_seen", "given_as_objects", "same_for_all")
     own_attributes: Sequence[str] = (
         "own_slots",
+        "class_replay",
         "_averaged_at",
         "_losses",
         "_last_finite",
@@ -236,6 +238,7 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
         self.ema_generator = None if ema_decay is None else averaged_copy(generator)
         self._averaged_at: int | None = None  # the batch of the run in which that was last updated
         self.batches_seen = 0
+        self.class_replay = Replay()  # stands in for the images of sites that have left
         self.own_slots: Sequence[int] = ()  # with a `class_table`: the slot of each label of this site
         given = {
             "loss": loss, "penalty": penalty, "augment": augment, "optimizer": optimizer, "lr_scheduler": lr_scheduler,
@@ -472,6 +475,8 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
             if self._joint is None:  # in each fit anew, as layers may be in another mode
                 self.joint = treats_samples_independently(self, real, labels)
             self._has_checked_range = True
+        if labels is not None:
+            real, labels = self.class_replay.mix(self, real, labels)
 
         optimizers: list[Optimizer] = self.optimizers()  # type: ignore[assignment]
         discriminator_optimizer = self._on_turn(optimizers[0], self.discriminator_every_steps)

@@ -40,6 +40,8 @@ class Status(TypedDict, total=False):
     data: Sequence[Any]
     #: A hash of the worker's first batch, which shows if workers do not split their data.
     first_batch: str
+    #: With `decgan train`, the name of its site in the table of classes.
+    site_name: str
 
     # ---- its speed: gossip/run/roster.py ----
     #: The seconds and the samples of one of its steps.

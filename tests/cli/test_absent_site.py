@@ -1,7 +1,9 @@
-"""`decgan run train` keeps the checkpoint from before a site left."""
+"""`decgan run train` keeps the classes of a site that has left, and lets it join the resumed run."""
 
 import contextlib
 import os
+import re
+import shlex
 import signal
 
 import pytest
@@ -21,6 +23,9 @@ class FirstLeaves(Callback):
             if trainer.strategy.worker == 0:
                 signal.raise_signal(signal.SIGTERM)
 
+    def on_train_end(self, trainer, gan):
+        print("replayed:", [gan.class_table.names[slot] for slot in gan.class_replay.shares])
+
 
 @pytest.mark.slow
 def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab, monkeypatch):  # noqa: F811
@@ -31,7 +36,7 @@ def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab
     for owner, place in {"anna": first, "ben": ("--join", lab.invitation)}.items():
         photos = fill(lab.folder / owner / "photos", {"cats": 50, owner: 20 * len(owner)})
         with contextlib.chdir(photos.parent):
-            lab.start(*place, "--restarts", "0", script="train", arguments=[str(photos), *words])
+            lab.start(*place, "--restarts", "0", script="train", arguments=["photos", *words])
         lab.wait_until(lambda: "Others can join" in lab.log(0).read_text())
     assert [machine.wait(400) for machine in lab.machines] == [143, 0], lab.log(1).read_text()
     folder = lab.folder / "ben" / "run" / "checkpoints"
@@ -42,3 +47,14 @@ def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab
     left = lab.folder / "anna" / "run" / "checkpoints" / "last.ckpt"
     assert trained_steps(left) == 40
     assert f"resume={left}" in lab.log(0).read_text()
+    assert "replayed: ['anna']" in lab.log(1).read_text()
+
+    with contextlib.chdir(photos.parent):
+        lab.start(*first, script="train", arguments=["resume=run", "steps=+20", "~callbacks.leaves"])
+    lab.wait_until(lambda: "Others can join" in lab.log(2).read_text())
+    printed = shlex.split(re.search(r"--join \S+ train (.*)", lab.log(2).read_text())[1])
+    assert printed == ["data=photos"]
+    with contextlib.chdir(lab.folder / "anna"):
+        lab.start("--join", lab.invitation, script="train", arguments=printed)
+    assert [machine.wait(400) for machine in lab.machines[2:]] == [0, 0], lab.log(3).read_text()
+    assert sorted(map(trained_steps, (lab.folder / "anna").rglob("last.ckpt"))) == [40, 110]

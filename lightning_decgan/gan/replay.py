@@ -1,0 +1,49 @@
+"""Keeps a conditional GAN from forgetting the classes whose real images are gone."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor, nn
+
+from lightning_decgan.gan.ema import averaged_copy
+from lightning_decgan.gan.sampling import Sampling
+
+_MOST_SHARE = 0.5  # of a batch, so that the remaining images keep being learnt
+
+
+class Replay:
+    """Replaces some images of each batch by those that a frozen copy of the generator draws of the absent classes.
+
+    Attributes:
+        shares: the absent classes, each with its share of all samples.
+    """
+
+    def __init__(self) -> None:
+        self.shares: dict[int, float] = {}
+        self._generators: dict[int, nn.Module] = {}  # for each absent class, the generator from when it went missing
+
+    def follow(self, gan: Sampling, shares: Mapping[int, float]) -> None:
+        """Set the absent classes, and freeze a copy of the generator if any of them is new."""
+        generators = {label: self._generators[label] for label in shares if label in self._generators}
+        if new := [label for label in shares if label not in generators]:
+            frozen = averaged_copy(gan.generator if gan.ema_generator is None else gan.ema_generator).eval()
+            generators |= dict.fromkeys(new, frozen)
+        self.shares, self._generators = dict(shares), generators
+
+    @torch.no_grad()
+    def mix(self, gan: Sampling, images: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+        """Return a batch of the same size in which the absent classes have their share, but at most half."""
+        if not self.shares:
+            return images, labels
+        count = int(len(images) * min(sum(self.shares.values()), _MOST_SHARE) + torch.rand((), device="cpu"))
+        classes, chances = [*self.shares], torch.tensor([*self.shares.values()], device="cpu")
+        drawn = [classes[index] for index in chances.multinomial(count, replacement=True).tolist()] if count else []
+        all_images, all_labels = [images[count:]], [labels[count:]]
+        for generator in dict.fromkeys(self._generators[label] for label in drawn):
+            own = labels.new_tensor([label for label in drawn if self._generators[label] is generator])
+            latents = gan.sample_latent(len(own)).to(next(generator.parameters()).dtype)
+            all_images.append(generator(latents, own).to(images.dtype).clamp(-1, 1))
+            all_labels.append(own)
+        return torch.cat(all_images), torch.cat(all_labels)
