@@ -85,13 +85,13 @@ def report(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: fl
     """What the command prints, line by line, for a model in float32 and the seconds of each worker's step."""
     import numpy as np
 
-    from lightning_decgan.gossip.compression.line import Line, choose, short
+    from lightning_decgan.gossip.compression.line import Line, choose, choose_streamed, short
     from lightning_decgan.gossip.model.fragments import BLOCK
     from lightning_decgan.gossip.model.memory import MEAN_MODELS, ORIGIN_MODELS, TRAINING_MODELS, public_models
 
     workers, step, blocks = len(steps), min(steps), math.ceil(size_bytes / 4 / BLOCK)
     line = Line(min(speed.bytes_a_second, max_mbit * 1e6 / 8), speed.latency_seconds, step)
-    size = choose(line.room_bytes, blocks, 32)
+    size = choose_streamed(line.room_bytes, blocks, blocks, 32) or choose(line.room_bytes, blocks, 32)
     mbit = 8e-6 * size.bytes / line.steps / step
     mean_seconds = 2 * (size_bytes * (workers - 1) / workers / speed.bytes_a_second + speed.latency_seconds)
     models = TRAINING_MODELS, ORIGIN_MODELS + (0 if size.is_exact else public_models(workers)), MEAN_MODELS

@@ -1,11 +1,14 @@
 """At own pace a link has up to two open swaps, so that a thin line is never idle."""
 
+import itertools
+
 import pytest
 import torch
 
 from lightning_decgan import Node
 from lightning_decgan.gossip.exchange.link import Link
 from tests.simulation import kernel
+from tests.simulation.climbers import Climber
 from tests.simulation.runners import simulated
 
 MBIT, STEP_SECONDS = 0.4, 0.4  # a message holds a quarter of the model
@@ -109,3 +112,19 @@ def test_a_link_with_two_open_swaps_recovers(lab, fault):
     one, other = idlers.end()
     assert torch.equal(one.auto._public, other.auto._public)
     assert (idlers.weights[0] - idlers.weights[1]).std() < 0.1
+
+
+@pytest.mark.slow
+@simulated
+def test_a_sleeper_with_two_open_swaps_catches_up_and_sets_nobody_back(lab):
+    awake, sleeper = climbers = [Climber(lab, 1000, STEP_SECONDS, size=200_000) for _ in range(2)]
+    for climber in climbers:
+        climber.start(awake, mbit=MBIT / 2)
+    lab.until(lambda: len(sleeper.batches) > 40 and not sleeper.batches[-1].is_stale)
+    assert awake.node.gossiper.exchange._link(1).auto.ahead
+    lab.suspend(sleeper.machine, 8)
+    lab.wait(40)
+    assert min(after.height - before.height for before, after in itertools.pairwise(awake.batches)) > -3
+    assert not sleeper.batches[-1].is_stale
+    assert sleeper.height == pytest.approx(awake.height, abs=5)
+    assert sleeper.node.freshness.amount == pytest.approx(awake.node.freshness.amount, abs=5)
