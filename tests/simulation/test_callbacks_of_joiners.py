@@ -16,7 +16,8 @@ class Summarized(Climber):
         self.summary = Path(f"{self.machine.address}.json")
         callbacks = [ClassHistogram(), RunSummary(self.summary)]
         trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_steps=self.steps, callbacks=callbacks)
-        trainer.fit(Slope(self), datamodule=DigitsDataModule())
+        self.module = Slope(self)
+        trainer.fit(self.module, datamodule=DigitsDataModule())
 
 
 @simulated
