@@ -49,8 +49,8 @@ def fingerprint(tensor: Tensor) -> str:
 
 
 def outline(tensor: Tensor) -> str:
-    """Return the beginning of a fingerprint, which takes no time to compute."""
-    return f"{tensor.dtype}{[*tensor.shape]}"
+    """Return the beginning of a fingerprint, which takes no time and tells most tensors apart."""
+    return f"{tensor.dtype}{[*tensor.shape]}{digest(tensor.detach().reshape(-1)[:BLOCK])}"
 
 
 def split(state: Any, roles: Mapping[Hashable, Role], to_cpu: bool) -> tuple[Any, list[Part]]:
