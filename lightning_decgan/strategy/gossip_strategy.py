@@ -46,6 +46,7 @@ from lightning_decgan.lightning_api import (
 )
 from lightning_decgan.node import Node
 from lightning_decgan.peers.backend import BACKEND
+from lightning_decgan.peers.busy import busy_with
 from lightning_decgan.peers.objects import warn_of_old_torch
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import LAST, Participants
@@ -533,7 +534,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def on_train_end(self) -> None:
         assert self.steps is not None
-        self.steps.after_last_hooks()
+        with busy_with("ending the training", self.is_open):
+            self.steps.after_last_hooks()
 
     @override
     def teardown(self) -> None:
