@@ -113,7 +113,7 @@ def test_a_slow_line_carries_one_byte_for_each_number_that_training_changes(lab,
     first, copied, sent = begin(lab, **program)
     friend = Tuner(lab, first, **program)
     got, (state,) = first_state(lab, friend), copied
-    assert 2 * NUMBERS < sent[first.machine] < 2.2 * NUMBERS
+    assert 2 + 1 / 8 < sent[first.machine] / NUMBERS < 2.2 + 1 / 8
     assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table", "step"))
     assert all((got[name] - state[name]).abs().max() < RATE / 10 for name in ("weight", "average"))
     assert torch.allclose(got["exp_avg_sq"], state["exp_avg_sq"], rtol=1e-3, atol=0)
@@ -141,7 +141,7 @@ def test_a_newcomer_gets_the_initial_weights_and_the_frozen_tensors_that_it_lack
     assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table"))
     assert (got["weight"] - state["weight"]).abs().max() < RATE / 5
     assert friend.node._origin.digest() == first.node._origin.digest()
-    assert sent[first.machine] < (2 + 2 + 4.2) * NUMBERS
+    assert sent[first.machine] < (2 + 2 + 4.2 + 1 / 8) * NUMBERS
 
 
 @pytest.mark.parametrize("seconds", [0, pytest.param(25, marks=pytest.mark.slow)])

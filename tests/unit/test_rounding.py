@@ -5,6 +5,8 @@ import time
 import pytest
 import torch
 
+from lightning_decgan.gossip.joining import packing
+from lightning_decgan.gossip.joining.roles import Role
 from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks, rounded_bytes
 from lightning_decgan.peers.meter import Meter
 
@@ -21,6 +23,19 @@ def test_the_error_is_half_a_step_at_most_and_zeros_stay(bits, count):
     assert torch.equal(values, before)
     assert ((restored - values).abs() <= 1.001 / (2**bits - 2)).all()
     assert not restored[values == 0].any()
+
+
+@pytest.mark.parametrize("shape", [(300_001,), (1, 1500), (3, 300_000), (64, 5, 3, 3)], ids=str)
+def test_weights_and_second_moments_of_any_shape_come_back(shape):
+    values = torch.rand(shape) + 1
+    values = values.to(memory_format=torch.channels_last) if len(shape) == 4 else values
+    origin = {"w": values.bfloat16().contiguous()}
+    parts = [packing.Part(each, Role("factors")) for each in (values, 0 * values)]
+    parts += [packing.Part(values, Role("difference", "w", "w"))]
+    moment, zeros, weight = packing.restore(packing.pack(parts, "small", origin), {}, origin, int)
+    assert (moment - values).std() < 0.6 * values.std()
+    assert not zeros.any()
+    assert (weight - values).abs().max() < 2**-8 / 250
 
 
 def test_bytes_of_another_length_are_refused():

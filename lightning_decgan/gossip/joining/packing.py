@@ -7,7 +7,7 @@ A large tensor is sent as it is, or a short description takes its place:
     difference  the difference from an initial weight, in 8 bits a number. The error is at most 0.4 % of the largest
                 difference in a block of 256 numbers, so it is small in a fine-tuning too
     zeros       Adam's first moment, which some ten steps rebuild
-    factors     Adam's second moment, as the means of its rows and of its columns
+    factors     Adam's second moment, as a factor for its column times one of two for its row, in 1 bit a number
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -87,8 +88,8 @@ def _pack_part(part: Part, form: Form, origin: Mapping[str, Tensor]) -> Any:
         details = [base, *(round_blocks(now.cpu() - initial) for now, initial in slices)]
     elif rounding == "factors":
         matrix = _as_matrix(tensor)
-        columns = matrix.mean(0).cpu()
-        details = [matrix.mean(1).cpu(), (columns / columns.mean()).nan_to_num_(1.0, 1.0)]
+        columns = matrix.mean(0).cpu().clamp_(min=torch.finfo(torch.float32).tiny)
+        details = [columns, *(_two_levels(rows.cpu() / columns) for rows in _rows(matrix))]
     return {PACKED: [rounding, [*tensor.shape], *details]}
 
 
@@ -114,9 +115,12 @@ def restore(state: Any, own: Mapping[str, Tensor], origin: Mapping[str, Tensor],
         if kind == "zeros":
             return torch.zeros(shape, dtype=torch.float32, device="cpu")
         if kind == "factors":
-            rows, columns = details
-            reserve(4 * (len(rows) * len(columns) - count))
-            return torch.outer(rows, columns).view(-1)[:count].view(shape)
+            columns, *slices = details
+            moment = torch.empty(math.ceil(count / len(columns)), len(columns), dtype=torch.float32, device="cpu")
+            for rows, (low, high, bits) in zip(_rows(moment), slices, strict=True):
+                rows.copy_(torch.from_numpy(np.unpackbits(bits.numpy(), count=rows.numel())).view_as(rows))
+                rows.mul_(high - low).add_(low).mul_(columns)
+            return moment.view(-1)[:count].view(shape)
         base, *slices = details
         weight = origin[base].view(shape).to(torch.float32, copy=True)
         for target, content in zip(_slices(weight), slices, strict=True):
@@ -128,6 +132,18 @@ def restore(state: Any, own: Mapping[str, Tensor], origin: Mapping[str, Tensor],
 
 def _slices(tensor: Tensor) -> tuple[Tensor, ...]:
     return tuple(tensor.reshape(-1).split(_SLICE_NUMBERS))
+
+
+def _rows(matrix: Tensor) -> tuple[Tensor, ...]:
+    return tuple(matrix.split(max(_SLICE_NUMBERS // matrix.shape[1], 1)))
+
+
+def _two_levels(rows: Tensor) -> list[Tensor]:
+    """Return the means of the low and of the high numbers of each row, and packed bits that mark the high ones."""
+    is_high = rows.numpy() > rows.sqrt().mean(1, keepdim=True).square_().numpy()
+    high = torch.from_numpy(is_high.astype(np.float32))
+    means = [(rows * mask).sum(1, keepdim=True) / mask.sum(1, keepdim=True).clamp_(min=1) for mask in (1 - high, high)]
+    return [*means, torch.from_numpy(np.packbits(is_high))]
 
 
 def _as_matrix(tensor: Tensor) -> Tensor:
