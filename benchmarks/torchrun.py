@@ -32,7 +32,7 @@ SCRIPTS = {
     "with_accelerate": "Accelerate: held-out loss",
     "with_trainer": "Hugging Face's Trainer: held-out loss",
 }
-LAUNCHERS = "torchrun", "decgan run"
+LAUNCHERS = "torchrun", "decgan run", "decgan run --lr-scale 1"
 MOST_SECONDS = 3600
 
 
@@ -41,7 +41,7 @@ def launch(launcher: str, machine: int, first: str) -> list[str]:
     if launcher == "torchrun":
         return f"torch.distributed.run --nnodes 2 --node-rank {machine} --master-addr {first}".split()
     flags = f"--join {first}:7117 --wait 60" if machine else f"--address {first} --min-workers 2"
-    return f"lightning_decgan.cli.main run --workers 1 {flags}".split()
+    return f"{launcher} --workers 1 {flags}".replace("decgan", "lightning_decgan.cli.main").split()
 
 
 def measure(case: Result, options: argparse.Namespace) -> Result:
@@ -87,7 +87,7 @@ def main() -> None:
     """Measure the scripts."""
     parser = make_parser(__doc__, "torchrun")
     parser.add_argument("--scripts", nargs="+", default=[*SCRIPTS], choices=SCRIPTS)
-    parser.add_argument("--launchers", nargs="+", default=LAUNCHERS, choices=LAUNCHERS)
+    parser.add_argument("--launchers", nargs="+", default=LAUNCHERS[:2], choices=LAUNCHERS)
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--mbit", type=float, default=20)
     parser.add_argument("--delay-ms", type=float, default=15, help="one way")
