@@ -28,7 +28,7 @@ from lightning_decgan.peers.tcp import Flow
 
 _log = logging.getLogger("lightning_decgan")
 
-VERSION = 14
+VERSION = 15
 """The version of the protocol."""
 
 CALL_SECONDS = 4.0

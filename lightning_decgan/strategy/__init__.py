@@ -3,7 +3,8 @@
     gossip_strategy.py   the phases of a run. Read this first
     base_strategy.py     its base class: this worker's rank, its device, and collectives
     fit_state.py         the state that all parts share: the module, the other workers, the stage of a `fit`
-    patches              every patch that is applied to Lightning or torch
+    rerouting.py         routes methods of Lightning to the strategy
+    internals.py         every access to the private parts of Lightning
     loop/, elastic/      the training loop, and what it needs when workers differ in speed or come and go
     introspection/       observes the state that the user's code keeps
     data/, evaluation/   each worker's share of the samples; which model is validated
