@@ -16,6 +16,7 @@ machines sleep, freeze, join, fail, die, leave, stop the run and change their sp
 
 import argparse
 import itertools
+import json
 import math
 import sys
 from collections import defaultdict
@@ -114,7 +115,7 @@ class Storm:
             before = total(exchange, tally)
             complete(exchange, link, arrived, mass, tally)
             ends = (exchange.neighborhood.worker, *link.sent), (link.neighbor, *arrived.head)
-            halves[frozenset(ends)].append(mass * (total(exchange, tally) - before))
+            halves[frozenset(map(json.dumps, ends))].append(mass * (total(exchange, tally) - before))
 
         OwnPaceExchange._complete = complete_and_note
 
