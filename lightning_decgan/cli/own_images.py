@@ -180,9 +180,9 @@ def with_recipe(words: Sequence[str], offer: Offer | None = None) -> tuple[list[
     callbacks = (offer and offer.callbacks) or "no_scores"
     if asks_for_sweep(words) and "callbacks" not in typed:  # its runs are compared by their scores
         callbacks = "default"
-        if folder.classes is None:
-            data = _with_fixed_groups(folder, [*options, *typed])
-            OmegaConf.update(values, "callbacks.fidelity.features.datamodule", data, force_add=True)
+        if folder.classes is None:  # the same groups for all runs, whatever their `num_classes`
+            scored = max(min(MOST_GROUPS, folder.images // LEAST_IMAGES_A_GROUP), _LEAST_SCORED_GROUPS)
+            OmegaConf.update(values, "callbacks.fidelity.features.groups", scored, force_add=True)
     if is_open_run() and typed.get("callbacks", callbacks) != "no_scores":
         values.data.name = "images"  # scores are named after the data, and other sites see those names
     overrides = [{"override /data": "image_folder"}, {"override /callbacks": callbacks}]
@@ -202,14 +202,6 @@ def with_recipe(words: Sequence[str], offer: Offer | None = None) -> tuple[list[
     ]
     lines += textwrap.wrap(f"chosen, and yours to set: {' '.join(chosen)}", 100, subsequent_indent="  ")
     return [f"experiment={RECIPE}" if word.startswith("data=") else word for word in words], "\n".join(lines)
-
-
-def _with_fixed_groups(folder: Folder, options: Sequence[str]) -> dict[str, Any]:
-    """The data for the classifier that scores a sweep. Its groups stay the same, whatever `num_classes` a run has."""
-    names = ["root", "image_size", "channels", *(name.split(".")[1] for name in options if name.startswith("data."))]
-    groups = max(min(MOST_GROUPS, folder.images // LEAST_IMAGES_A_GROUP), _LEAST_SCORED_GROUPS)
-    fixed = {"_target_": "lightning_decgan.data.ImageFolderDataModule", "labels": False, "groups": groups}
-    return {name: f"${{data.{name}}}" for name in names + ["name"] * is_open_run()} | fixed
 
 
 def _for_sites(folder: Folder, classes: int | None, typed: Mapping[str, str], offer: Offer | None) -> dict[str, Any]:

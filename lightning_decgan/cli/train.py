@@ -301,7 +301,7 @@ def report(summary: dict[str, Any], run_dir: Path) -> list[str]:
         samples:    run/samples/step-000008-model.png
     """
     workers = f"{summary['workers']} worker{'s' if summary['workers'] != 1 else ''}"
-    topology = f" on the topology {summary['topology']}" if summary["topology"] else ""
+    topology = f" (topology {summary['topology']})" if summary["topology"] else ""
     rate = f", {summary['images_per_second']} images a second" if summary["images_per_second"] else ""
     lines = [f"trained {summary['steps']} steps in {summary['seconds']:.1f} s with {workers}{topology}{rate}"]
     measured = {when: summary[key] for when, key in (("before", "scores_before"), ("after", "scores")) if summary[key]}
@@ -358,10 +358,11 @@ def _environment() -> Iterator[None]:
         # In a process of Hydra's joblib launcher it is "loky", which processes started from there have never heard of
         multiprocessing.set_start_method("spawn", force=True)
     silence_warnings("The dirpath has changed from")  # a resumed run has a new folder
+    silence_warnings("GossipMonitor has nothing to show")  # it is among the default callbacks of every strategy
     quiet = "ignore::FutureWarning:lightning.pytorch.utilities._pytree"  # of Lightning about torch
     os.environ["PYTHONWARNINGS"] = ",".join(filter(None, [quiet, os.environ.get("PYTHONWARNINGS")]))
-    if is_open_run():  # this process is a worker itself, and reads that only when it begins
-        warnings.filterwarnings("ignore", category=FutureWarning, module=r"lightning\.pytorch\.utilities\._pytree")
+    # This process may train too, and has read that variable when it began.
+    warnings.filterwarnings("ignore", category=FutureWarning, module=r"lightning\.pytorch\.utilities\._pytree")
     # Lightning's guesses: loader processes, say, which make images in memory slower
     os.environ.setdefault("POSSIBLE_USER_WARNINGS", "off")
     os.environ["PYTHONSAFEPATH"] = "1"  # a socket.py among somebody's images must not take the place of Python's own

@@ -145,6 +145,7 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
     shared_attributes: Sequence[str] = ("batches_seen", "given_as_objects", "same_for_all")
     own_attributes: Sequence[str] = (
         "own_slots",
+        "class_table",  # `decgan train` keeps it the same on all workers
         "class_replay",
         "_averaged_at",
         "_losses",

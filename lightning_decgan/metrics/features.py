@@ -17,7 +17,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader
 
+from lightning_decgan.checks import check_integer
 from lightning_decgan.data import ImageDataModule
+from lightning_decgan.data.groups import learn_groups
 from lightning_decgan.data.images import one_thread, with_progress
 from lightning_decgan.files import import_from_here
 from lightning_decgan.metrics.cache import cached, digest, network_digest
@@ -108,6 +110,7 @@ def train_classifier_features(
     epochs: int | None = None,
     seed: int = 0,
     device: torch.device | str = "cpu",
+    groups: int | None = None,
 ) -> ClassifierFeatures:
     """Train a :class:`ClassifierFeatures` on the labels of a DataModule, or load the one trained before.
 
@@ -120,6 +123,7 @@ def train_classifier_features(
         epochs: Passes over the training images; None: enough for about 60,000 images, from 4 to 30.
         seed: Of the initial weights and the order of images.
         device: Where it is trained; the network returned is on the CPU.
+        groups: Learn this many groups of similar images in the place of the labels, for data that has none.
 
     Raises:
         ValueError: If the data has fewer than two classes.
@@ -134,7 +138,7 @@ def train_classifier_features(
     """
     datamodule.prepare_data()
     datamodule.setup("fit")
-    classes = datamodule.num_classes or 0
+    classes = (datamodule.num_classes or 0) if groups is None else check_integer("groups", groups, 2, 1024)
     if classes < 2:
         raise ValueError(
             f"a classifier needs data with at least two classes, found {classes} in {datamodule.name!r}: DINOv2 scores"
@@ -143,23 +147,30 @@ def train_classifier_features(
         )
     if epochs is None:
         epochs = min(max(round(60_000 / len(datamodule.train_dataset)), 4), 30)
-    key = digest(_VERSION, datamodule.fingerprint(), epochs, seed, torch.device(device).type)
+    key = digest(_VERSION, datamodule.fingerprint(), epochs, seed, torch.device(device).type, *[groups] * bool(groups))
     with one_thread(), torch.random.fork_rng(devices=[]):  # more threads only slow so small a network down
         torch.random.default_generator.manual_seed(seed)  # torch.manual_seed would seed accelerators as well
         name = f"{datamodule.name}_cnn"
         network = ClassifierFeatures(datamodule.channels, datamodule.image_size, classes, name=name)
-        tensors = cached(f"{name}-{key[:16]}", lambda: _train(network, datamodule, epochs, device), cache_dir)
+        tensors = cached(f"{name}-{key[:16]}", lambda: _train(network, datamodule, epochs, device, groups), cache_dir)
     network.accuracy = tensors.pop("accuracy").item()
     network.load_state_dict(tensors)
     return network.eval().requires_grad_(False)
 
 
 def _train(
-    network: ClassifierFeatures, datamodule: ImageDataModule, epochs: int, device: torch.device | str
+    network: ClassifierFeatures,
+    datamodule: ImageDataModule,
+    epochs: int,
+    device: torch.device | str,
+    groups: int | None,
 ) -> dict[str, Tensor]:
     """Train by AdamW with a one-cycle learning rate; return the weights and the validation accuracy."""
     train, validation, workers = datamodule.train_dataset, datamodule.val_dataset, datamodule.num_workers
-    loader = DataLoader(train, min(64, len(train)), shuffle=True, drop_last=True, num_workers=workers)
+    collate = learn_groups(train, groups).collate if groups else None
+    loader = DataLoader(
+        train, min(64, len(train)), shuffle=True, drop_last=True, num_workers=workers, collate_fn=collate
+    )
     network.to(device).train()
     optimizer = torch.optim.AdamW(network.parameters(), weight_decay=1e-2)
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 4e-3, epochs=epochs, steps_per_epoch=len(loader))
@@ -171,7 +182,7 @@ def _train(
         optimizer.step()
         schedule.step()
     correct = 0
-    for images, labels in DataLoader(validation, 512, num_workers=workers):
+    for images, labels in DataLoader(validation, 512, num_workers=workers, collate_fn=collate):
         logits = network.head(extract(network, images.to(device), real=True))
         correct += int((logits.argmax(dim=1).cpu() == labels).sum())
     return {**network.cpu().state_dict(), "accuracy": torch.tensor(correct / len(validation), dtype=torch.float64)}

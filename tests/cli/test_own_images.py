@@ -16,6 +16,7 @@ from lightning_decgan.cli.config import compose
 from lightning_decgan.cli.own_images import Folder, choose, with_recipe
 from lightning_decgan.gan import R3GANGenerator
 from lightning_decgan.gan.networks.layers import ResizeConv2d
+from lightning_decgan.metrics.cache import network_digest
 from tests.cli.conftest import GOSSIP
 
 
@@ -50,10 +51,12 @@ def test_every_worker_has_a_full_batch_also_of_few_images(cores, gpus):
 
 def test_a_sweep_is_scored_on_the_same_groups_whatever_classes_its_runs_have(tmp_path):
     (_, recipe, *_), _ = with_recipe(["-m", f"data={paint(tmp_path / 'plain', 70)}", "num_classes=null,2"])
-    for value, groups in (("null", None), ("2", 2)):
-        config = compose([recipe, f"num_classes={value}"])
-        scored = config.callbacks.fidelity.features.datamodule
-        assert (config.data.groups, scored.groups, scored.root) == (groups, 4, config.data.root)
+    configs = [compose([recipe, f"num_classes={value}"]) for value in ("null", 2)]
+    first, second = (
+        make(config, "callbacks.fidelity.features", epochs=1, cache_dir=str(tmp_path / str(index)))
+        for index, config in enumerate(configs)
+    )
+    assert network_digest(first) == network_digest(second)
 
 
 def test_what_was_typed_decides_about_the_rest():

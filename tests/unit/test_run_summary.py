@@ -57,7 +57,9 @@ class Toy(LightningModule):
 
 
 def images(count):
-    return (0.9 + 0.05 * torch.randn(count, 1, 8, 8)).clamp(-1, 1)
+    white = (0.9 + 0.05 * torch.randn(count, 1, 8, 8)).clamp(-1, 1)
+    white[:, :, 0, 0] = -0.01  # or they would look like images from 0 to 1
+    return white
 
 
 def features():
@@ -258,7 +260,7 @@ def test_of_several_validation_loaders_the_first_is_scored():
 
 
 def test_images_from_0_to_1_are_pointed_out(tmp_path):
-    callback = FidelityCallback(features(), samples=40, kernel_subset_size=16)
+    callback = FidelityCallback(features(), samples=40, kernel_subset_size=16, images=lambda batch: batch[0].abs())
     with pytest.warns(match=r"images in \[-1, 1\], and no real one has a value below 0"):
         fit(tmp_path, Toy(), callbacks=[callback])
 
