@@ -38,6 +38,7 @@ nav:
       - run a script for torchrun?: torchrun.md
       - use several machines?: machines.md
       - train with a friend in another home?: two-homes.md
+      - tell whether a second machine helps?: does-it-pay.md
       - train on data that stays at each site?: own-data.md
       - use machines of different speed?: pace.md
       - start workers on a cluster?: launchers.md
