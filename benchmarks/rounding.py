@@ -34,7 +34,7 @@ from tests.simulation.runners import play
 
 RATES = {"training": 1e-3, "fine-tuning": 1e-5}
 STEP_SECONDS, MBIT, BATCH = 0.05, 0.25, 32
-EXACT_SPEEDUP = 10.5
+EXACT_SPEEDUP = 9.35
 COLUMNS = {"mean": ("loss", 4), "joins at step": ("first_step", 0), "last mean, s": ("mean_seconds", 1)}
 
 
