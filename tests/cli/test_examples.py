@@ -114,6 +114,7 @@ def test_two_machines_train_one_gan():
 @pytest.mark.parametrize(
     "page", [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))], ids=lambda page: page.stem
 )
+@pytest.mark.usefixtures("recwarn")  # its input gets a warning
 def test_the_python_code_of_a_page_runs(page, monkeypatch):
     monkeypatch.setattr("lightning.pytorch.Trainer.fit", lambda *_, **__: None)  # it would take minutes
     Path("photos").mkdir()

@@ -213,6 +213,7 @@ def test_one_colour_image_among_grey_ones_keeps_its_colours(tmp_path):
     assert compose([f"data={tmp_path}"]).channels == 3
 
 
+@pytest.mark.usefixtures("recwarn")  # its input gets a warning
 def test_the_options_that_a_message_names_change_what_is_read(tmp_path):
     paint(tmp_path, 64, mode="RGBA")
     rows = "".join(f"{number}.png;{number % 8};{'ab'[number % 2]}\n" for number in range(64))
@@ -231,6 +232,7 @@ def test_the_code_page_and_the_case_of_labels_can_be_set(tmp_path):
     assert (config.num_classes, make(config, "data").class_names) == (2, ("Tűz", "tűz"))
 
 
+@pytest.mark.usefixtures("recwarn")  # its input gets a warning
 def test_names_are_text_from_the_archive_to_the_report_and_the_scores(decgan, tmp_path):
     for name, shade in (("${y}", 0), ("猫", 200)):
         for path in paint(tmp_path / "all" / name, 40, size=(8, 8), mode="L").iterdir():

@@ -11,7 +11,7 @@ from lightning_decgan.cli.config import check_keys, compose
 from lightning_decgan.topology import Ring, Torus, build_topology
 from tests.promises.test_legacy import deprecated
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
+pytestmark = pytest.mark.usefixtures("recwarn")  # old commands and options warn, whatever the filters say
 
 
 def test_curves_are_drawn_but_the_help_does_not_list_the_command(decgan, stored, tmp_path):

@@ -14,7 +14,7 @@ from lightning_decgan.cli.config import check_keys, compose
 from lightning_decgan.topology import TOPOLOGIES
 from tests.promises import surface
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+pytestmark = pytest.mark.usefixtures("recwarn")  # old commands and options warn, whatever the filters say
 
 LISTED = Path(__file__).with_name("public.txt").read_text().splitlines()
 

@@ -68,10 +68,12 @@ def test_each_workers_own_model_is_read_and_their_mean_is_the_consensus(stored, 
     torch.testing.assert_close((first + second) / 2, consensus)
 
 
+@pytest.mark.usefixtures("recwarn")  # its input gets a warning
 def test_it_is_scored_on_the_images_that_it_has_held_back(command, stored, release, expected, monkeypatch, tmp_path):
     assert_is_scored_on(expected["validation"], command, stored, f"{release}/run", monkeypatch, tmp_path)
 
 
+@pytest.mark.usefixtures("recwarn")  # its input gets a warning
 def test_its_generator_is_exported_and_one_that_it_has_exported_loads(
     command, stored, release, expected, monkeypatch, tmp_path
 ):

@@ -217,6 +217,7 @@ def test_links_in_a_circle_do_not_multiply_the_images(classes):
     assert len(ImageFolderDataModule(classes, image_size=8).load()) == 12
 
 
+@pytest.mark.usefixtures("recwarn")  # its input gets a warning
 def test_where_images_are_not_kept_the_next_one_takes_the_place_of_one_that_has_gone(classes, monkeypatch):
     monkeypatch.setattr("lightning_decgan.data.folder.cache.MOST_PREPARED_BYTES", 0)
     images = ImageFolderDataModule(classes, image_size=8).load()
