@@ -181,7 +181,8 @@ def test_fragments_and_other_messages_keep_the_sum_at_zero(lab, settings):
     ]
     assert error(start(lab, *sites, mbit=100 if settings else 0.4)) < 0.02
     assert_sum_is_zero(sites)
-    assert [site.node.correction.ledger.generation for site in sites] == [1, 1]  # only the end has reset it
+    generations = [site.node.correction.ledger.generation for site in sites]
+    assert generations == [1, 1], generations  # only the end has reset it
 
 
 def _come_and_go(lab):
