@@ -152,7 +152,7 @@ class WorkerStrategy(DDPStrategy):
     def global_rank(self) -> int:
         if self._peers is None:
             return super().global_rank
-        if self._hook == "setup" and self._plans_as_founder():  # data that is split here needs a rank below the size
+        if self._plans_as_founder():  # the rank must stay below the size
             return min(self._peers.world.rank, self._founders - 1)
         return self._peers.world.rank
 
@@ -179,8 +179,11 @@ class WorkerStrategy(DDPStrategy):
         return self.run.hook_outside_module or getattr(self.run.module, "_current_fx_name", None)
 
     def _plans_as_founder(self) -> bool:
-        """Whether a joining worker's script is planning its training, which must come out as the run's did."""
-        return self._hook in _PLANNING_HOOKS and self.is_outside
+        """Whether a joining worker's script is planning its training, which must come out as the run's did.
+
+        In later hooks scripts also write files by their rank, so there it is the real one.
+        """
+        return self._hook in ("setup", "configure_optimizers") and self.is_outside
 
     @property
     def _founders(self) -> int:

@@ -26,7 +26,11 @@ class Decays(LightningModule):
         self.rates[self.global_step] = self.trainer.optimizers[0].param_groups[0]["lr"]
         return self.layer(batch).square().mean()
 
+    def on_fit_start(self):
+        assert self.global_rank < self.trainer.world_size
+
     def configure_optimizers(self):
+        assert self.global_rank < self.trainer.world_size
         optimizer = torch.optim.SGD(self.parameters(), 0.1)
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: max(1 - step / self.planned_steps, 0))
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]

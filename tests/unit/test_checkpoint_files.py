@@ -53,7 +53,7 @@ def save_as_one_of_two(worker: int, path: Path, other: Callable[[], list[Any] | 
     run.trainer.configure_mock(world_size=2, is_global_zero=False)
     run.trainer.strategy.checkpoint_io.save_checkpoint = write or WholeFiles().save_checkpoint
     checkpoints: Any = Checkpoints(run, SimpleNamespace(place=str, on_this_machine=str), MagicMock())
-    checkpoints._together = SimpleNamespace(name=path.name, mark="mark", writer=0)
+    checkpoints._together = SimpleNamespace(name=path.name, mark="mark", writer=0, has_mean=True)
     checkpoints._make_shard = lambda *_: {}
     checkpoints.write({"state_dict": {}, "optimizer_states": []}, path, None)
 
