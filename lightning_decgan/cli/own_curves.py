@@ -10,7 +10,7 @@ import torch
 
 from lightning_decgan.callbacks.batches import Every, training_batches
 from lightning_decgan.lightning_api import Callback
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 
 
 class OwnCurves(Callback):
@@ -39,7 +39,7 @@ class OwnCurves(Callback):
     def _write(self, trainer: Any) -> None:
         if trainer.is_global_zero or not trainer.loggers:
             return
-        _, logged = patches.last_logged(trainer)
+        _, logged = internals.last_logged(trainer)
         values = {name: float(value) for name, value in logged.items() if torch.as_tensor(value).numel() == 1}
         # Lightning keeps a validation's values until the next validation.
         new = {name: value for name, value in values.items() if value != self._last.get(name)}

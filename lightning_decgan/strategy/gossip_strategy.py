@@ -50,7 +50,7 @@ from lightning_decgan.peers.busy import busy_with
 from lightning_decgan.peers.objects import warn_of_old_torch
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import LAST, Participants
-from lightning_decgan.strategy import like_ddp, patches, rerouting
+from lightning_decgan.strategy import internals, like_ddp, rerouting
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints import best_model
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
@@ -281,7 +281,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         # Tensors that are created in inference mode cannot be changed in place later. That matters only on the CPU:
         # when Lightning moves a model back from a GPU, it replaces them with ordinary copies.
         if self.root_device.type == "cpu":
-            patches.avoid_inference_mode(trainer)
+            internals.avoid_inference_mode(trainer)
         if self.is_fitting:  # user code may ask for the loaders at any time from here on
             progress = trainer.fit_loop.epoch_loop.batch_progress
             # A loader without a length is asked for its first batch before Lightning resets the batch counter.
@@ -344,7 +344,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if self.is_fitting or self.evaluate == "consensus" or self.node is None:
             sameness.start_from_first(collectives, model, border, kept)
         if self.is_fitting and self.checkpoints.restored is None:
-            for average in patches.averaged_modules(self.trainer)[1:]:  # callbacks have copied the module already
+            for average in internals.averaged_modules(self.trainer)[1:]:  # callbacks have copied the module already
                 sameness.start_from_first(collectives, average, border)
         return model
 
@@ -407,7 +407,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             like_ddp.wrap_signal_handlers(self.run, self.cluster_environment)
             if self.steps:
                 self.run.stage = Stage.TRAINING
-                patches.complete_saved_batch(self.trainer)
+                internals.complete_saved_batch(self.trainer)
         with changed(mesh, patience=math.inf if name == "pre_setup" else mesh.patience):  # a download may take hours
             self.gather_values(None, "barrier")
         if name == "run-stage" and self.is_open and self.trainer.predicting:

@@ -23,7 +23,7 @@ from lightning_decgan.lightning_api import (
     _FitLoop,
 )
 from lightning_decgan.patches import patch, patch_class, patched
-from lightning_decgan.strategy.patches import REST_KEY, stop_and_save_callbacks, validation_loop
+from lightning_decgan.strategy.internals import REST_KEY, stop_and_save_callbacks, validation_loop
 
 
 def install(trainer: Any) -> None:

@@ -76,11 +76,11 @@ class Diary(Callback):
 
     def on_train_epoch_start(self, trainer, module) -> None:
         if "APART" in os.environ and trainer.current_epoch == 3 and trainer.global_rank == 1:
-            from lightning_decgan.strategy import patches
+            from lightning_decgan.strategy import internals
 
             # The counters of a worker whose earlier epochs were longer, on the other side of a partition.
             del os.environ["APART"]
-            patches.set_counts(trainer, 0, False, [count + 30 for count in patches.read_counts(trainer)])
+            internals.set_counts(trainer, 0, False, [count + 30 for count in internals.read_counts(trainer)])
 
     def on_train_epoch_end(self, trainer, module) -> None:
         # Unnoticed: a program that asks for the length of an epoch keeps the length that it was told.

@@ -18,7 +18,7 @@ from lightning_decgan.invitation import Invitation
 from lightning_decgan.peers.mesh import Mesh
 from lightning_decgan.peers.place import Place
 from lightning_decgan.peers.security import Key
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from tests.distributed.workers import free_port, run_workers
 
 TICK_SECONDS = 1 / 64  # of `time.monotonic` on Windows
@@ -64,7 +64,7 @@ def test_a_checkpoint_by_time_goes_by_lightnings_clock(monkeypatch):
     trainer = Trainer(accelerator="cpu", callbacks=[saver], logger=False)
     saver.on_train_start(trainer, BoringModel())
     monkeypatch.setattr(time, "monotonic", lambda: 120.0)
-    assert patches.seconds_left(trainer) == 40
+    assert internals.seconds_left(trainer) == 40
 
 
 class CoarseClock(Callback):

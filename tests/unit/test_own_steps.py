@@ -58,7 +58,7 @@ def test_a_worker_without_samples_comes_to_a_meeting_whoever_calls_it(steps):
 @pytest.mark.parametrize("site", [[2], [0, 1, 2]], ids=str)
 def test_a_worker_validates_although_the_others_have_evicted_it_and_met_without_it(steps, site, monkeypatch):
     loader, batches = DataLoader(range(60), 4, sampler=DistributedSampler(range(60), 3, 2)), [5]
-    monkeypatch.setattr(own_pace.patches, "loaders_and_batches", lambda loop: ([loader], batches))
+    monkeypatch.setattr(own_pace.internals, "loaders_and_batches", lambda loop: ([loader], batches))
     vote = own_pace.means.Vote(is_cheap=False, is_needed=False)
     steps._evaluations.means.vote = lambda: vote
     steps._run.stage, steps._run.sites.own.workers = Stage.TRAINING, site

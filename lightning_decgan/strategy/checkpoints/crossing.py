@@ -15,7 +15,7 @@ from lightning_decgan.gossip.model.declarations import Declared
 from lightning_decgan.gossip.model.names import methods, strings_in
 from lightning_decgan.lightning_api import PACKAGE, ModelCheckpoint
 from lightning_decgan.peers.world import Participants
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_paths
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, with_plain_settings
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
@@ -29,7 +29,7 @@ HYPERPARAMETER_KEYS = ("hyper_parameters", "hparams_name", "hparams_type")
 # These entries hold the Trainer's counters, and the state of optimizers and schedulers.
 _OF_THE_TRAINER = (
     *("epoch", "global_step", "pytorch-lightning_version", "loops"),
-    *("optimizer_states", "lr_schedulers", patches.REST_KEY),
+    *("optimizer_states", "lr_schedulers", internals.REST_KEY),
 )
 _BY_NAME = "callbacks_by_name"  # replaces "callbacks" between sites, as a `state_key` may quote a callback's arguments
 
@@ -123,7 +123,7 @@ def _keys_of_lightning(callback: Any) -> set[str]:
 def _own_entries(run: Run) -> dict[str, Any]:
     """Return this worker's own checkpoint, without the entries that never stay at a site."""
     try:
-        entries = with_plain_settings(patches.dump_checkpoint(run.trainer))
+        entries = with_plain_settings(internals.dump_checkpoint(run.trainer))
     except Exception as error:  # a hook may need a batch first
         _log.warning(
             "a checkpoint lacks the entries that have stayed at another site, and this worker cannot save its own yet"

@@ -19,7 +19,7 @@ from lightning_decgan.lightning_api import ModelCheckpoint
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import LAST
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.fit_state import Run
@@ -48,7 +48,7 @@ class OwnModel:
     def validating(self) -> Iterator[None]:
         """Keep a copy of the trained weights during a validation whose hooks may swap in others, such as an EMA."""
         trainer = self._run.trainer
-        modules = patches.averaged_modules(trainer)
+        modules = internals.averaged_modules(trainer)
         may_swap = len(modules) > 1 or has_hook(trainer, "on_validation_start", "on_validation_epoch_start")
         if self._open_run and may_swap and (self.path or self._folder()):
             trained = (weight for module in modules for weight in module.parameters() if weight.requires_grad)

@@ -32,7 +32,7 @@ from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.busy import busy_with
 from lightning_decgan.peers.open_run import OpenRun
 from lightning_decgan.peers.world import Participants
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints import own_files
 from lightning_decgan.strategy.checkpoints.contents import Content
@@ -136,7 +136,7 @@ class Checkpoints:
         """
         before = self.written, self.last_saved
         with self._run.peers.world.among(Participants.SOLO), changed(self, _together=None):
-            self.write(patches.dump_checkpoint(self._run.trainer), path, None)
+            self.write(internals.dump_checkpoint(self._run.trainer), path, None)
         self.finish()
         if is_last:
             self.written = []  # it is not elsewhere
@@ -248,7 +248,7 @@ class Checkpoints:
             with changed(collectives, outlive_losses=collectives.outlive_losses or run.trainer.state.finished):
                 shards = self._write_together(checkpoint, file, write, together)
                 if run.settings.mode.is_open and run.trainer.state.finished:  # the script saves its final model
-                    patches.wait_until_written(self._plugin)
+                    internals.wait_until_written(self._plugin)
                     save_on_each_machine(run.peers, file, self._step, partial(write, file))
                     own_files.remember(file)
                     self._on_each_machine[file] = stamp_of(file)
@@ -263,7 +263,7 @@ class Checkpoints:
         if run.stage is not Stage.SETUP:  # a Tuner's checkpoints are temporary
             self.last_saved = str(path), self._step
         if is_writer:  # this is queued first: nothing older may be removed before the file is written
-            self._do_later(partial(patches.wait_until_written, self._plugin))
+            self._do_later(partial(internals.wait_until_written, self._plugin))
             self._do_later(partial(own_files.remember, file))
         if is_writer or (together and run.is_first_of_machine):
             self._do_later(partial(stored.flush, file, [shard["file"] for shard in shards], with_file=True))
@@ -322,7 +322,7 @@ class Checkpoints:
                         write(file)
                         self._note_on_disk(checkpoint, file)
                         if has_shards or outdated:  # all workers are about to remove the older shards
-                            patches.wait_until_written(self._plugin)
+                            internals.wait_until_written(self._plugin)
             except Exception:  # the disk may be full
                 stored.remove_shards(file, [shard["file"] for shard in shards])
                 raise
@@ -525,7 +525,7 @@ class Checkpoints:
         if file == path and run.settings.data == "own":
             self._resumed_paths.update(_kept_paths(checkpoint))
         manifest = stored.verify(path, checkpoint) or {}
-        self.rest_of_epoch = checkpoint.get(patches.REST_KEY)
+        self.rest_of_epoch = checkpoint.get(internals.REST_KEY)
         saved_by = manifest.get("workers") if run.is_fitting else None  # how many workers have saved it
         # Whether the file has come without its shard folder, as it does from W&B and MLflow, for example.
         lacks_shards = False

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.node import Node
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import deal
 from lightning_decgan.strategy.data.deal import Capacity, Share
 from lightning_decgan.strategy.elastic.loaders import GOLDEN, Loaders
@@ -151,7 +151,7 @@ class Epochs:
     def is_called(self) -> bool:
         """Whether another worker is waiting in a meeting that this worker can attend at its current batch."""
         collectives, plan = self._node.peers.collectives, self.plan
-        batches = patches.batches_done(self._trainer)
+        batches = internals.batches_done(self._trainer)
         is_new_epoch = plan.epoch != self._trainer.current_epoch
         may_meet = is_new_epoch or (self._is_meeting_point(batches) and plan.met_after < batches)
         return may_meet and _MEETING in collectives.awaited.values()
@@ -174,8 +174,8 @@ class Epochs:
         """Whether a batch record cannot come from a worker whose epochs have had the same lengths as this worker's."""
         if self.plan.reason or math.isinf(self.plan.length) or not record.counts:
             return False  # such epochs have the same length, whoever takes part
-        epoch, batches = self._trainer.current_epoch, patches.batches_done(self._trainer)
-        total_batches, its_total_batches = patches.read_counts(self._trainer)[0], record.counts[0]
+        epoch, batches = self._trainer.current_epoch, internals.batches_done(self._trainer)
+        total_batches, its_total_batches = internals.read_counts(self._trainer)[0], record.counts[0]
         epoch_began_after, its_epoch_began_after = total_batches - batches, its_total_batches - record.batch
         if record.epoch > epoch:
             return its_epoch_began_after < total_batches
@@ -226,7 +226,7 @@ class Epochs:
             return "a schedule goes by steps"
         if loaders.is_limited:
             return "limit_train_batches sets it"
-        if len(loaders.samplers) > 1 or patches.takes_batches_itself(trainer):
+        if len(loaders.samplers) > 1 or internals.takes_batches_itself(trainer):
             return "a step takes batches from several loaders, or by itself"
         return self.reason
 
@@ -256,14 +256,14 @@ class Epochs:
         self.batches_trained = 0
         reports = {}
         may_change = not plan.reason and math.isfinite(plan.length)
-        if plan.epoch < 0 or self._follows_changes or patches.loaded_in(trainer) == trainer.current_epoch:
+        if plan.epoch < 0 or self._follows_changes or internals.loaded_in(trainer) == trainer.current_epoch:
             reports = self._meet("all")
         elif is_called or (may_change and (plan.first or self._is_outdated())):
             reports = self._meet("any")
         plan.epoch, plan.met_after = trainer.current_epoch, batches
         if reports:
             self._plan_epoch(reports, batches)
-        patches.set_length(trainer, plan.length)
+        internals.set_length(trainer, plan.length)
         self._take_share(batches)
 
     def _plan_epoch(self, reports: dict[int, _Report], batches: int) -> None:
@@ -370,7 +370,7 @@ class Epochs:
             return
         if plan.has_sites or _are_sites(reports):
             self._plan_sites(reports, batches)
-            patches.set_length(self._trainer, plan.length, keeps_validations=True)
+            internals.set_length(self._trainer, plan.length, keeps_validations=True)
             self._take_share(batches)
             return
         lost = next(iter(reports.values())).lost  # all workers use the first one's estimate
@@ -379,7 +379,7 @@ class Epochs:
         if not only_if_needed or lost or not fits:
             rest = [span for report in reports.values() for span in report.rest]
             self._deal_by_pace(rest + lost, reports, batches)
-            patches.set_length(self._trainer, plan.length, keeps_validations=True)
+            internals.set_length(self._trainer, plan.length, keeps_validations=True)
             self._take_share(batches)
 
     def _take_share(self, batches: int) -> None:
@@ -467,7 +467,7 @@ class Epochs:
             return
         self.plan = Plan(**description["plan"])
         self.batches_trained = 0
-        patches.set_length(self._trainer, self.plan.length)
+        internals.set_length(self._trainer, self.plan.length)
         self._trainer.val_check_batch = description["validates_every"]
         if self.plan.epoch == self._trainer.current_epoch:
             self._take_share(batches)
@@ -484,8 +484,8 @@ class Epochs:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume the epoch from a `state_dict`. Call this before Lightning checks whether that epoch is over."""
         if state["epoch"] == self._trainer.current_epoch and self._loaders.samplers:
-            patches.set_length(self._trainer, state["length"])
-            if patches.batches_done(self._trainer) < state["length"]:
+            internals.set_length(self._trainer, state["length"])
+            if internals.batches_done(self._trainer) < state["length"]:
                 self._saved_rest = state["rest"]
 
 

@@ -20,7 +20,7 @@ from lightning_decgan.lightning_api import MisconfigurationException, extract_ba
 from lightning_decgan.node import Node
 from lightning_decgan.peers.averages import digest
 from lightning_decgan.peers.world import Participants
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import deal
 from lightning_decgan.strategy.data.deal import Share
 from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
@@ -65,7 +65,7 @@ class Loaders:
 
     def follow(self) -> None:
         """Inspect the loaders if they are new. Call this before anything overwrites their length in the Trainer."""
-        if self._fetcher is not patches.fetcher(self._trainer):
+        if self._fetcher is not internals.fetcher(self._trainer):
             if self._fetcher is not None:  # the first loaders were made earlier, for the ranks of that time
                 self._made_for = self._rank_and_size()
             self._inspect_loaders()
@@ -83,7 +83,7 @@ class Loaders:
             give_share(sampler, share, keeps_order)
         self._share, self._taken = shares[0], 0
         self._run.data_order.is_dealt = True
-        patches.fetch_anew(self._trainer, is_endless=True)
+        internals.fetch_anew(self._trainer, is_endless=True)
 
     @property
     def rest(self) -> Share:
@@ -96,7 +96,7 @@ class Loaders:
     def fetch(self) -> tuple[Any, bool]:
         """Return the next batch, and whether it is the loaders' last."""
         self.follow_ranks()
-        fetcher = patches.fetcher(self._trainer)
+        fetcher = internals.fetcher(self._trainer)
         if (fetched := next(fetcher, None)) is None:
             self._begin_again()
             fetched = next(fetcher)
@@ -113,7 +113,7 @@ class Loaders:
 
         This applies only to loaders that cannot be given a share.
         """
-        has_rest = not self.samplers and not patches.fetcher(self._trainer).done and trained < self.length
+        has_rest = not self.samplers and not internals.fetcher(self._trainer).done and trained < self.length
         self._run.data_order.goes_on = has_rest
 
     def _begin_again(self) -> None:
@@ -124,7 +124,7 @@ class Loaders:
             start = int(GOLDEN * size * (self._node.peers.mesh.worker + 1)) + self._fetched * self.batch_size
             share = deal.in_turn(max(size, self.batch_size), start=start)
             give_share(sampler, share, keeps_order=bool(sampler.kept_order))
-        patches.fetch_anew(self._trainer, is_endless=bool(self.samplers))
+        internals.fetch_anew(self._trainer, is_endless=bool(self.samplers))
 
     def _rank_and_size(self) -> tuple[int, int]:
         return int(self._world.rank), self._world.size
@@ -132,7 +132,7 @@ class Loaders:
     def _inspect_loaders(self) -> None:
         trainer = self._trainer
         loaders = tree_leaves(trainer.train_dataloader)
-        self._fetcher = patches.fetcher(trainer)
+        self._fetcher = internals.fetcher(trainer)
         self.length = trainer.fit_loop.max_batches
         self._fetched = 0
         self._share = []
@@ -152,7 +152,7 @@ class Loaders:
         # loaders.
         ignored_errors = [ValueError] if math.isfinite(length) else []
         with self._world.among(Participants.ECHO), suppress(*ignored_errors):
-            patches.remake_training_loaders(self._trainer)
+            internals.remake_training_loaders(self._trainer)
         self._inspect_loaders()
         self._trainer.fit_loop.max_batches, self._trainer.val_check_batch = length, interval
         if self._run.is_split_in_setup:

@@ -18,7 +18,7 @@ from typing_extensions import override
 from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.world import Participants
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import samplers
 from lightning_decgan.strategy.elastic.epochs import Epochs
 from lightning_decgan.strategy.elastic.loaders import Loaders
@@ -90,7 +90,7 @@ class OwnSteps(Steps):
         if self._batches.total.ready > batches_before:
             self._epochs.batches_trained += 1
             self.follow_stop()  # this comes first, so that a worker that skips to this batch knows of the stop
-            is_urgent = self._batches.is_last_batch or patches.is_ending(trainer)
+            is_urgent = self._batches.is_last_batch or internals.is_ending(trainer)
             record = self._rates.after_batch(self._skipping.end_batch())
             self._node.end_batch(self._loaders.samples, record, is_urgent)
             self._node.roster.may_skip &= self._skipping.is_possible
@@ -260,7 +260,7 @@ class OwnSteps(Steps):
             self._loaders.end_epoch(self._epochs.batches_trained)
             super().end_epoch(original)
         else:  # This worker has just joined, and the run has already left this epoch.
-            patches.forget_logged_values(self._trainer)
+            internals.forget_logged_values(self._trainer)
             self._enter_epoch()
 
     # ---- newcomers ----
@@ -275,7 +275,7 @@ class OwnSteps(Steps):
         return {
             "record": [*record._replace(batch=0 if is_before_hooks else record.batch, is_last=False)],
             "is_before_hooks": is_before_hooks,
-            "loaded_in": patches.loaded_in(self._trainer),
+            "loaded_in": internals.loaded_in(self._trainer),
             "next_check": self._time_limits.next_check,
             "epochs": self._epochs.describe(),
             "program": self._adapter.describe_program(WELCOME_BYTES),
@@ -302,8 +302,8 @@ class OwnSteps(Steps):
         record = BatchRecord(*welcome["record"])
         self._adapter.take_over_program(welcome["program"], range(first_missed, record.epoch))
         with self._world.among(Participants.ECHO):
-            patches.load_as_in_epoch(trainer, welcome["loaded_in"])
-        patches.set_epoch(trainer, record.epoch)
+            internals.load_as_in_epoch(trainer, welcome["loaded_in"])
+        internals.set_epoch(trainer, record.epoch)
         self._adapter.move_to(record)
         if welcome["is_before_hooks"]:
             self._take_welcome(welcome)
@@ -344,7 +344,7 @@ class OwnSteps(Steps):
             validate()
             return
         evaluations, roster = self._evaluations, self._node.roster
-        loaders, batches = patches.loaders_and_batches(patches.validation_loop(self._trainer))
+        loaders, batches = internals.loaders_and_batches(internals.validation_loop(self._trainer))
         # A loader that cannot be given a share has None in place of its batch size.
         own_sizes = [samplers.sampler_of(loader) and samplers.batch_size_of(loader) for loader in loaders]
         report = [evaluations.means.vote(), evaluations.has_collectives, roster.pace_of(self._mesh.worker), own_sizes]

@@ -11,7 +11,7 @@ from typing import Any
 
 from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.node import Node
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.elastic.epochs import Epochs
 from lightning_decgan.strategy.elastic.waiting import Reason, Waiting
 from lightning_decgan.strategy.evaluation.means import Means
@@ -76,7 +76,7 @@ class Skipping:
 
     @property
     def _position(self) -> tuple[int, int]:
-        return self._trainer.current_epoch, patches.batches_done(self._trainer)
+        return self._trainer.current_epoch, internals.batches_done(self._trainer)
 
     @property
     def is_possible(self) -> bool:
@@ -96,7 +96,7 @@ class Skipping:
     def _has_epoch_results(self) -> bool:
         """Whether the hooks at the end of an epoch may depend on results that the epoch's batches have collected."""
         trainer = self._trainer
-        return not self._has_trained or has_hook(trainer, "on_train_epoch_end") or patches.logs_epochs(trainer)
+        return not self._has_trained or has_hook(trainer, "on_train_epoch_end") or internals.logs_epochs(trainer)
 
     # ---- a worker that trains ----
 
@@ -156,7 +156,7 @@ class Skipping:
             yield Reason(f"they check for rank 0 ({questions.rank_read_at})", _TEST_STEP_FIRST, is_for_first=True)
         if questions.local_rank_read_at:
             yield Reason(f"they check for local rank 0 ({questions.local_rank_read_at})", _TEST_STEP_FIRST)
-        _, _, logging_steps = patches.read_counts(trainer)
+        _, _, logging_steps = internals.read_counts(trainer)
         if trainer.loggers and trainer.log_every_n_steps and (logging_steps + 1) % trainer.log_every_n_steps == 0:
             yield _LOGGING
 

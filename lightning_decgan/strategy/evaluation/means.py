@@ -15,7 +15,7 @@ from torch.nn import Parameter
 
 from lightning_decgan.gossip.model.consensus import Lag
 from lightning_decgan.peers.world import LAST
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.temporary import changed
 
@@ -81,7 +81,7 @@ class Means:
             is_cheap = seconds <= _PART * (now - voted_at)
             self._last = run.trainer.fit_loop.total_batch_idx, now, is_cheap
         return Vote(
-            is_cheap, patches.is_ending(run.trainer), seconds <= _BRIEF_SECONDS, node.lag, len(self._averages())
+            is_cheap, internals.is_ending(run.trainer), seconds <= _BRIEF_SECONDS, node.lag, len(self._averages())
         )
 
     def take(self, is_evaluated: bool) -> None:
@@ -89,7 +89,7 @@ class Means:
         run, node = self._run, self._run.node
         assert node is not None
         is_last = run.peers.world.moment[:1] == (LAST,) or (
-            run.stage is Stage.TRAINING and patches.is_ending(run.trainer)
+            run.stage is Stage.TRAINING and internals.is_ending(run.trainer)
         )
         # With rounds a checkpoint also holds each worker's own weights.
         with changed(node.consensus, is_for_good=is_last and is_evaluated and not run.settings.mode.has_rounds):
@@ -101,7 +101,7 @@ class Means:
 
     def _averages(self) -> list[str]:
         assert self._run.node is not None
-        layers = (layer for module in patches.averaged_modules(self._run.trainer) for layer in module.modules())
+        layers = (layer for module in internals.averaged_modules(self._run.trainer) for layer in module.modules())
         # A network with this flag is updated once for each step of the run, including the skipped ones.
         kept_up = {
             each for layer in layers if getattr(layer, "counts_skipped_steps", False) for each in layer.parameters()

@@ -9,7 +9,7 @@ from typing import Any
 from lightning_decgan.gossip.model import sameness
 from lightning_decgan.lightning_api import MisconfigurationException
 from lightning_decgan.peers.world import Participants
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import resume
 from lightning_decgan.strategy.evaluation.means import Means
 from lightning_decgan.strategy.fit_state import Run
@@ -81,7 +81,7 @@ class Evaluations:
         if self.has_mean and not (run.trainer.sanity_checking and self.model == "consensus"):
             self.apply_mean()
         if self._follow_ranks():  # a worker was lost after this worker had taken its share of the data
-            patches.validation_loop(run.trainer).reset()
+            internals.validation_loop(run.trainer).reset()
 
     def choose_predictions(self, is_for_one_device: bool) -> None:
         """Let each worker predict all samples as rank 0 of 1, if the script expects that. All workers must call this.
@@ -144,16 +144,16 @@ class Evaluations:
         is_outdated = self.validates_as not in (None, rank_and_size)
         if not is_outdated and self._run.settings.mode.has_rounds:
             return False
-        loop = patches.validation_loop(trainer)
+        loop = internals.validation_loop(trainer)
         # The other workers may not be creating loaders at this point, so collectives must stay local.
         with world.among(Participants.ECHO), changed(trainer.state, stage=trainer.state.stage):
             trainer.validating = True
             try:
-                patches.make_loaders(loop, anew=is_outdated)
+                internals.make_loaders(loop, anew=is_outdated)
             except MisconfigurationException as error:
                 if " < 1. " not in str(error):
                     raise
                 # With more workers, the requested fraction of the data may be less than one batch.
                 with changed(trainer, limit_val_batches=1):
-                    patches.make_loaders(loop, anew=True)
+                    internals.make_loaders(loop, anew=True)
         return is_outdated

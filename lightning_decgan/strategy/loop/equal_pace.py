@@ -15,7 +15,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.fit_state import Stage
 from lightning_decgan.strategy.loop.steps import NotTrained, Steps
 
@@ -38,7 +38,7 @@ class EqualSteps(Steps):
 
     @override
     def _advance(self, train: Callable[[], None]) -> None:
-        if self._fetcher is not patches.fetcher(self._trainer):  # there are new loaders
+        if self._fetcher is not internals.fetcher(self._trainer):  # there are new loaders
             self._compare_lengths()
         with suppress(NotTrained):
             train()
@@ -47,20 +47,20 @@ class EqualSteps(Steps):
 
     def _compare_lengths(self) -> None:
         """Compare the lengths of all workers' data, and make the epoch as long as the longest."""
-        self._fetcher = patches.fetcher(self._trainer)
+        self._fetcher = internals.fetcher(self._trainer)
         self._own_length = self._trainer.fit_loop.max_batches
         lengths = self._node.peers.collectives.gather_values("a comparison of epochs", self._own_length).values()
         self._shortest_length, longest = min(lengths), max(lengths)
         self._has_streams = longest == math.inf and len(lengths) > 1
-        takes_batches_itself = patches.takes_batches_itself(self._trainer)
+        takes_batches_itself = internals.takes_batches_itself(self._trainer)
         self._is_even = takes_batches_itself or (self._shortest_length == longest and not self._has_streams)
         self._node.gossiper.may_be_late |= takes_batches_itself
         if not self._is_even and self._own_length != longest:
-            patches.set_length(self._trainer, longest)
+            internals.set_length(self._trainer, longest)
 
     @override
     def _fetch(self) -> tuple[Any, bool]:
-        fetcher = patches.fetcher(self._trainer)
+        fetcher = internals.fetcher(self._trainer)
         batch = self._batches.current.ready + 1
         if self._is_even:
             return super()._fetch()
@@ -123,5 +123,5 @@ class EqualSteps(Steps):
         if record.steps > node.steps:
             node.gossip()
         self._adapter.move_to(record)
-        for callback in patches.stop_and_save_callbacks(trainer):  # checkpoint callbacks may save by steps or by time
+        for callback in internals.stop_and_save_callbacks(trainer):  # checkpoint callbacks may save by steps or by time
             callback.on_train_batch_end(trainer, self._run.module, None, None, batch - 1)

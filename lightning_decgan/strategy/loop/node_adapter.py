@@ -19,7 +19,7 @@ from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_
 from lightning_decgan.lightning_api import BaseFinetuning, ModelCheckpoint, Timer, move_data_to_device
 from lightning_decgan.patches import patch
 from lightning_decgan.peers.world import Participants
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import crossing, site_paths
 from lightning_decgan.strategy.checkpoints.format import with_plain_settings
 from lightning_decgan.strategy.fit_state import Run
@@ -66,7 +66,7 @@ class TrainerAdapter:
 
     def modules(self) -> list[Module]:
         """Return the LightningModule, followed by the averaged copies that `WeightAveraging` callbacks keep of it."""
-        return patches.averaged_modules(self._trainer)
+        return internals.averaged_modules(self._trainer)
 
     def optimizers(self) -> list[Optimizer]:
         """Return the optimizers from `configure_optimizers`."""
@@ -110,7 +110,7 @@ class TrainerAdapter:
             batches.current.ready,
             bool(batches.is_last_batch),
             steps=self._run.node.steps if self._run.node else 0,
-            counts=patches.read_counts(trainer),
+            counts=internals.read_counts(trainer),
             length=trainer.fit_loop.max_batches,
             **read_schedules(self.schedulers(), self.optimizers()),
         )
@@ -118,7 +118,7 @@ class TrainerAdapter:
     def move_to(self, record: BatchRecord) -> None:
         """Advance the counters and schedules to a record of this epoch, as if the batches up to it had been trained."""
         assert self._run.node is not None
-        patches.set_counts(self._trainer, record.batch, record.is_last, record.counts)
+        internals.set_counts(self._trainer, record.batch, record.is_last, record.counts)
         move_schedules(self.schedulers(), self.optimizers(), record)
         self._run.node.gossiper.totals.steps = record.steps
 
@@ -126,7 +126,7 @@ class TrainerAdapter:
 
     def copy(self) -> dict[str, Any]:
         """Return the state for a joining worker: this worker's checkpoint, the user's state, and the file locations."""
-        entries = patches.dump_checkpoint(self._trainer).items()
+        entries = internals.dump_checkpoint(self._trainer).items()
         checkpoint = with_plain_settings({key: value for key, value in entries if key not in _HYPERPARAMETER_KEYS})
         joining = {
             "record": [*self.batch_record()],
@@ -151,7 +151,7 @@ class TrainerAdapter:
         self._run_missed_hooks(program, range(first_missed, record.epoch + 1))
         # This comes first, because a ModelCheckpoint ignores state that was saved for another folder.
         self._load_savers(program["savers"])
-        patches.load_checkpoint(trainer, crossing.from_other(copy, self._run), prepare_optimizers)
+        internals.load_checkpoint(trainer, crossing.from_other(copy, self._run), prepare_optimizers)
         self.take_over_program(program)
         self._files.join(joining["files"])
         # Drop the queued messages about changes that hooks made to the first worker's model: the copy includes them.
@@ -164,7 +164,7 @@ class TrainerAdapter:
                 callback.on_train_start(trainer, module)  # the copied elapsed time counts up to this moment
         self.first_missed_epoch = record.epoch + 1
         if is_new:
-            patches.set_epoch(trainer, record.epoch)
+            internals.set_epoch(trainer, record.epoch)
             self.move_to(record._replace(is_last=False))
 
     # ---- the small part of the state, which a newcomer gets once more before its first batch ----
@@ -230,8 +230,8 @@ class TrainerAdapter:
             for epoch in epochs:
                 if not self.handover.differing(program["state"]["kinds"]):
                     break
-                with patches.in_epoch(trainer, epoch):
-                    patches.call_hook(trainer, "on_train_epoch_start")
+                with internals.in_epoch(trainer, epoch):
+                    internals.call_hook(trainer, "on_train_epoch_start")
 
     def _follow_optimizers(self, program: dict[str, Any]) -> None:
         """Freeze, unfreeze and add parameters so that this worker trains the same ones as the other worker."""
@@ -257,20 +257,20 @@ class TrainerAdapter:
 
     def savers(self) -> list[dict[str, Any]]:
         """Return each ModelCheckpoint's folder and the state that its `state_dict` leaves out."""
-        names = ("dirpath", *patches.SAVER_STATE)
+        names = ("dirpath", *internals.SAVER_STATE)
         return [{name: getattr(saver, name, None) for name in names} for saver in self._savers()]
 
     def _load_savers(self, states: list[dict[str, Any]]) -> None:
         for saver, state in zip(self._savers(), states, strict=False):
             own = site_paths.own_state(self._run, state, saver)
-            vars(saver).update({name: own[name] for name in ("dirpath", *patches.SAVER_STATE)})
+            vars(saver).update({name: own[name] for name in ("dirpath", *internals.SAVER_STATE)})
 
     def _savers(self) -> list[ModelCheckpoint]:
         return [callback for callback in self._trainer.checkpoint_callbacks if isinstance(callback, ModelCheckpoint)]
 
     def _stop_and_save_callbacks(self) -> list[Any]:
         """Return the callbacks that stop or save, except for timers, whose state comes only with the full copy."""
-        callbacks = patches.stop_and_save_callbacks(self._trainer)
+        callbacks = internals.stop_and_save_callbacks(self._trainer)
         return [callback for callback in callbacks if not isinstance(callback, Timer)]
 
 

@@ -21,7 +21,7 @@ from lightning_decgan.lightning_api import SIGTERMException
 from lightning_decgan.node import Node
 from lightning_decgan.peers.stop import Stop
 from lightning_decgan.peers.world import LAST, Participants
-from lightning_decgan.strategy import patches, rerouting
+from lightning_decgan.strategy import internals, rerouting
 from lightning_decgan.strategy.checkpoints.own_model import OwnModel
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.evaluation.setup import Evaluations
@@ -114,7 +114,7 @@ class Steps:
 
     def _fetch(self) -> tuple[Any, bool]:
         """Return the next batch, and whether it is the last of the epoch."""
-        fetcher = patches.fetcher(self._trainer)
+        fetcher = internals.fetcher(self._trainer)
         return next(fetcher), fetcher.done
 
     def _follow_others(self, batch: int) -> None:
@@ -148,14 +148,16 @@ class Steps:
             try:
                 see_batch_start = self._see_batch_start if is_training and self._may_end_early else None
                 with rerouting.seeing_batch_start(see_batch_start):
-                    original(rerouting.Batches(patches.fetcher(self._trainer), lambda: self._begin_batch(participants)))
+                    original(
+                        rerouting.Batches(internals.fetcher(self._trainer), lambda: self._begin_batch(participants))
+                    )
             finally:
                 self._world.participants = participants
 
         if not is_training:
             train()
             return
-        if patches.is_resumed_epoch_over(self._trainer) or (self._is_at_epoch_start and self.follow_stop()):
+        if internals.is_resumed_epoch_over(self._trainer) or (self._is_at_epoch_start and self.follow_stop()):
             raise StopIteration  # this is how Lightning's epoch loop is ended
         self._advance(train)
 
@@ -228,7 +230,7 @@ class Steps:
             batch = self._batches.current.ready
             moment = self._trainer.current_epoch, (LAST if self._batches.is_last_batch else batch), 1
             self._world.enter(moment, batch)
-        if patches.is_validation_due(self._trainer):
+        if internals.is_validation_due(self._trainer):
             self._evaluations.prepare_validation()
             with self.own_model.validating():
                 self._run_validation(lambda: original(fetcher))
@@ -293,7 +295,7 @@ class Steps:
         trainer = self._trainer
         self._is_stop_agreed &= trainer.should_stop  # a Tuner's search resets `should_stop`
         if self._run.stage is Stage.TRAINING and not self._is_stop_agreed and not self._world.is_outside:
-            wants_to_stop = trainer.should_stop and patches.may_stop(trainer)
+            wants_to_stop = trainer.should_stop and internals.may_stop(trainer)
             self._is_stop_agreed = self._stop.is_due(wants_to_stop)
             trainer.should_stop = self._is_stop_agreed or (trainer.should_stop and not wants_to_stop)
         return self._is_stop_agreed

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.temporary import changed
 
 _LEAST_SECONDS, _MOST_SECONDS = 5.0, 60.0  # bounds on the time between two checks of the clock
@@ -33,7 +33,7 @@ class TimeLimits:
     def after_batch(self, callback: Any, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Call a callback's `on_train_batch_end`, with its time limit turned off unless a check is due."""
         batch = self._trainer.fit_loop.total_batch_idx
-        if (limit := patches.time_limit_of(callback)) is None:
+        if (limit := internals.time_limit_of(callback)) is None:
             hook(*args, **kwargs)
             return
         checked_batch, checked_at = self._looked
@@ -44,7 +44,7 @@ class TimeLimits:
             hook(*args, **kwargs)  # the hook may have other work to do after a batch
         if batch >= self.next_check:
             now = time.perf_counter()
-            seconds = min(max(_PART * patches.seconds_left(self._trainer), _LEAST_SECONDS), _MOST_SECONDS)
+            seconds = min(max(_PART * internals.seconds_left(self._trainer), _LEAST_SECONDS), _MOST_SECONDS)
             batches = int((batch - checked_batch) * seconds / max(now - checked_at, _TICK_SECONDS))
             agreed_batches = self._trainer.strategy.broadcast(max(1, batches))
             self._looked = batch, now

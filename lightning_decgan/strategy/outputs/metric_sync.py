@@ -16,7 +16,7 @@ from torchmetrics import Metric
 
 from lightning_decgan.gossip.model.border import token_for
 from lightning_decgan.peers.backend import reduction
-from lightning_decgan.strategy import like_ddp, patches
+from lightning_decgan.strategy import internals, like_ddp
 from lightning_decgan.strategy.fit_state import Run
 
 
@@ -72,7 +72,7 @@ class Logs:
         if not any(name in names or f"{name}_step" in names for names in name_lists):
             return False
         # At their own pace, workers reduce only the last value before an epoch ends or a validation begins.
-        is_last = trainer.training and (trainer.is_last_batch or patches.is_validation_due(trainer))
+        is_last = trainer.training and (trainer.is_last_batch or internals.is_validation_due(trainer))
         return self._run.settings.mode.has_rounds or is_last
 
     def reduce(self, until: Any = None) -> Any:
@@ -93,7 +93,7 @@ class Logs:
             for key in common_keys or due:
                 results[key] = _combine(due[key], [theirs[key] for theirs in reports if key in theirs])
             for key, result in results.items():
-                patches.set_computed(due[key], result)
+                internals.set_computed(due[key], result)
             if wanted := [result for key, result in results.items() if due[key] is until]:
                 return wanted[0]
         return None
@@ -101,7 +101,7 @@ class Logs:
     def end_epoch(self) -> None:
         """Update the list of workers before torchmetrics run their own collectives, which need to know who is there."""
         run = self._run
-        logged = patches.uncomputed_values(run.trainer, only_at_end=False)
+        logged = internals.uncomputed_values(run.trainer, only_at_end=False)
         logs_torchmetrics = any(not value.is_tensor for _, value in logged)
         if logs_torchmetrics or (run.trainer.validating and _has_torchmetrics(run.module)):
             run.peers.collectives.gather_values("the end of an epoch", None, "any")
@@ -113,7 +113,7 @@ class Logs:
         def is_due(sync: Any) -> bool:
             return isinstance(sync.fn, _Sync) and sync.should and not sync.rank_zero_only
 
-        values = patches.uncomputed_values(self._run.trainer, only_at_end=True)
+        values = internals.uncomputed_values(self._run.trainer, only_at_end=True)
         return {key: metric for key, metric in values if metric.is_tensor and is_due(metric.meta.sync)}
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from lightning_decgan.peers.open_run import OpenRun
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 
 _MOST_VALUES = 6  # how many logged values the line shows
 _STDOUT = 1  # the file descriptor
@@ -37,14 +37,14 @@ class TrainerDetails:
         trainer = self._trainer
         limits = [
             (trainer.global_step, trainer.max_steps),
-            (patches.epochs_done(trainer), trainer.max_epochs),
+            (internals.epochs_done(trainer), trainer.max_epochs),
             (step, getattr(trainer.progress_bar_callback, "steps", None)),
         ]
         return max((done / limit for done, limit in limits if isinstance(limit, int) and limit > 0), default=None)
 
     def values(self) -> dict[str, float]:
         """Return the values logged for the progress bar or named as a loss; if there are none, any logged values."""
-        for_bar, logged = patches.last_logged(self._trainer)
+        for_bar, logged = internals.last_logged(self._trainer)
         # Scripts also write into `callback_metrics` themselves.
         logged = {name: value for name, value in logged.items() if torch.is_tensor(value) and value.numel() == 1}
         names = [name for name in logged if name in for_bar or "loss" in name.lower()] or [*logged]

@@ -26,7 +26,7 @@ from lightning_decgan.peers.mesh import Mesh
 from lightning_decgan.peers.open_run import OpenRun, refuse, report_refusal
 from lightning_decgan.peers.transfer import is_over
 from lightning_decgan.peers.world import Participants
-from lightning_decgan.strategy import patches
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints.best_model import PATHS, redirect, savers_of
 from lightning_decgan.strategy.fit_state import Run
 
@@ -53,7 +53,7 @@ def keep_result(run: Run) -> None:
             weights = border.select(run.module.state_dict())
         savers = savers_of(trainer)
         monitors = [saver.monitor for saver in savers]
-        _, logged = patches.last_logged(trainer)
+        _, logged = internals.last_logged(trainer)
         result = {
             "work": mesh.members.own.status["work"],
             "digests": [*data_of(mesh.members.own).digests],
@@ -146,10 +146,10 @@ def _load(result: dict[str, Any], run: Run, folder: str) -> None:
             if described[attribute] is None:
                 lacking.append(attribute)
                 continue
-            checkpoint = patches.dump_checkpoint(trainer) | {"state_dict": completed(described[attribute], own)}
+            checkpoint = internals.dump_checkpoint(trainer) | {"state_dict": completed(described[attribute], own)}
             file = os.path.join(folder, f"{attribute}-{number}{saver.FILE_EXTENSION}")
             trainer.strategy.checkpoint_io.save_checkpoint(checkpoint, file)
-            patches.wait_until_written(trainer.strategy.checkpoint_io)
+            internals.wait_until_written(trainer.strategy.checkpoint_io)
             redirect(saver, attribute, file)
     _log.warning(
         "fit returns with the run's weights and scores. This worker has run none of its batches, and lacks %s",
