@@ -538,7 +538,12 @@ class Node:
         if not has_rounds:
             self._freshness_watch.compare(self.steps)
         lag, self.pacing.has_skipped = self.lag, False
-        mass *= STALE_MASS if lag is Lag.STALE else 1.0
+        if lag is Lag.STALE:
+            mass *= STALE_MASS
+            _log.warning(
+                "this worker's weights have not caught up with the others', so the mean replaces them, and what it has"
+                " trained since it joined or woke does not count"
+            )
         self.consensus.gossiped = {*map(id, self._layout.tensors().values())}
         world, bytes_a_second = self.peers.world, self.roster.bandwidth_for(self.gossiper.vector.size_bytes)
         with busy_with("averaging the models of all workers", self.settings.mode.is_open):
