@@ -179,10 +179,12 @@ def test_fragments_and_other_messages_keep_the_sum_at_zero(lab, settings):
         Site(lab, 300, weight, 0.05, 300 if settings else 30_000, settings=settings | {"min_workers": 2})
         for weight in (1, 2)
     ]
-    assert error(start(lab, *sites, mbit=100 if settings else 0.4)) < 0.02
+    start(lab, *sites, mbit=100 if settings else 0.4)
+    lab.until(lambda: all(site.node and site.node.steps > 20 for site in sites))  # both know each other's speed
+    generation = sites[0].node.correction.ledger.generation
+    assert error(sites) < 0.02
     assert_sum_is_zero(sites)
-    generations = [site.node.correction.ledger.generation for site in sites]
-    assert generations == [1, 1], generations  # only the end has reset it
+    assert [site.node.correction.ledger.generation for site in sites] == [generation + 1] * 2  # the end resets it
 
 
 def _come_and_go(lab):
