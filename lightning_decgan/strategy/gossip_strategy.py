@@ -205,8 +205,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     ) -> None:
         gossip = topology, rounds, overlap, max_delay, compression, gossip_every, outer, buffers, seed
         faults = timeout, on_failure, min_workers, world_timeout
-        sites = data, site_weight, shared_attributes, own_attributes, site_correction
-        settings = Settings(*gossip, *faults, pace, max_mbit, lr_scale, *sites)
+        sites = data, site_weight, shared_attributes, own_attributes
+        settings = Settings(*gossip, *faults, pace, max_mbit, lr_scale, *sites, site_correction=site_correction)
         check_choice("evaluate", evaluate, ("consensus", "local"))
         check_choice("start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
         self.tamper: Tamper | None = None  # set by FaultInjector to corrupt outgoing messages
