@@ -145,3 +145,23 @@ def test_a_newcomer_never_gets_a_counter_without_what_it_counts(picture, own):
     module, handover, _ = joined(after_steps(code, own_attributes=own)[0], own_attributes=own)
     assert (module.pool.filled, module.pool.pictures, module.calls, module.outputs, module.total) == (0, [], 0, [], 3)
     assert handover.missing >= {"self.pool", "self.calls"}
+
+
+def test_a_newcomers_attributes_refer_to_what_they_referred_to():
+    def prepare():
+        module = (trainer := make_trainer()).lightning_module
+        module.source, module.chosen = module.net.state_dict(), module.turns
+        return module, Handover(ProgramState(trainer))
+
+    (old, sender), (new, receiver) = prepare(), prepare()
+    old.source["0.weight"].add_(1)
+    old.chosen = [1, 1]
+    del old.outputs
+    receiver.take_over(unpack(pack(sender.describe(10_000))))
+    assert new.source["0.weight"].data_ptr() == new.net[0].weight.data_ptr()
+    assert (new.chosen, new.turns, hasattr(new, "outputs")) == ([1, 1], [0, 0], False)
+
+
+@pytest.mark.parametrize("code", ["if step == 2: del self.turns", "self.turns = torch.Size([step])"])
+def test_a_shared_change_that_cannot_be_copied_forbids_skipping(code):
+    assert after_steps(code, shared_attributes=["turns"])[1].forbidding == ["self.turns"]

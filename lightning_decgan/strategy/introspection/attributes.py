@@ -57,6 +57,11 @@ class Attribute(NamedTuple):
         return self.entries.get(self.key)
 
     @property
+    def exists(self) -> bool:
+        """Whether it has a value."""
+        return self.key in self.entries
+
+    @property
     def is_buffer(self) -> bool:
         """Whether it is a layer's buffer."""
         return isinstance(self.holder, Module) and self.key in self.holder._buffers
@@ -108,7 +113,7 @@ class Attributes:
         self._watch(path, thing, _DEPTH, only, skipped)
 
     def changes(self) -> dict[str, Version | None]:
-        """Return the paths that have changed or appeared since the last call, each with its version before."""
+        """Return the paths that have changed, appeared or gone since the last call, each with its version before."""
         self._unread = [*self._owners.values()]
         changed: dict[str, Version | None] = {}
         while self._unread:
@@ -168,6 +173,8 @@ class Attributes:
             keys = owner.mutable  # nothing was assigned, so only changes in place are possible
         else:
             keys = [key for key in owner.only or entries if key in entries and key not in owner.skipped]
+            for key in owner.versions.keys() - entries.keys():
+                yield f"{owner.path}.{key}", owner.versions.pop(key)
             owner.values = [*entries.values()]
             owner.mutable = [key for key in keys if isinstance(entries[key], (Tensor, np.ndarray, *_CONTAINERS))]
         for key in keys:

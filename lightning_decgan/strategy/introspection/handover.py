@@ -53,11 +53,17 @@ class Handover:
         values: dict[str, Any] = {}
         kinds: dict[str, str] = {}
         missing: dict[str, bool] = {}
+        deleted: list[str] = []
         for path in sorted({*program.changed, *program.weight_copies, *program.shared_paths()}):
             attribute = program.attribute(path)
             if attribute is None or _is_in_checkpoint(attribute) or _is_below(path, values):
                 continue
             value = attribute.value
+            if program.refers_to_model(value) or program.refers_to_model([value]):
+                continue
+            if not attribute.exists:
+                deleted += [path] if program.may_cross(path, None) else []
+                continue
             if (kind := _kind(value)) and path not in program.weight_copies:
                 kinds |= {path: kind} if path in program.changed and program.may_cross(path, None) else {}
                 continue
@@ -72,6 +78,8 @@ class Handover:
         program.name_staying(path for path in missing if not path.startswith(DATA_PATHS))
         return {
             "values": values,
+            "in_place": [path for path in values if path in program.changed_in_place],
+            "deleted": deleted,
             "kinds": kinds,
             "missing": [[program.public_path(path), is_collection] for path, is_collection in missing.items()],
         }
@@ -88,6 +96,10 @@ class Handover:
         undeclared = {path for path in (*values, *missing) if program.declared(path) is None}
         parts = {path for path in undeclared if program.whole_of(path) in broken}
         counters = {path for path in undeclared if _parent(path) in lacking and _is_integer(values.get(path))}
+        program.changed_in_place.update(description["in_place"])
+        for path in description["deleted"]:
+            if (attribute := program.attribute(path)) and program.may_cross(path, attribute.value):
+                attribute.entries.pop(attribute.key, None)
         program.assign({path: value for path, value in values.items() if path not in parts | counters})
         self.copied |= {*map(program.whole_of, undeclared - parts - counters)}
         self.missing = ({*map(program.whole_of, parts)} - self.copied) | (counters - parts)

@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.nn import Module
 from torch.nn.parameter import is_lazy
@@ -19,7 +20,7 @@ from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.declarations import Declared
 from lightning_decgan.lightning_api import ProgressBar
 from lightning_decgan.strategy.introspection import snapshots
-from lightning_decgan.strategy.introspection.attributes import Attribute, Attributes, Version, has_state
+from lightning_decgan.strategy.introspection.attributes import Attribute, Attributes, Version, has_state, some_items
 from lightning_decgan.strategy.introspection.questions import is_library
 
 DATA_PATHS = ("trainer.datamodule", "trainer.train_dataloader.dataset")
@@ -116,7 +117,6 @@ class ProgramState:
         return changes
 
     def _is_weight_copy(self, value: Any) -> bool:
-        module = self._trainer.lightning_module
         if isinstance(value, Module):
             value = [*value.parameters()]
         if not isinstance(value, list | tuple | dict) or not 0 < len(value) <= self._most_tensors:
@@ -125,7 +125,14 @@ class ProgramState:
         tensors = [item for item in items if isinstance(item, Tensor) and item.is_floating_point()]
         if not any(network <= _shapes(tensors) for network in self._shapes_of_networks):
             return False
-        return {*map(id, module.parameters())}.isdisjoint(map(id, tensors))
+        return not self.refers_to_model(tensors)
+
+    def refers_to_model(self, value: Any) -> bool:
+        """Whether a list or a dictionary holds the module's own weights, as a state dict does."""
+        items = some_items(value) if isinstance(value, list | tuple | dict) else []
+        if not (addresses := _addresses(items)):
+            return False
+        return not addresses.isdisjoint(_addresses(self._trainer.lightning_module.parameters()))
 
     # ---- reading and setting ----
 
@@ -156,7 +163,10 @@ class ProgramState:
         """Set values that `restore` has returned."""
         for path, value in values.items():
             if attribute := self.attribute(path):
-                attribute.entries[attribute.key] = snapshots.overwrite(attribute.value, value, attribute.is_buffer)
+                keeps = path in self.changed_in_place, attribute.is_buffer or path in self.weight_copies
+                attribute.entries[attribute.key] = snapshots.overwrite(attribute.value, value, *keeps)
+                if isinstance(value, dict):  # later paths may lead into the new dictionary
+                    self.find_changes()
         self.find_changes()
 
     # ---- what is declared, and what may be sent ----
@@ -208,6 +218,11 @@ def _is_of_group(path: str) -> bool:
 
 def _is_group_list(path: str) -> bool:
     return _is_of_group(path) and path.endswith(".params")
+
+
+def _addresses(items: Iterable[Any]) -> set[int]:
+    tensors = (item for item in items if isinstance(item, Tensor) and not is_lazy(item))
+    return {tensor.data_ptr() or id(tensor) for tensor in tensors if tensor.layout == torch.strided}
 
 
 def _shapes(tensors: Iterable[Tensor]) -> Counter[tuple[int, ...]]:

@@ -36,12 +36,12 @@ class Snapshots:
         """Return the snapshot of a whole value, or raise `NotCopied`."""
         room_before = self._room_bytes
         try:
-            return self._take(value)
+            return self._take(value, is_whole=True)
         except (NotCopied, RecursionError) as error:
             self._room_bytes = room_before
             raise NotCopied from error
 
-    def _take(self, value: Any) -> Any:
+    def _take(self, value: Any, is_whole: bool = False) -> Any:
         self._spend(_ITEM_BYTES + (len(value) if isinstance(value, str) else 0))
         if type(value) in PLAIN:
             return value
@@ -51,9 +51,9 @@ class Snapshots:
         if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biuf":
             self._spend(value.nbytes)
             return ["array", torch.from_numpy(np.array(value)), None]
-        if isinstance(value, Module):
+        if is_whole and isinstance(value, Module):
             return ["module", self._take(dict(value.state_dict())), None]
-        if isinstance(value, list | tuple | set | deque | dict):
+        if type(value) in _CONTAINERS.values() or (is_whole and isinstance(value, dict)):
             items = [*map(self._take, value.items() if isinstance(value, dict) else value)]
             return [type(value).__name__, items, getattr(value, "maxlen", None)]
         raise NotCopied
@@ -89,21 +89,30 @@ def restore(snapshot: Any, own: Any, device: torch.device) -> Any:
     return deque(items, detail) if kind == "deque" else _CONTAINERS[kind](items)
 
 
-def overwrite(own: Any, value: Any, is_buffer: bool) -> Any:
-    """Return `own` with the content of `value` if it can take that, as other objects may refer to it; else `value`."""
+def overwrite(own: Any, value: Any, keeps_container: bool, keeps_tensors: bool) -> Any:
+    """Return `value`, or `own` with the content of `value`, because other objects may refer to `own` or its tensors."""
     if isinstance(own, Module) and isinstance(value, dict):
         own.load_state_dict(value)
-    elif isinstance(own, dict) and isinstance(value, dict):
+    elif keeps_tensors and _can_all_hold(own, value):
+        for target, source in zip(_leaves(own), _leaves(value), strict=True):
+            target.detach().copy_(source)
+    elif isinstance(own, dict) and isinstance(value, dict) and (keeps_container or type(own) is not dict):
         own.clear()
         for key, item in value.items():
             own[key] = item
-    elif isinstance(own, list) and isinstance(value, list):
+    elif isinstance(own, list) and isinstance(value, list) and keeps_container:
         own[:] = value
-    elif is_buffer and _can_hold(own, value):
-        own.detach().copy_(value)
     else:
         return value
     return own
+
+
+def _leaves(value: Any) -> list[Any]:
+    return [*value.values()] if isinstance(value, dict) else [*value] if isinstance(value, list | tuple) else [value]
+
+
+def _can_all_hold(own: Any, value: Any) -> bool:
+    return len(_leaves(own)) == len(_leaves(value)) and all(map(_can_hold, _leaves(own), _leaves(value)))
 
 
 def _can_hold(own: Any, value: Any) -> bool:

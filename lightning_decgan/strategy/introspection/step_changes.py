@@ -76,7 +76,7 @@ class StepChanges:
 def _is_copied(attribute: Attribute, declared: Declared | None) -> bool:
     """Whether a worker that skips gets this attribute. Larger buffers are averaged, and not copied."""
     value = attribute.value
-    if isinstance(value, Module | Parameter) or (attribute.is_buffer and not is_number(value)):
+    if not attribute.exists or isinstance(value, Module | Parameter) or (attribute.is_buffer and not is_number(value)):
         return False
     is_counter = attribute.is_buffer and isinstance(value, Tensor) and not value.is_floating_point()
     return declared is Declared.SHARED or (attribute.is_of_torch and is_counter)
