@@ -20,6 +20,7 @@ from lightning_decgan import DecentralizedGossipStrategy, Node, fabric
 from lightning_decgan.peers.link import Link
 from tests.distributed.models import make_trainer
 from tests.distributed.test_own_data import Lines
+from tests.distributed.workers import begin_alone
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -235,6 +236,7 @@ def in_a_loop(folder, front_end, data):
     optimizer = torch.optim.SGD(net.parameters(), 0.01)
     settings = {"data": data, "shared_attributes": ["mask"], "buffers": "average", "pace": "equal", "min_workers": 2}
     if front_end == "node":
+        begin_alone()
         node = Node(net, [optimizer], **settings)
     else:
         os.environ["RANK"] = "0"  # as `decgan run` sets it

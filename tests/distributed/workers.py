@@ -46,6 +46,14 @@ def free_port() -> int:
     return int(holder.getsockname()[1])
 
 
+def begin_alone() -> None:
+    """Make the first worker of `decgan run` begin alone and then pause for `min_workers`, so that others get a copy."""
+    from lightning_decgan.peers.open_run import OpenRun
+
+    connect = OpenRun.connect
+    OpenRun.connect = lambda run, timeout, patience, _: connect(run, timeout, patience, 1)
+
+
 def start_workers(workers: int, function: Callable[..., Any], *args: Any) -> tuple[list, Any]:
     """Start `function(*args)` in N processes that see the environment torchrun would give them."""
     results = CONTEXT.Queue()

@@ -4,7 +4,7 @@ import harness
 import torch.distributed as dist
 
 from lightning_decgan.gossip.run import roster
-from lightning_decgan.peers.open_run import OpenRun
+from tests.distributed.workers import begin_alone
 
 SKIPPED = range(11, 30)
 
@@ -12,9 +12,7 @@ SKIPPED = range(11, 30)
 def count_newcomer_as_slower():
     """Call this in each worker's process, before it makes its `Node`."""
     roster.is_clearly_slower = lambda *_: harness.own_number() == 1
-    # The first worker begins the run alone, and pauses for `min_workers`. So the second one gets a copy.
-    connect = OpenRun.connect
-    OpenRun.connect = lambda run, timeout, patience, _: connect(run, timeout, patience, 1)
+    begin_alone()
 
 
 def steps(node, count):
