@@ -144,7 +144,8 @@ def check(seed, expected):
 
 def main(first, last):
     counts = Counter()
-    for seed, expected in under_ddp(range(first, last)).items():
+    chunks = (under_ddp(range(start, min(start + 20, last))) for start in range(first, last, 20))
+    for seed, expected in (item for chunk in chunks for item in chunk.items()):
         try:
             counts += check(seed, expected)
         except (AssertionError, ValueError) as error:
