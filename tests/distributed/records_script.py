@@ -66,6 +66,8 @@ class Stream(IterableDataset):
 
 
 class Model(LightningModule):
+    shared_attributes = ("calls",)  # or no step could be skipped
+
     def __init__(self, script, seconds, dies_at):
         super().__init__()
         self.layer, self.script, self.seconds, self.dies_at = nn.Linear(1, 1), script, seconds, dies_at

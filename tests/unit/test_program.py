@@ -165,3 +165,9 @@ def test_a_newcomers_attributes_refer_to_what_they_referred_to():
 @pytest.mark.parametrize("code", ["if step == 2: del self.turns", "self.turns = torch.Size([step])"])
 def test_a_shared_change_that_cannot_be_copied_forbids_skipping(code):
     assert after_steps(code, shared_attributes=["turns"])[1].forbidding == ["self.turns"]
+
+
+def test_a_shared_object_that_cannot_be_sent_whole_is_not_sent_in_part():
+    state, _ = after_steps("self.pool.add(object())", shared_attributes=["pool"])
+    module, handover, _ = joined(state, shared_attributes=["pool"])
+    assert (module.pool.filled, handover.missing) == (0, {"self.pool"})

@@ -73,7 +73,8 @@ class Handover:
                 is_free = is_number(value) or program.declared(path) is Declared.SHARED
                 values[path] = (unlimited if is_free else limited).take(value)
             except NotCopied:
-                if not (isinstance(value, dict) and has_state(value)):  # whose entries are tried one by one
+                has_entries = isinstance(value, dict) and has_state(value)  # they are tried one by one
+                if not has_entries and (path in program.changed or path in program.weight_copies):
                     missing[path] = _is_container(value) or (path in program.changed_in_place and not is_number(value))
         program.name_staying(path for path in missing if not path.startswith(DATA_PATHS))
         return {
@@ -95,6 +96,8 @@ class Handover:
         lacking |= {_parent(path) for path in lacking if isinstance(program.value(path), dict)}
         undeclared = {path for path in (*values, *missing) if program.declared(path) is None}
         parts = {path for path in undeclared if program.whole_of(path) in broken}
+        lost_shared = {program.whole_of(path) for path in missing if program.declared(path) is Declared.SHARED}
+        parts |= {path for path in (*values, *missing) if program.whole_of(path) in lost_shared}
         counters = {path for path in undeclared if _parent(path) in lacking and _is_integer(values.get(path))}
         program.changed_in_place.update(description["in_place"])
         for path in description["deleted"]:
