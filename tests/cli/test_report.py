@@ -173,7 +173,7 @@ def test_the_page_of_a_machine_that_has_joined_has_its_curves_and_all_machines(c
     curves = own_curves.OwnCurves(copy / OWN_CURVES)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(own_curves, "training_batches", lambda trainer: 4)
-        patch.setattr(own_curves.patches, "last_logged", lambda trainer: ({}, {"d_loss": 0.4321, "g_loss": math.nan}))
+        patch.setattr(own_curves.internals, "last_logged", lambda trainer: ({}, {"d_loss": 0.4321, "g_loss": math.nan}))
         curves.on_validation_end(trainer)
     anna = Machine("anna", 600, 4800, 60.0, {"averaging": 2.0}, 12.0, 80.0, 60.0, 160.0, 0.0, 0.15, 20.0, False)
     change_summary(copy, machines=[anna._asdict(), anna._replace(host="ben")._asdict()])
