@@ -80,8 +80,11 @@ class Skipping:
 
     @property
     def is_possible(self) -> bool:
-        """Whether the program has lately let this worker skip enough steps to count as slower."""
-        return self._waiting.is_worth_skipping
+        """Whether this worker can skip enough steps to count as slower, which makes its own steps larger."""
+        clock, (epoch, batches) = self._node.clock, self._position
+        following = (epoch + 1, 1) if self._last.is_last else (epoch, batches + 1)
+        has_lost_records = following < clock.furthest.position and clock.at(following) is None
+        return self._waiting.is_worth_skipping and not has_lost_records
 
     def _may_skip(self, record: BatchRecord) -> bool:
         """Whether this worker may skip the batch of `record`, if it may skip those of all records before."""
