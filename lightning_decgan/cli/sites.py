@@ -73,7 +73,9 @@ class SharedClasses(Callback):
         )
         if strategy.is_outside:
             self._take(pl_module, self._ask_first(strategy.peers.mesh))
-        else:
+        else:  # each of the machines that begin together has only its own classes so far
+            first_table, *_ = strategy.gather_values(pl_module.class_table.state_dict())
+            pl_module.class_table = ClassTable.from_state(first_table)
             self._compare(strategy, pl_module)
         strategy.peers.mesh.on(_TOPIC, lambda message: _reserve(pl_module.class_table, message))
 
