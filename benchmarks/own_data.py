@@ -1,179 +1,161 @@
 """Do four sites that keep their own pictures learn what they would from all pictures pooled?
 
-    sudo .venv/bin/python benchmarks/own_data.py
+    .venv/bin/python benchmarks/own_data.py
 
-Fashion-MNIST is sorted by class and cut into four parts, one for each site. Real processes train as under `decgan run`,
-with the package's defaults, and find by themselves whether their data is the same. "Unequal" sites have 30,000, 15,000,
-10,000 and 5,000 pictures; the larger a site, the slower it is, down to a quarter of the pace, and the line carries the
-model as fast as 100 Mbit/s carry 11 MB. "With equal weights" they set `site_weight` so that each site counts alike.
-
-The GAN sees no labels, but may be given the part's number as the class. Its quality is the Frechet distance to all test
-pictures, and its samples are counted by the classes that a classifier sees in them. The classifier is an ordinary
-LightningModule, and its quality is its accuracy on the test pictures.
+Fashion-MNIST is cut into four parts, either sorted by class or mixed. "Pooled" is one worker with all pictures and four
+times the batch, which is what DDP computes. `site_tasks.py` has the models, and `simulated_sites.py` plays the sites on
+a line of so many bits for each weight and step. In the rows "real", four processes train with `Node(data="own")`
+and its defaults, as under `decgan run` on a fast line.
+A GAN's score is the mean of four from the last quarter of its run.
 """
 
 from __future__ import annotations
 
-import argparse
 import statistics
-from functools import partial
+from collections.abc import Sequence
 from typing import Any
 
 import torch
-from harness import (
-    Result,
-    group,
-    make_parser,
-    make_trainer,
-    markdown_table,
-    measure_all,
-    own_number,
-    run_workers,
-    write_report,
-)
-from lightning.pytorch import LightningModule, seed_everything
-from PIL import Image
-from tasks import Padding, gan_scorer, make_gan
-from time_to_quality import thinned_line
+from harness import Result, group, make_parser, markdown_table, measure_all, own_number, run_workers, write_report
+from simulated_sites import gossiping
+from site_tasks import TASKS, clothes
 from torch import Tensor, nn
-from torch.optim.lr_scheduler import LambdaLR
-from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_decgan import DecentralizedGossipStrategy
-from lightning_decgan.data import FashionMNISTDataModule
-from lightning_decgan.data.class_table import Claim, ClassTable
-from lightning_decgan.optim import OptimisticAdam
+from lightning_decgan import Node
 
-SITES, STEP_SECONDS, ROW = 4, 0.05, 16
-EQUAL, UNEQUAL, PACES = (15_000,) * 4, (30_000, 15_000, 10_000, 5_000), (0.25, 0.5, 0.7, 1.0)
-FORMS = {
-    "GAN": (
-        "one site alone",
-        "pooled",
-        "sites",
-        "pooled, parts as classes",
-        "sites as classes",
-        "unequal sites as classes",
-        "unequal sites as classes, with equal weights",
-    ),
-    "classifier": ("pooled", "sites"),
-}
+SITES, SCORES = 4, 16
+WIDE, THIN = 1.2, 0.15  # bits for each weight and step; the first carries the whole model in one bit a number
+KEYS = "task", "data", "line", "correction", "lr_scale"
 
 
-class Classifier(LightningModule):
-    """A small convolutional network, which knows nothing of sites."""
+class Training:
+    """The data, the moving average and the scores of one case."""
 
-    def __init__(self, steps: int) -> None:
-        super().__init__()
-        self.steps = steps
-        self.layers = nn.Sequential(
-            nn.Conv2d(1, 16, 4, 2, 1), nn.ReLU(), nn.Conv2d(16, 32, 4, 2, 1), nn.ReLU(), nn.Flatten(),
-            nn.Linear(32 * (FashionMNISTDataModule().image_size // 4) ** 2, 10),
-        )  # fmt: skip
+    def __init__(self, case: Result) -> None:
+        torch.set_flush_denormal(True)
+        torch.manual_seed(case["seed"])
+        self.task = TASKS[case["task"]]
+        self.initial = self.task.initial_weights()
+        self._pictures, self._labels = clothes(False, 8)
+        order = (torch.arange if case["data"] == "sorted" else torch.randperm)(len(self._labels))
+        self.parts = order.view(1 if case["data"] == "pooled" else SITES, -1)
+        self._batch_size = self.task.batch_size * SITES // len(self.parts)
+        self._average = flat(self.initial[-1])[None]
+        self._curve: list[float] = []
 
-    def training_step(self, batch: tuple[Tensor, Tensor]) -> Tensor:
-        return nn.functional.cross_entropy(self.layers(batch[0]), batch[1])
+    def optimizer(self, parameters: Any) -> torch.optim.Optimizer:
+        """Return the optimizer of one network."""
+        return torch.optim.Adam(parameters, self.task.rate, self.task.betas, fused=True)
 
-    def configure_optimizers(self) -> Any:
-        optimizer = torch.optim.Adam(self.parameters(), lr=1e-3)
-        schedule = LambdaLR(optimizer, lambda step: 1 - step / self.steps)
-        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
+    def batch(self, parts: Tensor) -> tuple[Tensor, Tensor]:
+        """Draw pictures and labels for each of these parts."""
+        chosen = parts.gather(1, torch.randint(parts.shape[1], (len(parts), self._batch_size)))
+        return self._pictures[chosen], self._labels[chosen]
 
+    def follow(self, steps: int, weights: Tensor) -> None:
+        """Average the flat weights of the last network, and now and then score them."""
+        self._average.lerp_(weights, 1 - self.task.average_decay)
+        if steps * SCORES >= self.task.steps * (len(self._curve) + 1):
+            self._curve.append(round(self.task.score(shaped(self._average, self.initial[-1])), 2))
 
-def read(images: Any) -> tuple[Tensor, Tensor]:
-    """All pictures of a data set and their labels."""
-    pictures, labels = next(iter(DataLoader(images, len(images))))
-    return pictures, labels
-
-
-def own_pictures(form: str) -> tuple[Tensor, Tensor, Tensor]:
-    """This worker's pictures, their labels, and the number of the part that each is in."""
-    pictures, labels = read(FashionMNISTDataModule().load())
-    order = labels.argsort(stable=True)
-    parts = torch.arange(SITES).repeat_interleave(torch.tensor(UNEQUAL if "unequal" in form else EQUAL))
-    is_own = torch.ones_like(parts, dtype=torch.bool) if "pooled" in form else parts == own_number()
-    return pictures[order[is_own]], labels[order[is_own]], parts[is_own]
-
-
-def train(case: Result, options: argparse.Namespace) -> Result:
-    """One site's script."""
-    seed_everything(case["seed"], verbose=False)
-    form, steps = case["form"], options.steps
-    pictures, labels, parts = own_pictures(form)
-    is_alone, pace = form == "one site alone", PACES[own_number()] if "unequal" in form else 1.0
-    site_weight = max(UNEQUAL) / len(pictures) if "equal weights" in form else 1.0
-    strategy = "auto" if is_alone else DecentralizedGossipStrategy(min_workers=SITES, site_weight=site_weight)
-    padding = Padding(0.0 if is_alone else STEP_SECONDS / pace)
-    if case["task"] == "classifier":
-        module = Classifier(steps)
-        loader = DataLoader(TensorDataset(pictures, labels), 32, shuffle=True)
-        make_trainer(strategy, max_steps=steps, callbacks=[padding]).fit(module, loader)
-        pictures, labels = read(FashionMNISTDataModule().load_test())
-        with torch.no_grad():
-            return {"score": 100 * float((module.layers(pictures).argmax(1) == labels).float().mean())}
-    schedule = partial(LambdaLR, lr_lambda=lambda step: min(1, (step + 1) / 50, 2 * (1 - step / steps)))
-    optimizer = partial(OptimisticAdam, betas=(0.5, 0.999))
-    gan = make_gan(options.rate, SITES if "classes" in form else None, optimizer=optimizer, lr_scheduler=schedule)
-    trainer = make_trainer(strategy, max_steps=2 * steps, max_epochs=-1, callbacks=[padding])
-    trainer.fit(gan, DataLoader(TensorDataset(pictures, parts), 8, shuffle=True, drop_last=True))
-    if own_number():
-        return {}
-    if "unequal" in form:  # as `decgan train` does, draw the sites in proportion to their pictures
-        gan.class_table = ClassTable(SITES)
-        for site, size in enumerate(UNEQUAL):
-            gan.class_table.add(Claim(str(site), [str(site)], size))
-    if form == "sites as classes" and not case["seed"]:
-        draw_sheet(gan, options)
-    return {"score": gan_scorer()(gan)[0], "shares": count_samples(gan, UNEQUAL if "unequal" in form else EQUAL)}
+    def result(self) -> Result:
+        """Return the final score, and those on the way."""
+        last = self._curve[-SCORES // 4 if self.task.average_decay else -1 :]
+        return {"score": statistics.fmean(last), "curve": self._curve}
 
 
-@torch.no_grad()
-def count_samples(gan: Any, sizes: tuple[int, ...]) -> list[float]:
-    """Each site's share of the samples, by the class of each; a class that two sites have is divided as it is there."""
-    features, counts = gan_scorer().features, torch.zeros(10)
-    for seed in range(20):
-        counts += features.head(features(gan.sample(250, seed=seed))).argmax(1).bincount(minlength=10)
-    labels = torch.arange(10).repeat_interleave(sum(sizes) // 10)
-    owned = torch.stack([part.bincount(minlength=10) for part in labels.split(sizes)]) / (sum(sizes) // 10)
-    return (owned @ counts / counts.sum()).tolist()
+def flat(tensors: Any) -> Tensor:
+    """Return a copy of tensors as one vector."""
+    return nn.utils.parameters_to_vector(tensors).detach()
 
 
-def draw_sheet(gan: Any, options: argparse.Namespace) -> None:
-    """A row of samples for each site."""
-    rows = [torch.cat([*gan.sample(ROW, labels=site, seed=site)[:, 0]], dim=1) for site in range(SITES)]
-    sheet = Image.fromarray(((torch.cat(rows) + 1) * 127.5).clamp(0, 255).to(torch.uint8).numpy())
-    sheet.resize((2 * sheet.width, 2 * sheet.height)).save(options.output / f"{options.name}.png")
+def shaped(rows: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
+    """View each site's flat weights as the tensors of a network."""
+    parts = rows.split([tensor.numel() for tensor in like], 1)
+    return [part.unflatten(1, tensor.shape) for part, tensor in zip(parts, like, strict=True)]
 
 
-def measure(case: Result, options: argparse.Namespace) -> Result:
-    """One run."""
-    workers, network = 1 if case["form"] == "one site alone" else SITES, None
-    if "unequal" in case["form"]:
-        trained = (each for each in make_gan(1, SITES).parameters() if each.requires_grad)
-        network = thinned_line("100 Mbit/s, 10 ms", sum(each.nbytes for each in trained))
-    return run_workers(workers, train, case, options, network=network, is_open=workers > 1)[0]
+def simulate(case: Result) -> Result:
+    """Train all sites in this thread. To save time, the package sees each network as one flat parameter."""
+    training = Training(case)
+    task, sites = training.task, len(training.parts)
+    rows = [flat(tensors).repeat(sites, 1) for tensors in training.initial]
+    networks = [[part.data.requires_grad_() for part in parts] for parts in map(shaped, rows, training.initial)]
+    modules = [nn.ParameterList(network[site] for network in rows) for site in range(sites)]
+    optimizers = [[training.optimizer([parameter]) for parameter in module] for module in modules]
+    with gossiping(modules, optimizers, case["line"] or 1, case["correction"], case["lr_scale"]) as gossip:
+        for step in range(task.steps):
+            for index, loss in enumerate(task.losses(networks, *training.batch(training.parts))):
+                gradients = [each.flatten(1) for each in torch.autograd.grad(sites * loss, networks[index])]
+                for own, gradient in zip(optimizers, torch.cat(gradients, 1), strict=True):
+                    (settings,) = own[index].param_groups
+                    settings["params"][0].grad, settings["lr"] = gradient, task.rate_at(step)
+                    own[index].step()
+            gossip()
+            training.follow(step + 1, rows[-1].mean(0))
+    return training.result()
+
+
+def train_site(case: Result) -> Result:
+    """Train one site in a process of its own, and score its own weights."""
+    training = Training(case)
+    task, part = training.task, training.parts[own_number()][None]
+    networks = [[nn.Parameter(tensor[None]) for tensor in tensors] for tensors in training.initial]
+    module, optimizers = nn.ModuleList(map(nn.ParameterList, networks)), [*map(training.optimizer, networks)]
+    with Node(module, optimizers, data="own", min_workers=SITES, site_correction=case["correction"]) as node:
+        while node.progress < task.steps:
+            for optimizer, loss in zip(optimizers, task.losses(networks, *training.batch(part)), strict=True):
+                optimizer.zero_grad()
+                loss.backward()
+                optimizer.param_groups[0]["lr"] = task.rate_at(node.progress)
+                optimizer.step()
+            node.step()
+            if not own_number():
+                training.follow(node.progress, flat(networks[-1]))
+        restarts = node.correction.ledger.generation
+    return {} if own_number() else training.result() | {"restarts": restarts}
+
+
+def measure(case: Result) -> Result:
+    """Run one case."""
+    return run_workers(SITES, train_site, case, is_open=True)[0] if case["line"] == "real" else simulate(case)
+
+
+def all_cases() -> list[Result]:
+    """Return the cases of the table."""
+    forms = [  # the values of `KEYS` without the task, the number of seeds, and the tasks
+        (("pooled", None, False, None), 3, TASKS),
+        (("sorted", WIDE, True, None), 3, TASKS),
+        (("sorted", THIN, True, None), 3, TASKS),
+        (("sorted", WIDE, False, None), 1, TASKS),
+        (("sorted", THIN, False, None), 1, TASKS),
+        (("sorted", THIN, True, 0.5), 1, TASKS),
+        (("sorted", "real", True, None), 1, ["GAN", "classifier"]),
+        (("mixed", "real", True, None), 1, ["classifier"]),
+        *((("mixed", WIDE, is_on, None), 1, ["classifier"]) for is_on in (True, False)),
+        *((("mixed", THIN, is_on, None), 3, ["GAN", "classifier"]) for is_on in (True, False)),
+    ]
+    return [
+        dict(zip(KEYS, (task, *form), strict=True), seed=seed)
+        for form, seeds, tasks in forms
+        for task in tasks
+        for seed in range(seeds)
+    ]
 
 
 def main() -> None:
     """Measure, and write the table."""
     parser = make_parser(__doc__, "own_data")
-    parser.add_argument("--tasks", nargs="+", default=[*FORMS], choices=FORMS)
-    parser.add_argument("--steps", type=int, default=1200)
-    parser.add_argument("--rate", type=float, default=2, help="of the GAN, times 0.001")
-    parser.add_argument("--seeds", type=int, default=2)
+    parser.add_argument("--tasks", nargs="+", default=[*TASKS], choices=TASKS)
     options = parser.parse_args()
-    cases = [{"task": t, "form": f, "seed": s} for s in range(options.seeds) for t in options.tasks for f in FORMS[t]]
-    results, rows = measure_all(cases, lambda case: measure(case, options), options, "steps", "rate"), []
-    for (task, form), runs in group(results, "task", "form").items():
-        shares = zip(*(run.get("shares", ()) for run in runs), strict=True)
-        sizes = UNEQUAL if "unequal" in form else EQUAL
-        rows.append(
-            [task, form, str(len(runs)), f"{statistics.fmean(run['score'] for run in runs):.1f}",
-             ", ".join(f"{100 * statistics.fmean(each):.0f}" for each in shares),
-             ", ".join(f"{100 * size / sum(sizes):.0f}" for size in sizes)]
-        )  # fmt: skip
-    heading = ["task", "data", "seeds", "quality", "parts of the samples (%)", "parts of the pictures (%)"]
-    write_report(markdown_table(heading, rows), options)
+    torch.set_num_threads(1)
+    results = measure_all([case for case in all_cases() if case["task"] in options.tasks], measure, options)
+    rows = []
+    for (task, data, line, correction, lr_scale), runs in group(results, *KEYS).items():
+        scores = [run["score"] for run in runs]
+        how = [str(line or ""), "yes" if correction else "no", str(lr_scale or "")]
+        rows.append([task, data, *how, f"{statistics.fmean(scores):.1f}", ", ".join(f"{s:.1f}" for s in scores)])
+    write_report(markdown_table([*KEYS, "score", "by seed"], rows), options)
 
 
 if __name__ == "__main__":
