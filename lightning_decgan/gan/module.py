@@ -432,6 +432,9 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
                 " parameters in the first"
             )
         self._rates = self._describe_rates()
+        self._share_groups()
+
+    def _share_groups(self) -> None:
         data = getattr(self.trainer, "datamodule", None)
         if isinstance(data, ImageDataModule) and data.groups is not None:
             # A machine whose folder has one image more or less finds others: those of the first worker count.
@@ -443,6 +446,8 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
     def on_train_start(self) -> None:
         """Warn if a checkpoint has brought other learning rates than were asked for."""
         self._has_checked_range, self._averaged_at = False, None
+        if getattr(self.trainer.strategy, "is_open", False):  # only now have its machines compared their data
+            self._share_groups()
         if self.keep_memory and self.device.type == "cpu":
             keep_freed_memory()
         if not hasattr(self, "_hparams_initial") and inspect.signature(type(self)).parameters:
