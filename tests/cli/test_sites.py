@@ -169,6 +169,7 @@ def test_a_run_that_was_begun_without_room_for_classes_says_so(folders, monkeypa
         make_run(join(offer, f"data={folders / 'bens_photos'}"), offer)
 
 
+@pytest.mark.filterwarnings("ignore:GossipMonitor has nothing to show")
 def test_more_classes_than_slots_are_refused_in_a_sentence(folders, in_run, monkeypatch, tmp_path, caplog):
     words = [f"data={folders / 'annas_photos'}", "class_slots=1", "strategy=single", "trainer.num_sanity_val_steps=1"]
     config = compose([*words, *TINY], tmp_path)

@@ -26,7 +26,8 @@ def digest(target):
     owner = importlib.import_module(module)
     owner = getattr(owner, *classes) if classes else owner
     source = textwrap.dedent(inspect.getsource(owner))
-    if not classes and inspect.isfunction(function := inspect.unwrap(getattr(owner, name))):
+    function = None if classes else inspect.unwrap(getattr(owner, name))
+    if inspect.isfunction(function) and function.__name__ == name:  # a package may have it from one of its modules
         source = inspect.getsource(function)
     # The source is searched, because another test may have patched the object itself.
     functions = [
