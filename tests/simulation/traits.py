@@ -198,7 +198,8 @@ class SwitchesDropoutOff(Trait):
         pass
 
     def is_right(self, trainer, batches):
-        return trainer.lightning_module.drop.p == 0
+        has_one_epoch = batches == trainer.fit_loop.epoch_loop.batch_progress.current.ready
+        return has_one_epoch or trainer.lightning_module.drop.p == 0
 
 
 def _subclasses(cls):
