@@ -47,7 +47,7 @@ test: $(READY)  ## the tests, in about seven minutes on two cores
 	$(BIN)/python -m pytest -n 2 --dist loadfile -m "not slow"
 
 test-all: $(READY) $(FIDELITY_READY) test-old  ## what `make test` leaves out because it takes long: faults, launchers, recipes, the wheel, torch-fidelity
-	$(BIN)/python -m pytest -n 2 --dist loadfile -m slow
+	$(BIN)/python -m pytest -n 3 --dist loadfile -m slow
 	$(FIDELITY_VENV)/bin/python -m pytest -p tests.torchvision_shim tests/fidelity tests/unit/test_torchvision_files.py
 
 test-old: $(OLD_LIGHTNINGS:%=.venv-old/%/.ready)  ## whole runs under older Lightnings; a part of `make test-all`
