@@ -446,7 +446,7 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
     def on_train_start(self) -> None:
         """Warn if a checkpoint has brought other learning rates than were asked for."""
         self._has_checked_range, self._averaged_at = False, None
-        if getattr(self.trainer.strategy, "is_open", False):  # only now have its machines compared their data
+        if self._trainer and getattr(self.trainer.strategy, "is_open", False):  # by now the data has been compared
             self._share_groups()
         if self.keep_memory and self.device.type == "cpu":
             keep_freed_memory()
