@@ -6,24 +6,26 @@ Fashion-MNIST is cut into four parts, either sorted by class or mixed. "Pooled" 
 times the batch, which is what DDP computes. `site_tasks.py` has the models, and `simulated_sites.py` plays the sites on
 a line of so many bits for each weight and step. In the rows "real", four processes train with `Node(data="own")`
 and its defaults, as under `decgan run` on a fast line.
-A GAN's score is the mean of four from the last quarter of its run.
+A GAN's score is the mean of four from the last quarter of its run. A "favoured" discriminator gets four fifths of
+the line; the package has no such setting.
 """
 
 from __future__ import annotations
 
 import statistics
 from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 from harness import Result, group, make_parser, markdown_table, measure_all, own_number, run_workers, write_report
 from simulated_sites import gossiping
-from site_tasks import TASKS, clothes
+from site_tasks import SITES, TASKS
 from torch import Tensor, nn
 
 from lightning_decgan import Node
 
-SITES, SCORES = 4, 16
+SCORES = 16
 WIDE, THIN = 1.2, 0.15  # bits for each weight and step; the first carries the whole model in one bit a number
 KEYS = "task", "data", "line", "correction", "lr_scale"
 
@@ -36,7 +38,7 @@ class Training:
         torch.manual_seed(case["seed"])
         self.task = TASKS[case["task"]]
         self.initial = self.task.initial_weights()
-        self._pictures, self._labels = clothes(False, 8)
+        self._pictures, self._labels = self.task.data()
         order = (torch.arange if case["data"] == "sorted" else torch.randperm)(len(self._labels))
         self.parts = order.view(1 if case["data"] == "pooled" else SITES, -1)
         self._batch_size = self.task.batch_size * SITES // len(self.parts)
@@ -83,7 +85,17 @@ def simulate(case: Result) -> Result:
     networks = [[part.data.requires_grad_() for part in parts] for parts in map(shaped, rows, training.initial)]
     modules = [nn.ParameterList(network[site] for network in rows) for site in range(sites)]
     optimizers = [[training.optimizer([parameter]) for parameter in module] for module in modules]
-    with gossiping(modules, optimizers, case["line"] or 1, case["correction"], case["lr_scale"]) as gossip:
+    bits, sizes = case["line"] or 1, [network.shape[1] for network in rows]
+    lines = [
+        (
+            [each[i : i + 1] for each in modules],
+            [own[i : i + 1] for own in optimizers],
+            bits * share * sum(sizes) / sizes[i],
+        )
+        for i, share in enumerate(task.line_shares)
+    ] or [(modules, optimizers, bits)]
+    with ExitStack() as stack:
+        gossips = [stack.enter_context(gossiping(*line, case["correction"], case["lr_scale"])) for line in lines]
         for step in range(task.steps):
             for index, loss in enumerate(task.losses(networks, *training.batch(training.parts))):
                 gradients = [each.flatten(1) for each in torch.autograd.grad(sites * loss, networks[index])]
@@ -91,7 +103,8 @@ def simulate(case: Result) -> Result:
                     (settings,) = own[index].param_groups
                     settings["params"][0].grad, settings["lr"] = gradient, task.rate_at(step)
                     own[index].step()
-            gossip()
+            for gossip in gossips:
+                gossip()
             training.follow(step + 1, rows[-1].mean(0))
     return training.result()
 
@@ -123,16 +136,19 @@ def measure(case: Result) -> Result:
 
 def all_cases() -> list[Result]:
     """Return the cases of the table."""
+    plain = "GAN", "DCGAN", "classifier"
     forms = [  # the values of `KEYS` without the task, the number of seeds, and the tasks
-        (("pooled", None, False, None), 3, TASKS),
-        (("sorted", WIDE, True, None), 3, TASKS),
-        (("sorted", THIN, True, None), 3, TASKS),
-        (("sorted", WIDE, False, None), 1, TASKS),
-        (("sorted", THIN, False, None), 1, TASKS),
-        (("sorted", THIN, True, 0.5), 1, TASKS),
+        (("pooled", None, False, None), 3, [*plain, "GAN, twice as long"]),
+        (("pooled", None, False, None), 1, ["DCGAN, twice as long", "GAN, site as class"]),
+        *((("sorted", line, True, None), 3, plain) for line in (WIDE, THIN)),
+        *((("sorted", line, False, None), 1, plain) for line in (WIDE, THIN)),
+        (("sorted", THIN, True, None), 1, ["GAN, discriminator favoured", "DCGAN, discriminator favoured"]),
+        (("sorted", THIN, True, None), 1, ["GAN, site as class", "classifier, momentum 0.5"]),
+        (("sorted", THIN, True, 0.5), 1, plain),
+        (("sorted", WIDE, True, 1), 3, ["DCGAN"]),
         (("sorted", "real", True, None), 1, ["GAN", "classifier"]),
         (("mixed", "real", True, None), 1, ["classifier"]),
-        *((("mixed", WIDE, is_on, None), 1, ["classifier"]) for is_on in (True, False)),
+        *((("mixed", WIDE, is_on, None), 3, ["classifier"]) for is_on in (True, False)),
         *((("mixed", THIN, is_on, None), 3, ["GAN", "classifier"]) for is_on in (True, False)),
     ]
     return [
@@ -151,7 +167,7 @@ def main() -> None:
     torch.set_num_threads(1)
     results = measure_all([case for case in all_cases() if case["task"] in options.tasks], measure, options)
     rows = []
-    for (task, data, line, correction, lr_scale), runs in group(results, *KEYS).items():
+    for (task, data, line, correction, lr_scale), runs in sorted(group(results, *KEYS).items(), key=str):
         scores = [run["score"] for run in runs]
         how = [str(line or ""), "yes" if correction else "no", str(lr_scale or "")]
         rows.append([task, data, *how, f"{statistics.fmean(scores):.1f}", ", ".join(f"{s:.1f}" for s in scores)])

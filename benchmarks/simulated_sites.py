@@ -95,6 +95,7 @@ def gossiping(
     count, boxes = len(modules), defaultdict[Any, Any](deque)
     sites = [Site(worker, count, modules[worker], optimizers[worker], boxes) for worker in range(count)]
 
+    @changed(auto, choose=lambda *_, **__: Size(blocks, 1))
     def gossip() -> None:
         for site in sites:
             site.correction.end_batch(is_corrected / count, range(count))
@@ -105,7 +106,6 @@ def gossiping(
     vector = sites[0].vector
     blocks = min(int(bits * sum(map(Tensor.numel, vector.tensors)) / BLOCK_BITS), Blocks(vector).count)
     with ExitStack() as stack:
-        stack.enter_context(changed(auto, choose=lambda *_, **__: Size(blocks, 1)))
         for site, module, own in zip(sites, modules, optimizers, strict=True):
             hooks = Optimizers(module, own.copy, LearningRateScale(lr_scale))
             stack.callback(hooks.close)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Sequence
 from functools import cache
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -17,7 +18,7 @@ from torch.utils.data import DataLoader
 from lightning_decgan.data import FashionMNISTDataModule
 
 Weights = Sequence[Tensor]
-LATENT = 16
+LATENT, SITES = 16, 4
 
 
 @cache
@@ -48,6 +49,14 @@ class Classifier:
     """A perceptron whose learning rate falls to zero. Its score is the accuracy in percent."""
 
     batch_size, rate, betas, steps, average_decay = 32, 2e-3, (0.9, 0.999), 4000, 0.0
+    line_shares: tuple[float, ...] = ()  # for each network; without them all weights are sent equally often
+
+    def __init__(self, **settings: Any) -> None:
+        vars(self).update(settings)
+
+    def data(self) -> tuple[Tensor, Tensor]:
+        """Return the training pictures and their labels, sorted by class."""
+        return clothes(False, 8)
 
     def initial_weights(self) -> list[list[Tensor]]:
         """Return the weights of each network."""
@@ -145,4 +154,43 @@ class DCGAN(GAN):
         return maps.reshape(batch_size, sites, -1).transpose(0, 1).bmm(weights[2])
 
 
-TASKS = {"GAN": GAN(), "DCGAN": DCGAN(), "classifier": Classifier()}
+class SiteGAN(GAN):
+    """The GAN with the site as the class. As in `decgan train`, its generator draws a second batch of all classes."""
+
+    def data(self) -> tuple[Tensor, Tensor]:
+        pictures, _ = super().data()
+        return pictures, torch.arange(len(pictures)) * SITES // len(pictures)
+
+    def initial_weights(self) -> list[list[Tensor]]:
+        return [dense_weights(64, 64, 32, 1 + SITES), dense_weights(LATENT + SITES, 48, 64)]
+
+    def generate(self, weights: Weights, latents: Tensor, labels: Tensor | None = None) -> Tensor:
+        if labels is None:
+            labels = torch.arange(latents.shape[1])[None] % SITES
+        return super().generate(weights, torch.cat([latents, functional.one_hot(labels, SITES)], 2))
+
+    def _judge(self, weights: Weights, pictures: Tensor, labels: Tensor) -> Tensor:
+        logits = self.discriminate(weights, pictures)  # one for each class, and one that all classes share
+        return logits.gather(2, labels[..., None]) + logits[..., -1:]
+
+    def losses(self, networks: Sequence[Weights], pictures: Tensor, labels: Tensor) -> Iterator[Tensor]:
+        discriminator, generator = networks
+        drawn = torch.cat([labels, torch.randint_like(labels, SITES)], 1)
+        fakes = self.generate(generator, torch.randn(*drawn.shape, LATENT), drawn)
+        both = torch.cat([pictures, fakes.detach().chunk(2, 1)[0]], 1)
+        real, fake = self._judge(discriminator, both, labels.repeat(1, 2)).chunk(2, 1)
+        yield (functional.softplus(-real) + functional.softplus(fake)).mean()
+        yield functional.softplus(-self._judge([each.detach() for each in discriminator], fakes, drawn)).mean()
+
+
+TASKS = {
+    "GAN": GAN(),
+    "DCGAN": DCGAN(),
+    "classifier": Classifier(),
+    "GAN, twice as long": GAN(steps=8000),
+    "DCGAN, twice as long": DCGAN(steps=8000),
+    "GAN, site as class": SiteGAN(),
+    "GAN, discriminator favoured": GAN(line_shares=(0.8, 0.2)),
+    "DCGAN, discriminator favoured": DCGAN(line_shares=(0.8, 0.2)),
+    "classifier, momentum 0.5": Classifier(betas=(0.5, 0.999)),
+}
