@@ -31,7 +31,7 @@ from lightning_decgan.gossip import EventLog, FlatVector
 from lightning_decgan.gossip.compression import Auto, auto
 from lightning_decgan.gossip.exchange.budget import Budget
 from lightning_decgan.gossip.model import device, fragments, memory
-from lightning_decgan.peers.speed import Speed
+from lightning_decgan.peers.transport.speed import Speed
 from lightning_decgan.temporary import changed
 
 STEP_SECONDS, WARM_SECONDS, TIMED_SECONDS = 0.4, 20.0, 20.0

@@ -28,7 +28,7 @@ from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.model.lr_scale import LearningRateScale
 from lightning_decgan.gossip.model.optimizers import Optimizers
 from lightning_decgan.gossip.model.origin import Origin
-from lightning_decgan.peers.speed import Speed
+from lightning_decgan.peers.transport.speed import Speed
 from lightning_decgan.topology import build_topology
 
 ALONE, DDP, GOSSIP = "one worker", "DDP", "gossip"

@@ -9,8 +9,8 @@ from typing import Any
 
 from torch import Tensor
 
-from lightning_decgan.peers.speed import Speed
-from lightning_decgan.peers.swaps import Arrived
+from lightning_decgan.peers.protocols.swaps import Arrived
+from lightning_decgan.peers.transport.speed import Speed
 
 
 class SimulatedSwaps:

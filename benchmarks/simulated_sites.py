@@ -25,7 +25,7 @@ from lightning_decgan.gossip.model.lr_scale import LearningRateScale, Setting
 from lightning_decgan.gossip.model.optimizers import Optimizers
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.run.pace import Weighting
-from lightning_decgan.peers.swaps import Arrived
+from lightning_decgan.peers.protocols.swaps import Arrived
 from lightning_decgan.temporary import changed
 from lightning_decgan.topology import build_topology
 

@@ -37,9 +37,9 @@ from lightning_decgan.gossip.run.turns import Turns
 from lightning_decgan.lightning_api import PACKAGE, ClusterEnvironment, LightningEnvironment, set_rank_zero
 from lightning_decgan.node import Node
 from lightning_decgan.peers import PeerError
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.objects import warn_of_old_torch
-from lightning_decgan.peers.open_run import OpenRun, refuse, report_refusal
+from lightning_decgan.peers.protocols.objects import warn_of_old_torch
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.rendezvous.open_run import OpenRun, refuse, report_refusal
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.data import own_data

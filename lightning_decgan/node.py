@@ -57,13 +57,13 @@ from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Data, Sites
 from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import WorkerLost
-from lightning_decgan.peers.busy import busy_with
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.members import State
-from lightning_decgan.peers.open_run import OpenRun
-from lightning_decgan.peers.transfer import is_over
-from lightning_decgan.peers.waits import Wait, waiting
-from lightning_decgan.peers.world import LAST
+from lightning_decgan.peers.membership.members import State
+from lightning_decgan.peers.protocols.busy import busy_with
+from lightning_decgan.peers.protocols.transfer import is_over
+from lightning_decgan.peers.protocols.world import LAST
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.transport.waits import Wait, waiting
 from lightning_decgan.temporary import changed
 from lightning_decgan.topology import PowerTopology, merges_well
 

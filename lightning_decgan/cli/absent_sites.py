@@ -9,7 +9,7 @@ from typing import Any
 
 from lightning_decgan.cli.runs import BEFORE_SITE_LEFT
 from lightning_decgan.files import replaced
-from lightning_decgan.peers.members import View
+from lightning_decgan.peers.membership.members import View
 
 log = logging.getLogger(__name__)
 

@@ -35,7 +35,7 @@ from lightning_decgan.files import import_from_here
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.sampling import in_proportion
 from lightning_decgan.lightning_api import Callback, LightningModule, Trainer, rank_zero_warn
-from lightning_decgan.peers.objects import warn_of_old_torch
+from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.strategy.checkpoints import format as shards
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 from lightning_decgan.version import __version__

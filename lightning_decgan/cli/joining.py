@@ -197,8 +197,8 @@ def fetch_offer() -> Offer | None:
 
 
 def _call(run: Invitation) -> Any:
-    from lightning_decgan.peers import dial
-    from lightning_decgan.peers.security import Key
+    from lightning_decgan.peers.transport import dial
+    from lightning_decgan.peers.transport.security import Key
 
     async def call() -> Any:
         link, answer = await dial.call(run.address, run.port, Key.SECRET, run.key, {})

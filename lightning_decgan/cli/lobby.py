@@ -16,11 +16,11 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from lightning_decgan.invitation import MOST_WORKERS, Invitation, WrongKey, explain_failed_call
-from lightning_decgan.peers import dial
-from lightning_decgan.peers.link import Head, Link
-from lightning_decgan.peers.members import State
-from lightning_decgan.peers.security import Key
-from lightning_decgan.peers.tables import decode
+from lightning_decgan.peers.membership.members import State
+from lightning_decgan.peers.membership.tables import decode
+from lightning_decgan.peers.transport import dial
+from lightning_decgan.peers.transport.link import Head, Link
+from lightning_decgan.peers.transport.security import Key
 
 _LOOK_SECONDS = 0.05
 _CALL_AGAIN_SECONDS = 0.5

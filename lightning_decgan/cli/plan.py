@@ -12,7 +12,7 @@ from lightning_decgan.cli.run import hide_key, invite, printed
 from lightning_decgan.invitation import Invitation
 
 if TYPE_CHECKING:
-    from lightning_decgan.peers.speed import Speed
+    from lightning_decgan.peers.transport.speed import Speed
 
 _MEASURE_SECONDS = 3.0
 _BETWEEN_SECONDS = 0.1
@@ -63,7 +63,7 @@ def main(argv: Sequence[str]) -> int:
     if arguments.join:
         hide_key(arguments.join)
     # argparse answers --help without it: torch takes seconds to import
-    from lightning_decgan.peers.speed import Speed
+    from lightning_decgan.peers.transport.speed import Speed
 
     if arguments.mbit is not None:
         speed = Speed(arguments.mbit * 1e6 / 8, arguments.latency_ms / 1e3)
@@ -114,10 +114,10 @@ def report(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: fl
 def _measure(place: Invitation, worker: int, seconds: float) -> Speed:
     """How fast the connection of two machines is in its slower direction."""
     from lightning_decgan.peers import PeerError
-    from lightning_decgan.peers.meeting import meet
-    from lightning_decgan.peers.place import Place
-    from lightning_decgan.peers.security import Key
-    from lightning_decgan.peers.speed import Speed
+    from lightning_decgan.peers.rendezvous.meeting import meet
+    from lightning_decgan.peers.transport.place import Place
+    from lightning_decgan.peers.transport.security import Key
+    from lightning_decgan.peers.transport.speed import Speed
 
     first, keys = (place.address, place.port), {Key.SECRET: place.key}
     try:

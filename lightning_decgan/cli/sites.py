@@ -17,10 +17,10 @@ from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
 from lightning_decgan.data.folder.left_out import listed
 from lightning_decgan.lightning_api import Callback, LightningModule, Trainer
-from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.open_run import refuse
-from lightning_decgan.peers.transfer import check_not_over
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers.protocols.transfer import check_not_over
+from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.open_run import refuse
+from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 
 log = logging.getLogger(__name__)

@@ -11,9 +11,9 @@ from lightning_decgan.cli.run import hide_key
 from lightning_decgan.invitation import Invitation, explain_failed_call
 from lightning_decgan.payoff import summary
 from lightning_decgan.payoff.figures import by_machine
-from lightning_decgan.peers import dial
-from lightning_decgan.peers.members import Members, Row, State, Table
-from lightning_decgan.peers.tables import decode
+from lightning_decgan.peers.membership.members import Members, Row, State, Table
+from lightning_decgan.peers.membership.tables import decode
+from lightning_decgan.peers.transport import dial
 
 _SILENT_SECONDS = 3.0
 
@@ -43,7 +43,7 @@ def describe(table: Table, losses: Sequence[Any] = ()) -> list[str]:
     r"""A line for each worker and each machine that has gone, and whether the run pays.
 
     Example:
-        >>> from lightning_decgan.peers.members import Endpoint
+        >>> from lightning_decgan.peers.membership.members import Endpoint
         >>> def row(number, host, seconds, **fields):
         ...     status = {"speed": [seconds, 32], "distance": 0.25}
         ...     endpoint = Endpoint(host=host)

@@ -240,7 +240,7 @@ def _note_folder(run_dir: Path) -> None:
 
 def _last_checkpoint_here() -> str | None:
     """For a worker that has died and was started again: if it finds nobody, it goes on from there."""
-    from lightning_decgan.peers.restart import Restart
+    from lightning_decgan.peers.rendezvous.restart import Restart
 
     return Restart(Journal(_list_of_folders().parent)).own_checkpoint()
 

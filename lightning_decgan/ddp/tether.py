@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import time
 
-from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.world import LAST
+from lightning_decgan.peers.protocols.world import LAST
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.transport.dispatcher import Message
 
 LEAD_STEPS = 4
 """A worker waits if it has done more than this many steps beyond what it has heard of another."""

@@ -42,8 +42,8 @@ from lightning_decgan.gossip.run.turns import Turns
 from lightning_decgan.invitation import FIXED, run_options
 from lightning_decgan.node import Node
 from lightning_decgan.peers import WorkerLost
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.open_run import refuse, report_refusal
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.rendezvous.open_run import refuse, report_refusal
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from lightning_decgan.peers.members import Row
-from lightning_decgan.peers.waits import Wait
+from lightning_decgan.peers.membership.members import Row
+from lightning_decgan.peers.transport.waits import Wait
 
 
 class Figures(NamedTuple):

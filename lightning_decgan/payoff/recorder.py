@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 
 from lightning_decgan.payoff.figures import Figures, Machine, by_machine, figures_of
 from lightning_decgan.payoff.summary import describe, estimate
-from lightning_decgan.peers.entrance import is_first_of_machine
-from lightning_decgan.peers.members import Row
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.waits import Wait, count_into
+from lightning_decgan.peers.membership.members import Row
+from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
+from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.peers.transport.waits import Wait, count_into
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from lightning_decgan.payoff.figures import Machine
 from lightning_decgan.payoff.worth import ENOUGH_BITS, WORTHWHILE, gain
-from lightning_decgan.peers.waits import Wait
+from lightning_decgan.peers.transport.waits import Wait
 from lightning_decgan.terminal import COLUMNS
 
 _LEAST_SECONDS = 10.0  # figures travel once a second, so a shorter time gives no rate

@@ -24,13 +24,13 @@ from torch._C._distributed_c10d import ProcessGroup, Work
 from torch.futures import Future
 
 from lightning_decgan.patches import patch
-from lightning_decgan.peers.averages import digest
-from lightning_decgan.peers.collectives import Share, as_tensor, widened
 from lightning_decgan.peers.errors import WorkerLost
-from lightning_decgan.peers.link import Lane
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.objects import Objects
-from lightning_decgan.peers.world import LAST, Participants
+from lightning_decgan.peers.protocols.averages import digest
+from lightning_decgan.peers.protocols.collectives import Share, as_tensor, widened
+from lightning_decgan.peers.protocols.objects import Objects
+from lightning_decgan.peers.protocols.world import LAST, Participants
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.transport.link import Lane
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -7,8 +7,8 @@ that is itself waiting for its gossip.
 
 from __future__ import annotations
 
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.world import Moment
+from lightning_decgan.peers.protocols.world import Moment
+from lightning_decgan.peers.rendezvous.meeting import Peers
 
 
 class Stop:

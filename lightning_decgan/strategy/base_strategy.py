@@ -20,10 +20,11 @@ from lightning_decgan.lightning_api import (
     LightningModule,
 )
 from lightning_decgan.node import Node
-from lightning_decgan.peers import PeerError, WorkerLost, meeting
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.open_run import OpenRun
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers import PeerError, WorkerLost
+from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous import meeting
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import like_ddp
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.questions import is_library

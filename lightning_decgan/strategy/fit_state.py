@@ -12,8 +12,8 @@ from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.lightning_api import TrainerFn, set_rank_zero
 from lightning_decgan.node import Node
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.data.resume import DataOrder, drawing_from
 from lightning_decgan.strategy.introspection.program import named_callbacks

@@ -46,10 +46,10 @@ from lightning_decgan.lightning_api import (
 )
 from lightning_decgan.node import Node
 from lightning_decgan.peers.backend import BACKEND
-from lightning_decgan.peers.busy import busy_with
-from lightning_decgan.peers.objects import warn_of_old_torch
-from lightning_decgan.peers.open_run import OpenRun
-from lightning_decgan.peers.world import LAST, Participants
+from lightning_decgan.peers.protocols.busy import busy_with
+from lightning_decgan.peers.protocols.objects import warn_of_old_torch
+from lightning_decgan.peers.protocols.world import LAST, Participants
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals, like_ddp, rerouting
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints import best_model

@@ -17,10 +17,10 @@ from torch import Tensor
 
 from lightning_decgan.lightning_api import SLURMEnvironment
 from lightning_decgan.peers.backend import reduction
-from lightning_decgan.peers.collectives import Share
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.objects import Objects
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers.protocols.collectives import Share
+from lightning_decgan.peers.protocols.objects import Objects
+from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.leaving import Leaving
 

@@ -15,7 +15,7 @@ from lightning_decgan.cli.charts import read_metrics
 from lightning_decgan.cli.config import trained_steps
 from lightning_decgan.cli.run import _AddressWatch, _reserve
 from lightning_decgan.invitation import Invitation, is_here
-from lightning_decgan.peers.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from tests.cli.conftest import GOSSIP
 from tests.distributed.workers import free_port
 

@@ -259,7 +259,7 @@ class Listener(Callback):
 
         def inflate(head, dumps=json.dumps, **options):  # heads of messages are compressed
             text = dumps(head, **options)
-            if sys._getframe(1).f_globals["__name__"].endswith("peers.link"):
+            if sys._getframe(1).f_globals["__name__"].endswith("peers.transport.link"):
                 self.sent.extend(text.encode())
             return text
 

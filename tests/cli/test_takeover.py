@@ -13,7 +13,7 @@ from lightning.fabric import Fabric
 from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, FSDPStrategy
 
-from lightning_decgan.peers.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy.startup import devices, takeover
 from tests.distributed.test_joining import Lab, lab  # noqa: F401
 

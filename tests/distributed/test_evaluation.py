@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 
 from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.metrics import ClassifierFeatures, network_digest
-from lightning_decgan.peers import averages
-from lightning_decgan.peers.collectives import Collectives
+from lightning_decgan.peers.protocols import averages
+from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from tests.distributed import users_modules as users
 from tests.distributed.models import UsersGAN, make_trainer

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from torchmetrics import CatMetric, MetricCollection
 
 from lightning_decgan import DecentralizedGossipStrategy, Node, fabric
-from lightning_decgan.peers.link import Link
+from lightning_decgan.peers.transport.link import Link
 from tests.distributed.models import make_trainer
 from tests.distributed.test_own_data import Lines
 from tests.distributed.workers import begin_alone

@@ -25,7 +25,7 @@ from lightning_decgan import DecentralizedGANModule
 from lightning_decgan.data import DigitsDataModule
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator
 from lightning_decgan.gossip.compression import BFloat16
-from lightning_decgan.peers.collectives import Collectives
+from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from tests.distributed.models import UsersGAN, make_trainer, real_images
 from tests.distributed.workers import Outcomes, run_cases

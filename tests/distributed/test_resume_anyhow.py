@@ -14,7 +14,7 @@ from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, OuterNesterov
-from lightning_decgan.peers.objects import pack, unpack
+from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, open_shard
 from tests.distributed.models import make_trainer
 from tests.distributed.test_joining import Lab, lab  # noqa: F401

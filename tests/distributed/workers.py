@@ -48,7 +48,7 @@ def free_port() -> int:
 
 def begin_alone() -> None:
     """Make the first worker of `decgan run` begin alone and then pause for `min_workers`, so that others get a copy."""
-    from lightning_decgan.peers.open_run import OpenRun
+    from lightning_decgan.peers.rendezvous.open_run import OpenRun
 
     connect = OpenRun.connect
     OpenRun.connect = lambda run, timeout, patience, _: connect(run, timeout, patience, 1)

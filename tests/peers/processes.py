@@ -17,11 +17,11 @@ from unittest import mock
 
 import torch
 
-from lightning_decgan.peers import dial
-from lightning_decgan.peers import mesh as mesh_module
-from lightning_decgan.peers.meeting import meet, wait_for
-from lightning_decgan.peers.place import Place
-from lightning_decgan.peers.security import Key
+from lightning_decgan.peers.rendezvous.meeting import meet, wait_for
+from lightning_decgan.peers.transport import dial
+from lightning_decgan.peers.transport import mesh as mesh_module
+from lightning_decgan.peers.transport.place import Place
+from lightning_decgan.peers.transport.security import Key
 from tests.distributed.workers import PRELOADED, free_port
 
 KEY = "the key of this test"
@@ -108,7 +108,7 @@ def meet_in_vain(place: Place) -> None:
         mesh.wait(lambda: mesh.board.problems, list, "for a call to fail", 60.0)
         wait_for(mesh, *arguments)
 
-    with mock.patch("lightning_decgan.peers.meeting.wait_for", wait_after_a_failure):
+    with mock.patch("lightning_decgan.peers.rendezvous.meeting.wait_for", wait_after_a_failure):
         meet(place, patience=0.0)
 
 

@@ -1,4 +1,4 @@
-"""Runs `peers/members.py` in a simulated network, with faults that a seed draws.
+"""Runs `peers/membership/members.py` in a simulated network, with faults that a seed draws.
 
     python -m tests.peers.simulated_members --replay 17    # prints what happened with this seed
 
@@ -20,7 +20,16 @@ import zlib
 from collections.abc import Callable
 from functools import partial
 
-from lightning_decgan.peers.members import ENDED, FINISHED, TICK_SECONDS, Members, Messages, Row, State, Table
+from lightning_decgan.peers.membership.members import (
+    ENDED,
+    FINISHED,
+    TICK_SECONDS,
+    Members,
+    Messages,
+    Row,
+    State,
+    Table,
+)
 
 TIMEOUT_SECONDS = 10.0
 FAULTS = ("kill", "vanish", "leave", "freeze", "split", "one way", "heal")

@@ -33,12 +33,12 @@ from lightning_decgan.gossip import EventLog, FlatVector, Neighborhood
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
 from lightning_decgan.gossip.run.pace import Work
 from lightning_decgan.gossip.run.roster import Roster
-from lightning_decgan.peers.dial import CALL_SECONDS
-from lightning_decgan.peers.link import NOTHING, Head, Lane
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.members import TICK_SECONDS, State
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.tables import TableStream
+from lightning_decgan.peers.membership.members import TICK_SECONDS, State
+from lightning_decgan.peers.membership.tables import TableStream
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.transport.dial import CALL_SECONDS
+from lightning_decgan.peers.transport.link import NOTHING, Head, Lane
+from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.topology import build_topology
 from tests.peers.simulated_members import TIMEOUT_SECONDS, Events
 

@@ -14,8 +14,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed._functional_collectives import all_reduce
 
-from lightning_decgan.peers import WorkerLost, averages
+from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.backend import make_default_group
+from lightning_decgan.peers.protocols import averages
 from tests.peers.processes import cut, die, run
 from tests.simulation.runners import run_peers
 

@@ -4,10 +4,10 @@ import pytest
 import torch
 
 from lightning_decgan.gossip.joining.entry import sources
-from lightning_decgan.peers.averages import copy_from_first
-from lightning_decgan.peers.link import NOTHING
-from lightning_decgan.peers.members import Endpoint, Row, State
-from lightning_decgan.peers.mesh import Mesh
+from lightning_decgan.peers.membership.members import Endpoint, Row, State
+from lightning_decgan.peers.protocols.averages import copy_from_first
+from lightning_decgan.peers.transport.link import NOTHING
+from lightning_decgan.peers.transport.mesh import Mesh
 from tests.peers.processes import run
 
 pytestmark = pytest.mark.processes

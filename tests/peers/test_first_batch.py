@@ -8,10 +8,10 @@ import pytest
 
 from lightning_decgan.gossip.joining import entry
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock
-from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.members import Members, Row, State
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.objects import pack
+from lightning_decgan.peers.membership.members import Members, Row, State
+from lightning_decgan.peers.protocols.objects import pack
+from lightning_decgan.peers.transport.dispatcher import Message
+from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.strategy.elastic import welcome
 
 

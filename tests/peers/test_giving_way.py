@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from lightning_decgan.peers import meeting
-from lightning_decgan.peers.averages import average
-from lightning_decgan.peers.members import Row, State
+from lightning_decgan.peers.membership.members import Row, State
+from lightning_decgan.peers.protocols.averages import average
+from lightning_decgan.peers.rendezvous import meeting
 
 
 @pytest.fixture

@@ -12,14 +12,14 @@ from dataclasses import replace
 
 import pytest
 
-from lightning_decgan.peers import dial, security
-from lightning_decgan.peers.link import Link
-from lightning_decgan.peers.meeting import meet
-from lightning_decgan.peers.members import Row
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.place import Place
-from lightning_decgan.peers.security import Key
-from lightning_decgan.peers.tables import encode
+from lightning_decgan.peers.membership.members import Row
+from lightning_decgan.peers.membership.tables import encode
+from lightning_decgan.peers.rendezvous.meeting import meet
+from lightning_decgan.peers.transport import dial, security
+from lightning_decgan.peers.transport.link import Link
+from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.peers.transport.place import Place
+from lightning_decgan.peers.transport.security import Key
 from tests.distributed.workers import free_port
 from tests.peers.processes import KEY, meet_in_vain
 

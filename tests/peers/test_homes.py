@@ -10,13 +10,14 @@ import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.demos.boring_classes import BoringModel
 
-from lightning_decgan.peers import dial, progress, refusals
-from lightning_decgan.peers.entrance import Entrance
-from lightning_decgan.peers.members import CLOSED, Endpoint, Row, State, View
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.place import Place
-from lightning_decgan.peers.script import digest_script, warn_of_other_script
-from lightning_decgan.peers.security import Key
+from lightning_decgan.peers.membership.members import CLOSED, Endpoint, Row, State, View
+from lightning_decgan.peers.rendezvous import progress
+from lightning_decgan.peers.rendezvous.entrance import Entrance
+from lightning_decgan.peers.rendezvous.script import digest_script, warn_of_other_script
+from lightning_decgan.peers.transport import dial, refusals
+from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.peers.transport.place import Place
+from lightning_decgan.peers.transport.security import Key
 from lightning_decgan.strategy.outputs.progress import TrainerDetails
 from tests.peers.processes import KEY
 
@@ -79,7 +80,7 @@ def first():
 
 
 def test_a_closed_connection_to_another_machine_is_not_taken_for_the_end_of_its_process(first, monkeypatch):
-    monkeypatch.setattr("lightning_decgan.peers.mesh.machine_name", lambda: "another machine")
+    monkeypatch.setattr("lightning_decgan.peers.transport.mesh.machine_name", lambda: "another machine")
     friend = Mesh(Place(-1, 0, [first.members.own.endpoint[:2]], {Key.SECRET: KEY}), timeout=5.0)
     name = first.members.own.name
     wait_until(lambda: name in friend.links)
@@ -96,7 +97,7 @@ def test_a_closed_connection_to_another_machine_is_not_taken_for_the_end_of_its_
 
 @pytest.mark.parametrize(("seen_at", "is_behind_router"), [("203.0.113.7", True), ("127.0.0.1", False)])
 def test_a_machine_that_is_seen_at_another_address_is_behind_a_router(first, monkeypatch, seen_at, is_behind_router):
-    monkeypatch.setattr("lightning_decgan.peers.switchboard.is_private", lambda address: True)
+    monkeypatch.setattr("lightning_decgan.peers.transport.switchboard.is_private", lambda address: True)
     monkeypatch.setattr(dial, "address_of_caller", lambda writer: seen_at)
     friend = Mesh(Place(-1, 0, [first.members.own.endpoint[:2]], {Key.SECRET: KEY}))
     wait_until(lambda: friend.members.own.endpoint.address)

@@ -19,14 +19,15 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from lightning_decgan.peers import PeerError, dial
+from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.backend import make_default_group
-from lightning_decgan.peers.link import Link
-from lightning_decgan.peers.meeting import meet
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.objects import Objects
-from lightning_decgan.peers.place import Place
-from lightning_decgan.peers.security import Key, home_key
+from lightning_decgan.peers.protocols.objects import Objects
+from lightning_decgan.peers.rendezvous.meeting import meet
+from lightning_decgan.peers.transport import dial
+from lightning_decgan.peers.transport.link import Link
+from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.peers.transport.place import Place
+from lightning_decgan.peers.transport.security import Key, home_key
 from lightning_decgan.strategy.like_ddp import broadcast
 from tests.distributed.workers import free_port, run_workers
 from tests.peers.processes import KEY, meet_in_vain, run

@@ -14,13 +14,13 @@ import pytest
 import torch
 
 from lightning_decgan import Node
-from lightning_decgan.peers import dispatcher, limits
-from lightning_decgan.peers.limits import TooLarge
-from lightning_decgan.peers.link import Lane, Link
-from lightning_decgan.peers.meeting import meet
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.place import Place
-from lightning_decgan.peers.transfer import Content, Offer, download
+from lightning_decgan.peers.protocols.transfer import Content, Offer, download
+from lightning_decgan.peers.rendezvous.meeting import meet
+from lightning_decgan.peers.transport import dispatcher, limits
+from lightning_decgan.peers.transport.limits import TooLarge
+from lightning_decgan.peers.transport.link import Lane, Link
+from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.strategy.like_ddp import broadcast
 
 SECONDS = 60.0
@@ -37,7 +37,7 @@ def pair(request, monkeypatch):
         router = both[0].mesh.router
         router.post = lambda envelope, *rest: router._tunnel(envelope["to"]).post(envelope, *rest)
     yield both
-    monkeypatch.setattr("lightning_decgan.peers.mesh.TICK_SECONDS", 0.02)  # closing takes one tick
+    monkeypatch.setattr("lightning_decgan.peers.transport.mesh.TICK_SECONDS", 0.02)  # closing takes one tick
     for peers in both:
         peers.mesh.close()
 

@@ -8,9 +8,9 @@ import zlib
 import numpy as np
 import pytest
 
-from lightning_decgan.peers.link import NOTHING, PASSED_ON_BYTES, Lane, Link
-from lightning_decgan.peers.members import Endpoint, Row
-from lightning_decgan.peers.tables import encode
+from lightning_decgan.peers.membership.members import Endpoint, Row
+from lightning_decgan.peers.membership.tables import encode
+from lightning_decgan.peers.transport.link import NOTHING, PASSED_ON_BYTES, Lane, Link
 
 
 async def _link(sock):

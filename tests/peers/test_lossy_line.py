@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager
 import numpy as np
 import pytest
 
-from lightning_decgan.peers import dial, stripes
-from lightning_decgan.peers.link import Lane
-from lightning_decgan.peers.security import Key
-from lightning_decgan.peers.tcp import Congestion, Flow, Sample
+from lightning_decgan.peers.transport import dial, stripes
+from lightning_decgan.peers.transport.link import Lane
+from lightning_decgan.peers.transport.security import Key
+from lightning_decgan.peers.transport.tcp import Congestion, Flow, Sample
 
 CALM = Sample(round_trip=102_000, window_packets=14, resent_packets=0, least_round_trip=100_000, bytes_a_second=10**6)
 QUEUED = CALM._replace(round_trip=180_000)

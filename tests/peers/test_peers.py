@@ -15,12 +15,13 @@ import pytest
 import torch
 from lightning.pytorch import Trainer
 
-from lightning_decgan.peers import GivenUp, PeerError, switchboard
-from lightning_decgan.peers.link import Lane
-from lightning_decgan.peers.meeting import meet
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.place import Place
-from lightning_decgan.peers.security import Key
+from lightning_decgan.peers import GivenUp, PeerError
+from lightning_decgan.peers.rendezvous.meeting import meet
+from lightning_decgan.peers.transport import switchboard
+from lightning_decgan.peers.transport.link import Lane
+from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.peers.transport.place import Place
+from lightning_decgan.peers.transport.security import Key
 from tests.distributed.workers import free_port
 from tests.peers.processes import CLOSED_PORTS, KEY, cut, die, freeze, run
 from tests.simulation import runners

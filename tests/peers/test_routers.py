@@ -9,8 +9,8 @@ from threading import Event
 import numpy as np
 import pytest
 
-from lightning_decgan.peers import tunnel
-from lightning_decgan.peers.link import Lane
+from lightning_decgan.peers.transport import tunnel
+from lightning_decgan.peers.transport.link import Lane
 from tests.peers.simulated_members import Events
 from tests.peers.simulated_routers import Network
 

@@ -9,7 +9,7 @@ import torch
 
 from lightning_decgan.gossip import Exchange, FlatVector, Neighborhood
 from lightning_decgan.gossip.compression import Auto
-from lightning_decgan.peers.link import Link
+from lightning_decgan.peers.transport.link import Link
 from lightning_decgan.topology import Ring
 from tests.peers.processes import run
 

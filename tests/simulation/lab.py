@@ -34,7 +34,9 @@ from lightning_decgan import invitation
 from lightning_decgan.ddp import worker as ddp_worker
 from lightning_decgan.gossip.model import sameness
 from lightning_decgan.gossip.run import clock
-from lightning_decgan.peers import backend, dial, meeting, mesh, open_run, place, security
+from lightning_decgan.peers import backend
+from lightning_decgan.peers.rendezvous import meeting, open_run
+from lightning_decgan.peers.transport import dial, mesh, place, security
 from lightning_decgan.strategy import gossip_strategy  # noqa: F401  # loads what is changed
 from lightning_decgan.strategy import launchers as launcher  # loads what is changed
 from lightning_decgan.strategy.checkpoints import each_machine  # loads what is changed

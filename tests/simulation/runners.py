@@ -14,9 +14,9 @@ from pathlib import Path
 
 import torch
 
-from lightning_decgan.peers.meeting import meet
-from lightning_decgan.peers.place import Place
-from lightning_decgan.peers.security import Key
+from lightning_decgan.peers.rendezvous.meeting import meet
+from lightning_decgan.peers.transport.place import Place
+from lightning_decgan.peers.transport.security import Key
 from tests.distributed import workers as real
 from tests.simulation import kernel
 from tests.simulation.lab import PORT, Lab

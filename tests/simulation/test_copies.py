@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.optim import OptimisticAdam
-from lightning_decgan.peers.link import Link
+from lightning_decgan.peers.transport.link import Link
 from lightning_decgan.strategy.checkpoints.sending import at_hand
 from tests.distributed.models import make_trainer
 from tests.simulation import network

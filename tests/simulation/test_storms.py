@@ -2,7 +2,7 @@
 
 import pytest
 
-from lightning_decgan.peers.members import Trained
+from lightning_decgan.peers.membership.members import Trained
 from tests.simulation.runners import simulate
 from tests.simulation.storm import storm
 

@@ -16,7 +16,8 @@ from torch.utils.data import DataLoader
 
 from lightning_decgan import Node
 from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
-from lightning_decgan.peers import RunEnded, results
+from lightning_decgan.peers import RunEnded
+from lightning_decgan.peers.protocols import results
 from lightning_decgan.strategy import autoload
 from tests.distributed.models import make_trainer
 from tests.simulation.climbers import together

@@ -17,7 +17,7 @@ from lightning_decgan.gossip.exchange.budget import Budget
 from lightning_decgan.gossip.model import device, memory
 from lightning_decgan.gossip.model.fragments import Fragments
 from lightning_decgan.gossip.run.pace import Stopwatch
-from lightning_decgan.peers.speed import Speed
+from lightning_decgan.peers.transport.speed import Speed
 from tests import standin
 from tests.distributed.models import make_trainer
 from tests.distributed.workers import run_cases, run_workers

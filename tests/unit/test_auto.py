@@ -29,7 +29,7 @@ from lightning_decgan.gossip.model.fragments import BLOCK, Fragments
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.run.pace import Weight, Weighting
 from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.peers.speed import Speed, Speedometer
+from lightning_decgan.peers.transport.speed import Speed, Speedometer
 from lightning_decgan.topology import build_topology
 from tests.unit.test_gossiper import in_threads
 

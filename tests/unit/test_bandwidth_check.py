@@ -6,7 +6,7 @@ import pytest
 
 from lightning_decgan.gossip.exchange import bandwidth_check
 from lightning_decgan.gossip.exchange.bandwidth_check import BandwidthCheck
-from lightning_decgan.peers.speed import Speed
+from lightning_decgan.peers.transport.speed import Speed
 
 MODEL_BYTES, STEP_SECONDS = 1_000_000, 0.1
 

@@ -14,7 +14,7 @@ from torch.nn.utils import parametrizations, prune
 from lightning_decgan.gossip.model.border import completed
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.peers.meeting import alone
+from lightning_decgan.peers.rendezvous.meeting import alone
 from lightning_decgan.strategy.checkpoints import site_paths
 from lightning_decgan.strategy.introspection.program import ProgramState
 from tests.unit.test_program import make_trainer

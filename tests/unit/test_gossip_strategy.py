@@ -27,8 +27,8 @@ from torch.utils.data import DataLoader
 from torchmetrics import MeanMetric
 
 from lightning_decgan import OuterNesterov
-from lightning_decgan.peers.meeting import alone
-from lightning_decgan.peers.members import SILENT, Row, View
+from lightning_decgan.peers.membership.members import SILENT, Row, View
+from lightning_decgan.peers.rendezvous.meeting import alone
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.checkpoints.format import CheckpointError
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files

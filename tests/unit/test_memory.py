@@ -8,7 +8,8 @@ import torch
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.model import consensus
 from lightning_decgan.gossip.model.memory import check_fits
-from lightning_decgan.peers import averages, meeting
+from lightning_decgan.peers.protocols import averages
+from lightning_decgan.peers.rendezvous import meeting
 
 
 def test_the_refusal_has_the_sum() -> None:

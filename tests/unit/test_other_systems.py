@@ -15,9 +15,9 @@ from torch.utils.data import DataLoader
 
 from lightning_decgan.cli import status
 from lightning_decgan.invitation import Invitation
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.place import Place
-from lightning_decgan.peers.security import Key
+from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.peers.transport.place import Place
+from lightning_decgan.peers.transport.security import Key
 from lightning_decgan.strategy import internals
 from tests.distributed.workers import free_port, run_workers
 

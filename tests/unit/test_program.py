@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn.utils.parametrizations import spectral_norm
 from torchmetrics import MeanMetric
 
-from lightning_decgan.peers.objects import pack, unpack
+from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.strategy.introspection.handover import Handover
 from lightning_decgan.strategy.introspection.program import ProgramState
 from lightning_decgan.strategy.introspection.snapshots import from_json

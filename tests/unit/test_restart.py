@@ -13,7 +13,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.files import remove_unfinished, replaced
 from lightning_decgan.journal import Journal
-from lightning_decgan.peers.restart import Restart
+from lightning_decgan.peers.rendezvous.restart import Restart
 from tests.distributed.workers import run_workers
 
 

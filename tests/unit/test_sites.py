@@ -13,7 +13,7 @@ from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.cli import status
 from lightning_decgan.gossip.run.pace import Work, effective_workers, weigh, weigh_sites
 from lightning_decgan.gossip.run.sites import Data, find_sites
-from lightning_decgan.peers.members import Endpoint, Row, State
+from lightning_decgan.peers.membership.members import Endpoint, Row, State
 from lightning_decgan.strategy.data.own_data import describe, digest_sample
 
 

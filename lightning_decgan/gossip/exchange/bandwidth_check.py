@@ -13,9 +13,9 @@ from collections.abc import Collection
 
 import numpy as np
 
-from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.link import Lane
-from lightning_decgan.peers.mesh import Mesh
+from lightning_decgan.peers.transport.dispatcher import Message
+from lightning_decgan.peers.transport.link import Lane
+from lightning_decgan.peers.transport.mesh import Mesh
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -14,7 +14,7 @@ from lightning_decgan.gossip.model.fragments import BLOCK
 if TYPE_CHECKING:
     from lightning_decgan.gossip.compression.auto import AutoCodec
     from lightning_decgan.gossip.events import EventLog
-    from lightning_decgan.peers.speed import Speed
+    from lightning_decgan.peers.transport.speed import Speed
 
 _CORE_SECONDS = 0.02  # the CPU time for one exchange, which is clamped to these fractions of a step:
 _LEAST_PART, _MOST_PART = 1 / 15, 1 / 3

@@ -14,7 +14,7 @@ from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
 from lightning_decgan.gossip.exchange.rounds import _Tally
 from lightning_decgan.gossip.model.fragments import Buffer
-from lightning_decgan.peers.swaps import Arrived
+from lightning_decgan.peers.protocols.swaps import Arrived
 
 
 class CorrectedExchange(OwnPaceExchange):

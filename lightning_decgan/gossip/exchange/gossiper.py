@@ -26,7 +26,7 @@ from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport, Tamp
 from lightning_decgan.gossip.model.device import BatchTimer
 from lightning_decgan.gossip.model.vector import FlatVector
 from lightning_decgan.peers import PeerError
-from lightning_decgan.peers.waits import Wait, add_wait, waiting
+from lightning_decgan.peers.transport.waits import Wait, add_wait, waiting
 
 _POLL_SECONDS = 0.001
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from lightning_decgan.gossip.events import EventLog
-from lightning_decgan.peers.meeting import Peers
+from lightning_decgan.peers.rendezvous.meeting import Peers
 
 _FIRST_SECONDS = 30.0  # the time without a swap before the first warning; it doubles for each further warning
 _EXCHANGES = 20  # a warning also requires that more than this many exchanges were due in that time

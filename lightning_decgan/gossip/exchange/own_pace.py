@@ -41,7 +41,7 @@ from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport, Tamp
 from lightning_decgan.gossip.model.fragments import Fragments
 from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness
 from lightning_decgan.gossip.run.pace import Weight, Weighting
-from lightning_decgan.peers.swaps import Arrived
+from lightning_decgan.peers.protocols.swaps import Arrived
 
 _SLOWER = 2 / 3  # a worker lets a neighbour begin their swaps if that neighbour has at most this fraction of its pace
 _UNTIMED_MASS = 1e-3  # scales the mass of a worker until its pace is known

@@ -40,7 +40,7 @@ from lightning_decgan.gossip.outer import OuterNesterov, OuterState
 
 if TYPE_CHECKING:
     from lightning_decgan.gossip.compression import Codec, Compression
-    from lightning_decgan.peers.swaps import Arrived, Swaps
+    from lightning_decgan.peers.protocols.swaps import Arrived, Swaps
 
 Tamper = Callable[[Any], None]
 """A function that corrupts the `sections` of an outgoing snapshot, for fault injection."""

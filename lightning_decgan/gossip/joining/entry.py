@@ -9,11 +9,11 @@ from typing import Any
 
 from lightning_decgan.gossip.model.sameness import explain_differences, explain_other_code
 from lightning_decgan.gossip.run.clock import Clock
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.members import TICK_SECONDS, State
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.open_run import refuse, report_refusal
-from lightning_decgan.peers.transfer import check_not_over
+from lightning_decgan.peers.membership.members import TICK_SECONDS, State
+from lightning_decgan.peers.protocols.transfer import check_not_over
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.rendezvous.open_run import refuse, report_refusal
+from lightning_decgan.peers.transport.mesh import Mesh
 
 
 def check_sameness(mesh: Mesh, own_about: Mapping[str, Any]) -> None:

@@ -20,11 +20,10 @@ from lightning_decgan.gossip.joining.training import Training, optimizer_states
 from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.peers import PeerError, WorkerLost
-from lightning_decgan.peers.members import TICK_SECONDS, Row
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.meter import Meter
-from lightning_decgan.peers.objects import unpack
-from lightning_decgan.peers.transfer import (
+from lightning_decgan.peers.membership.members import TICK_SECONDS, Row
+from lightning_decgan.peers.protocols.meter import Meter
+from lightning_decgan.peers.protocols.objects import unpack
+from lightning_decgan.peers.protocols.transfer import (
     BREAK_TIMEOUTS,
     Content,
     Offer,
@@ -33,6 +32,7 @@ from lightning_decgan.peers.transfer import (
     download,
     number_of,
 )
+from lightning_decgan.peers.transport.mesh import Mesh
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -27,11 +27,11 @@ from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.peers import RunEnded
-from lightning_decgan.peers.busy import busy_with
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.open_run import OpenRun
-from lightning_decgan.peers.waits import Wait, waiting
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers.protocols.busy import busy_with
+from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.transport.waits import Wait, waiting
 
 _log = logging.getLogger("lightning_decgan")
 

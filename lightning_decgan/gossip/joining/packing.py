@@ -25,7 +25,7 @@ from torch import Tensor
 from lightning_decgan.gossip.joining.roles import Role, is_large, memory_of
 from lightning_decgan.gossip.model.fragments import BLOCK
 from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks
-from lightning_decgan.peers.averages import digest
+from lightning_decgan.peers.protocols.averages import digest
 
 Form = Literal["exact", "small", "without weights"]
 

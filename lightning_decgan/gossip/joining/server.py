@@ -23,9 +23,9 @@ from lightning_decgan.gossip.model.device import needs_training_thread
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.model.sameness import digest_lines
 from lightning_decgan.gossip.model.vector import describe_tensors
-from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.transfer import Content, Offer
+from lightning_decgan.peers.protocols.transfer import Content, Offer
+from lightning_decgan.peers.transport.dispatcher import Message
+from lightning_decgan.peers.transport.mesh import Mesh
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -27,9 +27,9 @@ from torch.nn import Module
 from torch.nn.functional import normalize
 from torch.nn.modules.module import register_module_module_registration_hook
 
-from lightning_decgan.peers.averages import copy_from_first
 from lightning_decgan.peers.backend import BACKEND
-from lightning_decgan.peers.collectives import Collectives
+from lightning_decgan.peers.protocols.averages import copy_from_first
+from lightning_decgan.peers.protocols.collectives import Collectives
 
 _COUNTS, _SUMS = "cluster_size", "embed_avg"
 _CODES = ("embed", "weight")  # the names that different libraries give the codes

@@ -18,8 +18,14 @@ from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from lightning_decgan.gossip.model.short_mean import References, ShortMean, Weights
-from lightning_decgan.peers.averages import MOST_PIECE_BYTES, WORTH_ASKING_BYTES, average, copy_from_first, squared_norm
-from lightning_decgan.peers.collectives import Collectives
+from lightning_decgan.peers.protocols.averages import (
+    MOST_PIECE_BYTES,
+    WORTH_ASKING_BYTES,
+    average,
+    copy_from_first,
+    squared_norm,
+)
+from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")

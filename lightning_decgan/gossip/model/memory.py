@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from lightning_decgan.gossip.model.device import CPU
 from lightning_decgan.gossip.model.vector import FlatVector
 from lightning_decgan.invitation import MOST_WORKERS
-from lightning_decgan.peers import limits
+from lightning_decgan.peers.transport import limits
 
 _FREE_BYTES = 256_000_000  # this much memory is not worth saving
 _LEAST_FRAGMENT_BYTES = 64 << 20  # so that a small model is swapped whole

@@ -15,7 +15,7 @@ from torch import Tensor
 from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Span
 from lightning_decgan.gossip.model.sameness import digest_lines
 from lightning_decgan.gossip.model.vector import FlatVector
-from lightning_decgan.peers.averages import digest
+from lightning_decgan.peers.protocols.averages import digest
 
 _BLOCKS_AT_A_TIME = 1 << 14
 

@@ -18,8 +18,8 @@ from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.layout import caches
 from lightning_decgan.gossip.model.names import OF_THE_MACHINE
 from lightning_decgan.gossip.model.vector import describe_tensors
-from lightning_decgan.peers.averages import copy_from_first
-from lightning_decgan.peers.collectives import Collectives
+from lightning_decgan.peers.protocols.averages import copy_from_first
+from lightning_decgan.peers.protocols.collectives import Collectives
 
 _MOST_DIFFERENCES = 5  # an error message lists at most this many differences of a kind
 _LIBRARIES = (sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages())

@@ -28,8 +28,8 @@ from torch.nn import Parameter
 
 from lightning_decgan.gossip.model.fragments import BLOCK
 from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks, rounded_bytes
-from lightning_decgan.peers.averages import squared_norm
-from lightning_decgan.peers.collectives import Attempt, Collectives, Share, Shares
+from lightning_decgan.peers.protocols.averages import squared_norm
+from lightning_decgan.peers.protocols.collectives import Attempt, Collectives, Share, Shares
 
 References = Mapping[str, Mapping[str, Tensor]]
 """Tensors in main memory that the other workers may have too, by their kind and then by their name."""

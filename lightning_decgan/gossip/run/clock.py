@@ -28,9 +28,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.members import State
-from lightning_decgan.peers.mesh import Mesh
+from lightning_decgan.peers.membership.members import State
+from lightning_decgan.peers.transport.dispatcher import Message
+from lightning_decgan.peers.transport.mesh import Mesh
 
 Position = tuple[int, int]
 """An epoch, and how many of its batches are done."""

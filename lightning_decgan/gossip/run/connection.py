@@ -8,11 +8,11 @@ from lightning_decgan.gossip.model.codebooks import keep_default_local
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.peers import meeting
 from lightning_decgan.peers.backend import make_default_group
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.open_run import OpenRun
-from lightning_decgan.peers.place import Place
+from lightning_decgan.peers.rendezvous import meeting
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.terminal import show_log
 
 

@@ -7,7 +7,7 @@ about √N times as far as one (`model/lr_scale.py`).
 
 Weights that hold clearly less than the others' are *stale*. They count neither in swaps nor in a mean, until gossip has
 replaced them (`exchange/own_pace.py`). The same number decides which of two parts of a run goes on when they meet again
-(`peers/members.py`).
+(`peers/membership/members.py`).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import time
 
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.run.roster import Roster
-from lightning_decgan.peers.members import TICK_SECONDS, Row, State, Trained
-from lightning_decgan.peers.mesh import Mesh
+from lightning_decgan.peers.membership.members import TICK_SECONDS, Row, State, Trained
+from lightning_decgan.peers.transport.mesh import Mesh
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from lightning_decgan.gossip.run.clock import CHOICES, BatchRecord, Clock, Position
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.slack import Slack, slack_steps
-from lightning_decgan.peers.meeting import Peers
+from lightning_decgan.peers.rendezvous.meeting import Peers
 
 _AWAY_SECONDS = 3.0  # the others do not wait for a worker that has missed more than this much of the run
 

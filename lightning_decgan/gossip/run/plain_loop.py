@@ -16,8 +16,8 @@ from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.place import Place
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.transport.place import Place
 
 
 def connect(settings: Settings) -> Peers:

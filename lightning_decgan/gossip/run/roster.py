@@ -22,10 +22,10 @@ from lightning_decgan.gossip.run.pace import (
     weigh_sites,
 )
 from lightning_decgan.gossip.run.sites import Site
-from lightning_decgan.peers.members import FAILED, FINISHED, View, seating
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.speed import Speed
-from lightning_decgan.peers.status import Status
+from lightning_decgan.peers.membership.members import FAILED, FINISHED, View, seating
+from lightning_decgan.peers.membership.status import Status
+from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.peers.transport.speed import Speed
 
 _log = logging.getLogger("lightning_decgan")
 

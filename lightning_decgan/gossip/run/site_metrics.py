@@ -23,7 +23,7 @@ from lightning_decgan.gossip.model.names import words_of
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.patches import patch
-from lightning_decgan.peers.meeting import Peers
+from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")

@@ -22,9 +22,9 @@ from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.declarations import Declarations, Declared
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.invitation import STARTED_HERE, is_open_run
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.members import Row
-from lightning_decgan.peers.transfer import is_over
+from lightning_decgan.peers.membership.members import Row
+from lightning_decgan.peers.protocols.transfer import is_over
+from lightning_decgan.peers.rendezvous.meeting import Peers
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 
-from lightning_decgan.peers.mesh import Mesh
+from lightning_decgan.peers.transport.mesh import Mesh
 
 _SLACK_SECONDS = 1.0  # workers may differ by the steps that fit into this time,
 _LEAST_STEPS, _MOST_STEPS = 4, 64  # within these limits on their number

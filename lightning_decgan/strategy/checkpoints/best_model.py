@@ -17,7 +17,7 @@ from typing import Any
 from lightning_decgan.files import replaced, stamp_of
 from lightning_decgan.lightning_api import ModelCheckpoint
 from lightning_decgan.peers import WorkerLost
-from lightning_decgan.peers.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy.checkpoints.contents import own_file_like
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.checkpoints.sending import StaysAtSite, at_hand

@@ -14,7 +14,7 @@ from lightning_decgan.gossip.model.border import STAYS, Border, completed, is_in
 from lightning_decgan.gossip.model.declarations import Declared
 from lightning_decgan.gossip.model.names import methods, strings_in
 from lightning_decgan.lightning_api import PACKAGE, ModelCheckpoint
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_paths
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, with_plain_settings

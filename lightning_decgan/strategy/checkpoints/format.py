@@ -28,7 +28,7 @@ from typing_extensions import override
 
 from lightning_decgan.files import flush_to_disk, remove_unfinished, replaced
 from lightning_decgan.lightning_api import UNPICKLE_ALL, TorchCheckpointIO, Trainer, takes
-from lightning_decgan.peers.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy.checkpoints import migration
 from lightning_decgan.strategy.introspection.questions import WatchedRank
 

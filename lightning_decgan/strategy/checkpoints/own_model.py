@@ -17,8 +17,8 @@ from torch import Tensor
 
 from lightning_decgan.lightning_api import ModelCheckpoint
 from lightning_decgan.peers import RunEnded
-from lightning_decgan.peers.open_run import OpenRun
-from lightning_decgan.peers.world import LAST
+from lightning_decgan.peers.protocols.world import LAST
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints

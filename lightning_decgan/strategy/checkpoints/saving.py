@@ -29,9 +29,9 @@ import torch
 from lightning_decgan.files import replaced, stamp_of
 from lightning_decgan.lightning_api import ModelCheckpoint, rank_zero_info, rank_zero_warn
 from lightning_decgan.peers import WorkerLost
-from lightning_decgan.peers.busy import busy_with
-from lightning_decgan.peers.open_run import OpenRun
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers.protocols.busy import busy_with
+from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints import own_files

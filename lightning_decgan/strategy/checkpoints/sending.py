@@ -15,8 +15,8 @@ from typing import Any
 import torch
 
 from lightning_decgan.peers import PeerError, WorkerLost
-from lightning_decgan.peers.objects import unpack
-from lightning_decgan.peers.transfer import Content, Offer, Ticket, download
+from lightning_decgan.peers.protocols.objects import unpack
+from lightning_decgan.peers.protocols.transfer import Content, Offer, Ticket, download
 from lightning_decgan.strategy.checkpoints import crossing
 from lightning_decgan.strategy.fit_state import Run
 

@@ -18,8 +18,8 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.lightning_api import MisconfigurationException, extract_batch_size
 from lightning_decgan.node import Node
-from lightning_decgan.peers.averages import digest
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers.protocols.averages import digest
+from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import deal
 from lightning_decgan.strategy.data.deal import Share

@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.peers import RunEnded
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import samplers
 from lightning_decgan.strategy.elastic.epochs import Epochs

@@ -19,9 +19,9 @@ import numpy as np
 
 from lightning_decgan.node import Node
 from lightning_decgan.peers import RunEnded
-from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.objects import pack, unpack
-from lightning_decgan.peers.transfer import is_over
+from lightning_decgan.peers.protocols.objects import pack, unpack
+from lightning_decgan.peers.protocols.transfer import is_over
+from lightning_decgan.peers.transport.dispatcher import Message
 
 _ASK_SECONDS = 2.0  # after this long, a joining worker asks again, as a broken link may have lost its welcome
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from torch.nn import Parameter
 
 from lightning_decgan.gossip.model.consensus import Lag
-from lightning_decgan.peers.world import LAST
+from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.temporary import changed

@@ -8,7 +8,7 @@ from typing import Any
 
 from lightning_decgan.gossip.model import sameness
 from lightning_decgan.lightning_api import MisconfigurationException
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import resume
 from lightning_decgan.strategy.evaluation.means import Means

@@ -6,9 +6,9 @@ from typing import Any
 
 from lightning_decgan.gossip.model.edits import Edits
 from lightning_decgan.node import Node
-from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.link import Lane
-from lightning_decgan.peers.objects import pack, unpack
+from lightning_decgan.peers.protocols.objects import pack, unpack
+from lightning_decgan.peers.transport.dispatcher import Message
+from lightning_decgan.peers.transport.link import Lane
 
 _LIBRARIES = ("lightning.", "pytorch_lightning.", "lightning_decgan.")
 _BULK_BYTES = 1 << 16  # a larger notice is sent at low priority, so that it does not delay control messages

@@ -18,7 +18,7 @@ from lightning_decgan.gossip.model.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules, set_rates
 from lightning_decgan.lightning_api import BaseFinetuning, ModelCheckpoint, Timer, move_data_to_device
 from lightning_decgan.patches import patch
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import crossing, site_paths
 from lightning_decgan.strategy.checkpoints.format import with_plain_settings

@@ -19,8 +19,8 @@ from typing import Any
 from lightning_decgan.gossip.model.edits import Edits
 from lightning_decgan.lightning_api import SIGTERMException
 from lightning_decgan.node import Node
+from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.stop import Stop
-from lightning_decgan.peers.world import LAST, Participants
 from lightning_decgan.strategy import internals, rerouting
 from lightning_decgan.strategy.checkpoints.own_model import OwnModel
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints

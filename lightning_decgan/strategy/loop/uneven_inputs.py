@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from typing import Literal, NamedTuple
 
 from lightning_decgan.gossip.run.clock import Clock
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.status import Status
+from lightning_decgan.peers.membership.status import Status
+from lightning_decgan.peers.rendezvous.meeting import Peers
 
 
 class _Progress(NamedTuple):

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lightning_decgan.lightning_api import CSVLogger, MLFlowLogger, ModelCheckpoint, WandbLogger
-from lightning_decgan.peers.members import SILENT, View
+from lightning_decgan.peers.membership.members import SILENT, View
 from lightning_decgan.strategy.fit_state import Run
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from lightning_decgan.peers.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals
 
 _MOST_VALUES = 6  # how many logged values the line shows

@@ -21,11 +21,11 @@ from lightning_decgan.files import replaced
 from lightning_decgan.gossip.model.border import Border, completed, is_single_number
 from lightning_decgan.gossip.run.sites import Data, data_of
 from lightning_decgan.lightning_api import ModelCheckpoint
-from lightning_decgan.peers import results
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.open_run import OpenRun, refuse, report_refusal
-from lightning_decgan.peers.transfer import is_over
-from lightning_decgan.peers.world import Participants
+from lightning_decgan.peers.protocols import results
+from lightning_decgan.peers.protocols.transfer import is_over
+from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.open_run import OpenRun, refuse, report_refusal
+from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints.best_model import PATHS, redirect, savers_of
 from lightning_decgan.strategy.fit_state import Run

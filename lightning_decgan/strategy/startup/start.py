@@ -19,7 +19,7 @@ from lightning_decgan.lightning_api import (
     TorchElasticEnvironment,
     rank_zero_warn,
 )
-from lightning_decgan.peers.place import Place
+from lightning_decgan.peers.transport.place import Place
 
 _LARGE_BYTES = 1 << 20  # the user is warned if the optimizers hold more bytes of frozen parameters
 _workers = 0  # the number of workers with which this process began

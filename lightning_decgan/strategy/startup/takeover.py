@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
-from lightning_decgan.peers.meeting import is_connected
-from lightning_decgan.peers.open_run import OpenRun, refuse
+from lightning_decgan.peers.rendezvous.meeting import is_connected
+from lightning_decgan.peers.rendezvous.open_run import OpenRun, refuse
 from lightning_decgan.strategy.startup.devices import choose_gpu
 from lightning_decgan.terminal import show_log
 

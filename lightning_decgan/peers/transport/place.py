@@ -17,7 +17,7 @@ from pathlib import Path
 
 from lightning_decgan.invitation import explain_short_key, is_here, listen_to_all
 from lightning_decgan.peers.errors import PeerError
-from lightning_decgan.peers.security import Key, home_key, private_folder
+from lightning_decgan.peers.transport.security import Key, home_key, private_folder
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -14,13 +14,13 @@ from typing import Any, NamedTuple, Unpack
 
 import numpy as np
 
-from lightning_decgan.peers.limits import Limits, TooLarge, has_body
-from lightning_decgan.peers.link import NOTHING, Head, Lane, Link
-from lightning_decgan.peers.members import Members, Messages, Row, Table, View
-from lightning_decgan.peers.router import Router
-from lightning_decgan.peers.status import Status
-from lightning_decgan.peers.tables import decode, encode
-from lightning_decgan.peers.tunnel import PIECE_BYTES
+from lightning_decgan.peers.membership.members import Members, Messages, Row, Table, View
+from lightning_decgan.peers.membership.status import Status
+from lightning_decgan.peers.membership.tables import decode, encode
+from lightning_decgan.peers.transport.limits import Limits, TooLarge, has_body
+from lightning_decgan.peers.transport.link import NOTHING, Head, Lane, Link
+from lightning_decgan.peers.transport.router import Router
+from lightning_decgan.peers.transport.tunnel import PIECE_BYTES
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_decgan.peers.collectives import Attempt, Collectives, Share
+from lightning_decgan.peers.protocols.collectives import Attempt, Collectives, Share
 
 _PIECE_ELEMENTS = 65_536  # elements that are averaged at a time, so that they stay in the CPU core's cache
 _LEAST_PASSED_BYTES, _MOST_PIECES = 1 << 17, 256  # limits on the pieces in which `_spread` sends the weights

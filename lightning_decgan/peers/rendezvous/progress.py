@@ -8,8 +8,8 @@ import time
 from collections.abc import Mapping
 from typing import Protocol
 
-from lightning_decgan.peers.entrance import is_first_of_machine
-from lightning_decgan.peers.members import Row, View
+from lightning_decgan.peers.membership.members import Row, View
+from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.terminal import fitting
 
 _log = logging.getLogger("lightning_decgan")

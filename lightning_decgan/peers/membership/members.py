@@ -28,8 +28,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from lightning_decgan.peers.routes import Route, find_routes
-from lightning_decgan.peers.status import Status
+from lightning_decgan.peers.membership.routes import Route, find_routes
+from lightning_decgan.peers.membership.status import Status
 
 TICK_SECONDS = 0.5
 """The interval between two heartbeats."""

@@ -9,11 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
-from lightning_decgan.peers.dispatcher import Message
 from lightning_decgan.peers.errors import WorkerLost
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.objects import unpack
-from lightning_decgan.peers.transfer import Content, Offer, Ticket, download
+from lightning_decgan.peers.protocols.objects import unpack
+from lightning_decgan.peers.protocols.transfer import Content, Offer, Ticket, download
+from lightning_decgan.peers.transport.dispatcher import Message
+from lightning_decgan.peers.transport.mesh import Mesh
 
 MOST_BYTES = 4_000_000_000
 """How much disk space the results of one command may take."""

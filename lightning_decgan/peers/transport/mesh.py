@@ -24,14 +24,14 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from typing_extensions import override
 
-from lightning_decgan.peers.dispatcher import Dispatcher, Message
 from lightning_decgan.peers.errors import GivenUp, PeerError, WorkerFailed
-from lightning_decgan.peers.link import NOTHING, Lane, Link
-from lightning_decgan.peers.members import FAILED, FINISHED, TICK_SECONDS, Endpoint, Members, Row, State
-from lightning_decgan.peers.place import Place, machine_name
-from lightning_decgan.peers.speed import Speed
-from lightning_decgan.peers.switchboard import Switchboard
-from lightning_decgan.peers.waits import Wait, waiting
+from lightning_decgan.peers.membership.members import FAILED, FINISHED, TICK_SECONDS, Endpoint, Members, Row, State
+from lightning_decgan.peers.transport.dispatcher import Dispatcher, Message
+from lightning_decgan.peers.transport.link import NOTHING, Lane, Link
+from lightning_decgan.peers.transport.place import Place, machine_name
+from lightning_decgan.peers.transport.speed import Speed
+from lightning_decgan.peers.transport.switchboard import Switchboard
+from lightning_decgan.peers.transport.waits import Wait, waiting
 
 _log = logging.getLogger("lightning_decgan")
 _T = TypeVar("_T")

@@ -25,13 +25,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_decgan.peers.dispatcher import Message
 from lightning_decgan.peers.errors import WorkerLost
-from lightning_decgan.peers.link import Lane
-from lightning_decgan.peers.members import FINISHED
-from lightning_decgan.peers.mesh import ConnectionState, Mesh
-from lightning_decgan.peers.meter import Meter
-from lightning_decgan.peers.world import Participants, World
+from lightning_decgan.peers.membership.members import FINISHED
+from lightning_decgan.peers.protocols.meter import Meter
+from lightning_decgan.peers.protocols.world import Participants, World
+from lightning_decgan.peers.transport.dispatcher import Message
+from lightning_decgan.peers.transport.link import Lane
+from lightning_decgan.peers.transport.mesh import ConnectionState, Mesh
 
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 _URGENT_BYTES = 1 << 16  # shares up to this size overtake gossip; for larger tensors, each worker reduces one shard

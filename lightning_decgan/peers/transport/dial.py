@@ -20,11 +20,11 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 
-from lightning_decgan.peers import security, stripes
-from lightning_decgan.peers.link import Head, Link
-from lightning_decgan.peers.refusals import Refusals
-from lightning_decgan.peers.security import Key
-from lightning_decgan.peers.tcp import Flow
+from lightning_decgan.peers.transport import security, stripes
+from lightning_decgan.peers.transport.link import Head, Link
+from lightning_decgan.peers.transport.refusals import Refusals
+from lightning_decgan.peers.transport.security import Key
+from lightning_decgan.peers.transport.tcp import Flow
 
 _log = logging.getLogger("lightning_decgan")
 

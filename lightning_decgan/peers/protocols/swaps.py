@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from lightning_decgan.peers.collectives import Collectives, as_tensor
-from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.link import NOTHING, Lane
-from lightning_decgan.peers.mesh import ConnectionState
+from lightning_decgan.peers.protocols.collectives import Collectives, as_tensor
+from lightning_decgan.peers.transport.dispatcher import Message
+from lightning_decgan.peers.transport.link import NOTHING, Lane
+from lightning_decgan.peers.transport.mesh import ConnectionState
 
 _PURPOSE = "to swap snapshots"
 

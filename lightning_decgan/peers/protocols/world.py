@@ -10,8 +10,8 @@ import enum
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from lightning_decgan.peers.members import State
-from lightning_decgan.peers.mesh import Mesh
+from lightning_decgan.peers.membership.members import State
+from lightning_decgan.peers.transport.mesh import Mesh
 
 Moment = tuple[int, ...]
 """A point in the program: the epoch, the batch, and what is done there. Later moments compare as greater."""

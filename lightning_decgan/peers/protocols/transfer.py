@@ -23,12 +23,12 @@ from typing import IO, NamedTuple
 
 import numpy as np
 
-from lightning_decgan.peers.dispatcher import Message
 from lightning_decgan.peers.errors import RunEnded, WorkerLost
-from lightning_decgan.peers.link import NOTHING, Lane
-from lightning_decgan.peers.members import ENDED, TICK_SECONDS, State
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.meter import Meter
+from lightning_decgan.peers.membership.members import ENDED, TICK_SECONDS, State
+from lightning_decgan.peers.protocols.meter import Meter
+from lightning_decgan.peers.transport.dispatcher import Message
+from lightning_decgan.peers.transport.link import NOTHING, Lane
+from lightning_decgan.peers.transport.mesh import Mesh
 
 BREAK_TIMEOUTS = 6
 """A transfer outlives a break of this many times `timeout`."""

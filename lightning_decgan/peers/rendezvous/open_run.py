@@ -32,19 +32,19 @@ from lightning_decgan.invitation import (
     run_options,
 )
 from lightning_decgan.journal import Journal, write_privately
-from lightning_decgan.peers import meeting
-from lightning_decgan.peers.dispatcher import Message
-from lightning_decgan.peers.entrance import Entrance
 from lightning_decgan.peers.errors import PeerError
-from lightning_decgan.peers.meeting import Peers
-from lightning_decgan.peers.members import FINISHED, TICK_SECONDS, Row, View
-from lightning_decgan.peers.mesh import Mesh
-from lightning_decgan.peers.place import Place
-from lightning_decgan.peers.progress import Progress
-from lightning_decgan.peers.restart import Restart
-from lightning_decgan.peers.results import Results
-from lightning_decgan.peers.script import digest_script, warn_of_other_script
-from lightning_decgan.peers.security import Key
+from lightning_decgan.peers.membership.members import FINISHED, TICK_SECONDS, Row, View
+from lightning_decgan.peers.protocols.results import Results
+from lightning_decgan.peers.rendezvous import meeting
+from lightning_decgan.peers.rendezvous.entrance import Entrance
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.rendezvous.progress import Progress
+from lightning_decgan.peers.rendezvous.restart import Restart
+from lightning_decgan.peers.rendezvous.script import digest_script, warn_of_other_script
+from lightning_decgan.peers.transport.dispatcher import Message
+from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.peers.transport.place import Place
+from lightning_decgan.peers.transport.security import Key
 
 _log = logging.getLogger("lightning_decgan")
 

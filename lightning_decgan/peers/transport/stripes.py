@@ -12,7 +12,7 @@ import weakref
 from collections import deque
 from typing import NamedTuple
 
-from lightning_decgan.peers.tcp import Flow
+from lightning_decgan.peers.transport.tcp import Flow
 
 NUMBERS = range(1, 17)
 """The numbers of a link's stripes. In a frame, 0 stands for the link's first connection."""

@@ -6,8 +6,8 @@ import logging
 from collections.abc import Sequence
 
 from lightning_decgan.invitation import GUIDE, Invitation, is_private
-from lightning_decgan.peers.members import Row, State
-from lightning_decgan.peers.place import Address
+from lightning_decgan.peers.membership.members import Row, State
+from lightning_decgan.peers.transport.place import Address
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from lightning_decgan.peers.errors import PeerError
-from lightning_decgan.peers.place import KEY_ADVICE
+from lightning_decgan.peers.transport.place import KEY_ADVICE
 
 _ZIP = b"PK"  # the beginning of what `torch.save` writes
 

@@ -8,7 +8,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from lightning_decgan.peers.members import Row
+from lightning_decgan.peers.membership.members import Row
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -22,10 +22,10 @@ from typing import Any
 
 import numpy as np
 
-from lightning_decgan.peers import stripes
-from lightning_decgan.peers.speed import LEAST_TIMED_BYTES, MOST_TIMED_BYTES, Speedometer
-from lightning_decgan.peers.tables import TableStream
-from lightning_decgan.peers.tcp import Flow
+from lightning_decgan.peers.membership.tables import TableStream
+from lightning_decgan.peers.transport import stripes
+from lightning_decgan.peers.transport.speed import LEAST_TIMED_BYTES, MOST_TIMED_BYTES, Speedometer
+from lightning_decgan.peers.transport.tcp import Flow
 
 Head = dict[str, Any]
 NOTHING = np.empty(0, np.uint8)

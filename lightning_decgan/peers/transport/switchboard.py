@@ -16,14 +16,14 @@ from collections.abc import Coroutine
 from typing import Any
 
 from lightning_decgan.invitation import MOST_WORKERS, WrongKey, is_private, read_offer
-from lightning_decgan.peers import dial
-from lightning_decgan.peers.dispatcher import Dispatcher
 from lightning_decgan.peers.errors import PeerError
-from lightning_decgan.peers.link import Head, Link
-from lightning_decgan.peers.members import CLOSED, ENDED, SILENT, Row, State, Table
-from lightning_decgan.peers.place import KEY_ADVICE, Address, Place
-from lightning_decgan.peers.security import Key
-from lightning_decgan.peers.tables import decode, encode
+from lightning_decgan.peers.membership.members import CLOSED, ENDED, SILENT, Row, State, Table
+from lightning_decgan.peers.membership.tables import decode, encode
+from lightning_decgan.peers.transport import dial
+from lightning_decgan.peers.transport.dispatcher import Dispatcher
+from lightning_decgan.peers.transport.link import Head, Link
+from lightning_decgan.peers.transport.place import KEY_ADVICE, Address, Place
+from lightning_decgan.peers.transport.security import Key
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from lightning_decgan.peers.members import Row, Table
+from lightning_decgan.peers.membership.members import Row, Table
 
 _REMEMBERED_ROWS = 1024  # above this, both ends of a link clear their caches: a run may see thousands of workers
 

@@ -21,8 +21,8 @@ from typing import Literal
 import numpy as np
 
 from lightning_decgan.peers.errors import PeerError
-from lightning_decgan.peers.link import MOST_HEAD_BYTES, TRANSIT_BYTES, Head
-from lightning_decgan.peers.members import Members
+from lightning_decgan.peers.membership.members import Members
+from lightning_decgan.peers.transport.link import MOST_HEAD_BYTES, TRANSIT_BYTES, Head
 
 VARIABLE = "DECGAN_MAX_MESSAGE_MB"
 """The environment variable that replaces the limit on messages whose size the user's program chooses."""

@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from lightning_decgan.peers.link import NOTHING, Admit, Arriving, Head, Lane
-from lightning_decgan.peers.speed import Speedometer
+from lightning_decgan.peers.transport.link import NOTHING, Admit, Arriving, Head, Lane
+from lightning_decgan.peers.transport.speed import Speedometer
 
 PIECE_BYTES = 1 << 16
 

@@ -12,11 +12,11 @@ from functools import partial
 
 import numpy as np
 
-from lightning_decgan.peers.link import Admit, Head, Lane, Link
-from lightning_decgan.peers.members import Members, View
-from lightning_decgan.peers.routes import Route, find_routes
-from lightning_decgan.peers.speed import Speedometer
-from lightning_decgan.peers.tunnel import Tunnel
+from lightning_decgan.peers.membership.members import Members, View
+from lightning_decgan.peers.membership.routes import Route, find_routes
+from lightning_decgan.peers.transport.link import Admit, Head, Lane, Link
+from lightning_decgan.peers.transport.speed import Speedometer
+from lightning_decgan.peers.transport.tunnel import Tunnel
 
 _WINDOW_PIECES = 32  # pieces in flight per lane, over all of a worker's tunnels: 2 MB, or 160 Mbit/s at 100 ms
 

@@ -16,13 +16,13 @@ from multiprocessing.util import Finalize
 from typing import NamedTuple
 
 from lightning_decgan.invitation import explain_failed_call
-from lightning_decgan.peers.collectives import Collectives
 from lightning_decgan.peers.errors import PeerError, WorkerLost
-from lightning_decgan.peers.members import TICK_SECONDS, Row, State
-from lightning_decgan.peers.mesh import NEWS_SECONDS, Mesh
-from lightning_decgan.peers.place import Place
-from lightning_decgan.peers.swaps import Swaps
-from lightning_decgan.peers.world import World
+from lightning_decgan.peers.membership.members import TICK_SECONDS, Row, State
+from lightning_decgan.peers.protocols.collectives import Collectives
+from lightning_decgan.peers.protocols.swaps import Swaps
+from lightning_decgan.peers.protocols.world import World
+from lightning_decgan.peers.transport.mesh import NEWS_SECONDS, Mesh
+from lightning_decgan.peers.transport.place import Place
 
 _log = logging.getLogger("lightning_decgan")
 
