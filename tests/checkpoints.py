@@ -10,7 +10,7 @@ from lightning.pytorch import Trainer
 
 from lightning_decgan.cli.build import make
 from lightning_decgan.cli.checkpoint import EmbedConfig
-from lightning_decgan.cli.config import compose
+from lightning_decgan.cli.options.config import compose
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, make_manifest, shard_entry, write_shard
 
 

@@ -21,11 +21,11 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import MissingMandatoryValue, OmegaConfBaseException
 
 from lightning_decgan.checks import check_integer
-from lightning_decgan.cli import joining
 from lightning_decgan.cli.arguments import UsageError, one_line
-from lightning_decgan.cli.config import check_keys, is_referred_to, trained_steps
-from lightning_decgan.cli.runs import OWN_CURVES
-from lightning_decgan.cli.words import nearest
+from lightning_decgan.cli.options import joining
+from lightning_decgan.cli.options.config import check_keys, is_referred_to, trained_steps
+from lightning_decgan.cli.options.words import nearest
+from lightning_decgan.cli.run_folder.runs import OWN_CURVES
 from lightning_decgan.files import import_from_here
 from lightning_decgan.invitation import FOLDERS, is_open_run
 
@@ -56,10 +56,10 @@ def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Tr
     Raises:
         UsageError: if something cannot be made with the values given; it names the section.
     """
+    from lightning_decgan.cli.callbacks.own_curves import OwnCurves
+    from lightning_decgan.cli.callbacks.sites import OwnResults
+    from lightning_decgan.cli.callbacks.stopping import SaveAndStop
     from lightning_decgan.cli.checkpoint import EmbedConfig
-    from lightning_decgan.cli.own_curves import OwnCurves
-    from lightning_decgan.cli.sites import OwnResults
-    from lightning_decgan.cli.stopping import SaveAndStop
     from lightning_decgan.lightning_api import Checkpoint, LightningEnvironment, ProgressBar, _SubprocessScriptLauncher
 
     import_from_here()  # the user's own classes
@@ -101,7 +101,7 @@ def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Tr
 
 def _for_sites(config: DictConfig, model: Any, datamodule: Any) -> list[Any]:
     """With `class_slots`, give the GAN a table of classes; returns the callback that fills it."""
-    from lightning_decgan.cli.sites import SharedClasses
+    from lightning_decgan.cli.callbacks.sites import SharedClasses
     from lightning_decgan.data.class_table import ClassTable
     from lightning_decgan.gan.checks import check_classes
 

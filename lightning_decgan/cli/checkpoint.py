@@ -24,10 +24,10 @@ from torch.nn.utils import parametrize
 from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.cli.arguments import SMALL_GENERATOR, UsageError, one_line
-from lightning_decgan.cli.joining import split_options
-from lightning_decgan.cli.runs import find_checkpoint, leaves
-from lightning_decgan.cli.sites import SITE_KEY, TABLE_KEY
-from lightning_decgan.cli.trust import TRUSTED_PACKAGES, is_trusted
+from lightning_decgan.cli.callbacks.sites import SITE_KEY, TABLE_KEY
+from lightning_decgan.cli.options.joining import split_options
+from lightning_decgan.cli.options.trust import TRUSTED_PACKAGES, is_trusted
+from lightning_decgan.cli.run_folder.runs import find_checkpoint, leaves
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import ClassTable

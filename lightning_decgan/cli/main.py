@@ -62,7 +62,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"decgan: error: unknown command {command!r}; there are {', '.join(COMMANDS)}", file=sys.stderr)
         return 2
     try:
-        code = int(import_module(f"lightning_decgan.cli.{command}").main(words[1:]))
+        code = int(import_module(f"lightning_decgan.cli.commands.{command}").main(words[1:]))
         print(end="", flush=True)  # here, where it is no error if the reader has gone
         return code
     except KeyboardInterrupt:

@@ -17,7 +17,7 @@ _COMPANIONS = {
     "callbacks": "callbacks",
     "cli.build": "resume",
     "cli.checkpoint": "evaluate",
-    "cli.config": "options",
+    "cli.options.config": "options",
     "cli.main": "commands",
     "data": "data",
     "gan": "gan",

@@ -30,7 +30,7 @@ def _main(run: Function, argv: Sequence[str] | None = None) -> int:
         from lightning_decgan.legacy import curves
 
         restore.tell("decgan curves", "decgan report")
-        sys.modules["lightning_decgan.cli.curves"], main.COMMANDS = curves, {**commands, "curves": ""}
+        sys.modules["lightning_decgan.cli.commands.curves"], main.COMMANDS = curves, {**commands, "curves": ""}
     try:
         return run(words)
     finally:

@@ -6,8 +6,8 @@ import math
 from collections.abc import Sequence
 
 from lightning_decgan.cli.arguments import Parser, UsageError
-from lightning_decgan.cli.charts import read_metrics
-from lightning_decgan.cli.runs import run_folder
+from lightning_decgan.cli.drawing.charts import read_metrics
+from lightning_decgan.cli.run_folder.runs import run_folder
 
 _PANELS = {
     "losses": ["d_loss", "g_loss", "penalty"],
@@ -24,7 +24,7 @@ def main(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(argv)
     from matplotlib.figure import Figure
 
-    from lightning_decgan.cli.pictures import PAPER, save_figure
+    from lightning_decgan.cli.drawing.pictures import PAPER, save_figure
 
     folder = run_folder(arguments.run)
     series = read_metrics(folder / "csv" / "metrics.csv")

@@ -6,8 +6,8 @@ from typing import Any
 
 import torch
 
-from lightning_decgan.cli import evaluate
 from lightning_decgan.cli.checkpoint import EmbedConfig, TrainedModel
+from lightning_decgan.cli.commands import evaluate
 from lightning_decgan.legacy import restore, split
 from lightning_decgan.legacy.restore import Function
 

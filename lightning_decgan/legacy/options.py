@@ -16,8 +16,8 @@ from hydra.core.config_store import ConfigStore
 from hydra.utils import get_object
 from omegaconf import OmegaConf
 
-from lightning_decgan.cli import config
-from lightning_decgan.cli.conf_folder import config_dir
+from lightning_decgan.cli.options import config
+from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.files import import_from_here
 from lightning_decgan.legacy import restore
 from lightning_decgan.legacy.restore import Function

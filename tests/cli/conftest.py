@@ -7,8 +7,8 @@ from collections import namedtuple
 
 import pytest
 
+from lightning_decgan.cli.commands.run import _reserved
 from lightning_decgan.cli.main import main
-from lightning_decgan.cli.run import _reserved
 
 GOSSIP = ("debug=default", "image_size=8", "strategy.start_method=fork", "~callbacks.progress_bar")
 """Four batches on two workers."""

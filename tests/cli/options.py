@@ -1,6 +1,6 @@
 """What there is to choose from in conf/."""
 
-from lightning_decgan.cli.conf_folder import config_dir
+from lightning_decgan.cli.options.conf_folder import config_dir
 
 
 def options(group: str) -> list[str]:

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from lightning_decgan.cli import check, check_parts
-from lightning_decgan.cli.check_worker import PARTS, WIDTHS
+from lightning_decgan.cli.commands import check
+from lightning_decgan.cli.selfcheck import check_parts
+from lightning_decgan.cli.selfcheck.check_worker import PARTS, WIDTHS
 from lightning_decgan.gossip.compression.auto import AutoCodec
 from tests import standin
 

@@ -14,9 +14,9 @@ from omegaconf import OmegaConf
 import lightning_decgan.metrics
 from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.build import make, make_run
-from lightning_decgan.cli.conf_folder import config_dir
-from lightning_decgan.cli.config import check_keys, compose
-from lightning_decgan.cli.runs import leaves
+from lightning_decgan.cli.options.conf_folder import config_dir
+from lightning_decgan.cli.options.config import check_keys, compose
+from lightning_decgan.cli.run_folder.runs import leaves
 from lightning_decgan.gossip.compression import Int8, PowerGossip
 from lightning_decgan.metrics import ClassifierFeatures
 from lightning_decgan.topology import RandomRing, Ring

@@ -12,12 +12,12 @@ import yaml
 from PIL import Image
 from torch import nn
 
-from lightning_decgan.cli import evaluate
 from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.checkpoint import EmbedConfig, draw, drawn_batches, load_trained
-from lightning_decgan.cli.config import compose
-from lightning_decgan.cli.copies import find_copies
-from lightning_decgan.cli.evaluate import features_of_samples
+from lightning_decgan.cli.commands import evaluate
+from lightning_decgan.cli.commands.copies import find_copies
+from lightning_decgan.cli.commands.evaluate import features_of_samples
+from lightning_decgan.cli.options.config import compose
 from lightning_decgan.data import DigitsDataModule, ImageFolderDataModule
 from lightning_decgan.metrics import ClassifierFeatures, ExtractorFeatures, real_features
 from tests.checkpoints import tiny_checkpoint, with_shards
@@ -209,7 +209,9 @@ def test_a_generator_that_copies_is_found_out_and_shown(tmp_path, monkeypatch):
     data.setup()
     train = torch.stack([image for image, _ in data.train_dataset])
     shown = []
-    monkeypatch.setattr("lightning_decgan.cli.copies.draw_rows", lambda path, title, *rows, footing: shown.extend(rows))
+    monkeypatch.setattr(
+        "lightning_decgan.cli.commands.copies.draw_rows", lambda path, title, *rows, footing: shown.extend(rows)
+    )
     real = real_features(data, network)
     fake = features_of_samples(Copier(train), network, 300, seed=3)
     report = find_copies(Copier(train), data, network, real, fake, tmp_path / "m.png", seed=3)

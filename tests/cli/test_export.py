@@ -9,7 +9,7 @@ import torch
 from lightning_decgan import load_generator
 from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.checkpoint import load_trained
-from lightning_decgan.cli.export import run_exported
+from lightning_decgan.cli.commands.export import run_exported
 from tests.checkpoints import tiny_checkpoint
 
 

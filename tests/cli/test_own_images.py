@@ -12,8 +12,8 @@ from PIL import Image
 from lightning_decgan.cli.arguments import usable_cores
 from lightning_decgan.cli.build import make
 from lightning_decgan.cli.checkpoint import load_trained
-from lightning_decgan.cli.config import compose
-from lightning_decgan.cli.own_images import Folder, choose, with_recipe
+from lightning_decgan.cli.options.config import compose
+from lightning_decgan.cli.options.own_images import Folder, choose, with_recipe
 from lightning_decgan.gan import R3GANGenerator
 from lightning_decgan.gan.networks.layers import ResizeConv2d
 from lightning_decgan.metrics.cache import network_digest

@@ -8,7 +8,7 @@ from lightning.pytorch import Trainer, seed_everything
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan.cli.build import make
-from lightning_decgan.cli.config import compose
+from lightning_decgan.cli.options.config import compose
 from tests.cli.options import options
 
 # Where the data of a recipe are is for the user to say; the networks do not depend on it.

@@ -14,9 +14,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from lightning_decgan.cli import own_curves
-from lightning_decgan.cli.charts import BOTTOM, LEFT, RIGHT, TOP, charts_of, read_metrics
-from lightning_decgan.cli.runs import OWN_CURVES
+from lightning_decgan.cli.callbacks import own_curves
+from lightning_decgan.cli.drawing.charts import BOTTOM, LEFT, RIGHT, TOP, charts_of, read_metrics
+from lightning_decgan.cli.run_folder.runs import OWN_CURVES
 from lightning_decgan.payoff.figures import Machine
 from tests.cli.conftest import GOSSIP
 
@@ -200,7 +200,9 @@ def test_a_live_page_is_written_again_until_training_ends(copy, decgan, tmp_path
 
     change_summary(copy, status="running")
     clock = SimpleNamespace(time=time.time, sleep=finish)
-    monkeypatch.setattr("lightning_decgan.cli.report.time", clock)  # not `time.sleep`, which other threads call too
+    monkeypatch.setattr(
+        "lightning_decgan.cli.commands.report.time", clock
+    )  # not `time.sleep`, which other threads call too
     assert decgan("report", copy, "--live", cwd=tmp_path).code == 0
     page = Page(copy / "report.html")
     assert "Trained for 4 steps" in page.text

@@ -11,9 +11,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from lightning_decgan.cli.charts import read_metrics
-from lightning_decgan.cli.config import trained_steps
-from lightning_decgan.cli.run import _AddressWatch, _reserve
+from lightning_decgan.cli.commands.run import _AddressWatch, _reserve
+from lightning_decgan.cli.drawing.charts import read_metrics
+from lightning_decgan.cli.options.config import trained_steps
 from lightning_decgan.invitation import Invitation, is_here
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from tests.cli.conftest import GOSSIP
@@ -83,7 +83,7 @@ def test_a_command_that_cannot_work_is_refused(decgan, tmp_path, words, error):
 
 
 def test_no_worker_looks_much_longer_for_a_run_than_the_first(decgan, tmp_path, monkeypatch):
-    monkeypatch.setattr("lightning_decgan.cli.run._Crew.look_for", lambda *_, **__: None)
+    monkeypatch.setattr("lightning_decgan.cli.commands.run._Crew.look_for", lambda *_, **__: None)
     script = "import os; open(os.environ['LOCAL_RANK'], 'w').write(os.environ['DECGAN_WAIT'])"
     (tmp_path / "script.py").write_text(script)
     decgan("run", "--join", "198.51.100.1:7117/key", "--wait", 20, "--workers", 2, "script.py", cwd=tmp_path)
@@ -91,7 +91,7 @@ def test_no_worker_looks_much_longer_for_a_run_than_the_first(decgan, tmp_path, 
 
 
 def test_where_nobody_listens_the_workers_are_not_waited_for(decgan, tmp_path, monkeypatch):
-    monkeypatch.setattr("lightning_decgan.cli.run.is_here", lambda address: False)
+    monkeypatch.setattr("lightning_decgan.cli.commands.run.is_here", lambda address: False)
     (tmp_path / "script.py").write_text("import time; time.sleep(600)  # a slow start")
     port = free_port()
     result = decgan("run", "--join", f"127.0.0.1:{port}/key", "--wait", 2, "script.py", cwd=tmp_path)
@@ -134,7 +134,7 @@ while len([*pathlib.Path().glob("saw *")]) < 4:
 def test_a_recipe_joins_a_run_by_either_command(decgan, tmp_path, monkeypatch):
     started = []
     monkeypatch.setattr(
-        "lightning_decgan.cli.run._Crew", lambda command, *_: started.append(command) or Mock(wait=lambda _: 0)
+        "lightning_decgan.cli.commands.run._Crew", lambda command, *_: started.append(command) or Mock(wait=lambda _: 0)
     )
     join = ("--join", "198.51.100.1:7117/key")
     decgan("run", *join, "train", "data=digits", "steps=4", cwd=tmp_path)
@@ -321,8 +321,8 @@ def test_a_joiner_leaves_the_port_to_the_command_that_has_reserved_it(decgan, tm
 def test_a_first_machine_with_a_new_address_prints_the_new_command_once(monkeypatch, capsys):
     addresses = ["192.168.1.2"]
     monkeypatch.delenv("DECGAN_KEY", raising=False)
-    monkeypatch.setattr("lightning_decgan.cli.run.is_here", lambda address: address == addresses[-1])
-    monkeypatch.setattr("lightning_decgan.cli.run.own_address", lambda: addresses[-1])
+    monkeypatch.setattr("lightning_decgan.cli.commands.run.is_here", lambda address: address == addresses[-1])
+    monkeypatch.setattr("lightning_decgan.cli.commands.run.own_address", lambda: addresses[-1])
     watch, of_tunnel = (_AddressWatch(Invitation(host, 7117, "key"), "a.py") for host in (*addresses, "203.0.113.5"))
     for address in ("192.168.1.2", "127.0.0.1", "192.168.1.9", "192.168.1.9"):
         addresses.append(address)

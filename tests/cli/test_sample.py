@@ -9,8 +9,8 @@ import torch
 from PIL import Image
 
 from lightning_decgan.cli.checkpoint import load_trained
-from lightning_decgan.cli.interpolate import slerp, walk
-from lightning_decgan.cli.pictures import save_animation
+from lightning_decgan.cli.commands.interpolate import slerp, walk
+from lightning_decgan.cli.drawing.pictures import save_animation
 from tests.checkpoints import tiny_checkpoint
 
 

@@ -17,14 +17,14 @@ from lightning.pytorch import Callback
 from lightning_decgan import load_generator
 from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.callbacks.batches import find_callback
-from lightning_decgan.cli import joining
 from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.build import make, make_run
+from lightning_decgan.cli.callbacks.sites import TABLE_KEY
 from lightning_decgan.cli.checkpoint import EmbedConfig, load_trained
-from lightning_decgan.cli.config import compose
-from lightning_decgan.cli.own_images import with_recipe
-from lightning_decgan.cli.sites import TABLE_KEY
-from lightning_decgan.cli.words import options_in
+from lightning_decgan.cli.options import joining
+from lightning_decgan.cli.options.config import compose
+from lightning_decgan.cli.options.own_images import with_recipe
+from lightning_decgan.cli.options.words import options_in
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
 from tests.distributed.workers import free_port
 from tests.pictures import fill

@@ -7,8 +7,8 @@ import networkx as nx
 import numpy as np
 import pytest
 
+from lightning_decgan.cli.drawing.plots import layout, plot_topology
 from lightning_decgan.cli.main import main
-from lightning_decgan.cli.plots import layout, plot_topology
 from lightning_decgan.topology import (
     TOPOLOGIES,
     Complete,

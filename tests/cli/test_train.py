@@ -19,9 +19,9 @@ from PIL import Image
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from lightning_decgan.cli.arguments import UsageError
-from lightning_decgan.cli.config import command_line, compose
 from lightning_decgan.cli.main import bad_input, main
-from lightning_decgan.cli.runs import claim_folder
+from lightning_decgan.cli.options.config import command_line, compose
+from lightning_decgan.cli.run_folder.runs import claim_folder
 from tests.cli.conftest import GOSSIP
 
 ALONE = ("debug=default", "strategy=single", "logger=csv", "~callbacks.fidelity", "~callbacks.progress_bar")
@@ -387,7 +387,7 @@ def _train_in(folder, *words):
 @pytest.fixture
 def ended_by(tmp_path, monkeypatch):
     """Sends a signal to a run on two workers that is busy, and returns its exit code; nothing of it is left."""
-    monkeypatch.setattr("lightning_decgan.cli.stopping.SAVE_SECONDS", 50)
+    monkeypatch.setattr("lightning_decgan.cli.callbacks.stopping.SAVE_SECONDS", 50)
 
     def end(number, *words):
         words = (
@@ -419,7 +419,7 @@ ENDS = [(signal.SIGTERM, 143, "ended by SIGTERM"), (signal.SIGINT, 130, "interru
 
 @pytest.mark.slow
 def test_a_run_that_is_ended_in_a_long_validation_has_saved_all_its_steps(ended_by, decgan, tmp_path, monkeypatch):
-    monkeypatch.setattr("lightning_decgan.cli.stopping.SAVE_SECONDS", 5)
+    monkeypatch.setattr("lightning_decgan.cli.callbacks.stopping.SAVE_SECONDS", 5)
     assert ended_by(signal.SIGTERM, "callbacks.long._target_=tests.cli.test_train.LongValidation") == 143
     summary = summary_of(tmp_path / "run")
     assert (summary["status"], summary["error"]) == ("failed", "ended by SIGTERM")

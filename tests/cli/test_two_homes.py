@@ -16,9 +16,10 @@ def started(tmp_path, monkeypatch):
     commands = []
     (tmp_path / "script.py").write_text("")
     monkeypatch.setattr(
-        "lightning_decgan.cli.run._Crew", lambda command, *_: commands.append(command) or Mock(wait=lambda _: 0)
+        "lightning_decgan.cli.commands.run._Crew",
+        lambda command, *_: commands.append(command) or Mock(wait=lambda _: 0),
     )
-    monkeypatch.setattr("lightning_decgan.cli.run.own_address", lambda: "192.168.1.2")
+    monkeypatch.setattr("lightning_decgan.cli.commands.run.own_address", lambda: "192.168.1.2")
     return commands
 
 

@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from lightning_decgan.cli.arguments import UsageError
-from lightning_decgan.cli.words import plain_words
+from lightning_decgan.cli.options.words import plain_words
 
 
 @pytest.mark.parametrize(

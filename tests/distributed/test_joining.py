@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 import torch
 
-from lightning_decgan.cli import status
+from lightning_decgan.cli.commands import status
 from lightning_decgan.invitation import Invitation
 from tests.distributed.workers import free_port
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan import DecentralizedGossipStrategy, PowerGossip
-from lightning_decgan.cli.check import check, report
+from lightning_decgan.cli.commands.check import check, report
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.losses import LOSSES
 from lightning_decgan.optim import OptimisticAdam

@@ -26,7 +26,8 @@ from unittest.mock import patch
 from omegaconf import OmegaConf
 
 import lightning_decgan
-from lightning_decgan.cli import config, main
+from lightning_decgan.cli import main
+from lightning_decgan.cli.options import config
 
 ROOT = Path(lightning_decgan.__file__).parents[1]
 PARTS = ("", ".callbacks", ".data", ".gan", ".gossip.compression", ".metrics", ".optim", ".topology")

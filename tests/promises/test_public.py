@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
-from lightning_decgan.cli.conf_folder import config_dir
-from lightning_decgan.cli.config import check_keys, compose
+from lightning_decgan.cli.options.conf_folder import config_dir
+from lightning_decgan.cli.options.config import check_keys, compose
 from lightning_decgan.topology import TOPOLOGIES
 from tests.promises import surface
 

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from lightning_decgan.cli import status
+from lightning_decgan.cli.commands import status
 from tests.simulation.climbers import Climber
 from tests.simulation.runners import simulated
 

@@ -13,7 +13,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.demos.boring_classes import BoringModel, RandomDataset
 from torch.utils.data import DataLoader
 
-from lightning_decgan.cli import status
+from lightning_decgan.cli.commands import status
 from lightning_decgan.invitation import Invitation
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.peers.transport.place import Place

@@ -10,7 +10,7 @@ from PIL import Image
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset, random_split
 
 from lightning_decgan import DecentralizedGossipStrategy
-from lightning_decgan.cli import status
+from lightning_decgan.cli.commands import status
 from lightning_decgan.gossip.run.pace import Work, effective_workers, weigh, weigh_sites
 from lightning_decgan.gossip.run.sites import Data, find_sites
 from lightning_decgan.peers.membership.members import Endpoint, Row, State

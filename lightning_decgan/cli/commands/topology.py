@@ -57,7 +57,7 @@ def main(argv: Sequence[str]) -> int:
     except (ValueError, TypeError) as error:
         raise UsageError(one_line(error)) from error
     if arguments.plot is not None:
-        from lightning_decgan.cli.plots import plot_topology  # matplotlib takes a second to import
+        from lightning_decgan.cli.drawing.plots import plot_topology  # matplotlib takes a second to import
 
         plot_topology(topology, arguments.plot)
     print("\n".join(report(topology, arguments.rounds, arguments.megabytes)))

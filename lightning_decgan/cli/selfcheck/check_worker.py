@@ -79,7 +79,7 @@ def _parts(job: Job, rank: int) -> Iterator[Callable[[], str]]:
     """For each of `PARTS` a function that returns what it has measured, or raises an error."""
     if job.module is not None:
         _import(job.module)
-    from lightning_decgan.cli import check_parts
+    from lightning_decgan.cli.selfcheck import check_parts
 
     device = check_parts.take_device(job.device, rank)
     yield partial(check_parts.describe, device)

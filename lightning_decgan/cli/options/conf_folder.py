@@ -7,5 +7,5 @@ from pathlib import Path
 
 def config_dir() -> Path:
     """Return `lightning_decgan/conf` of an installed package, or `conf` beside the package in a checkout."""
-    package = Path(__file__).resolve().parents[1]
+    package = Path(__file__).resolve().parents[2]
     return next(folder for folder in (package / "conf", package.parent / "conf") if folder.is_dir())

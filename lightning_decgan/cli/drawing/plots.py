@@ -10,7 +10,7 @@ import networkx as nx
 from matplotlib.figure import Figure
 
 from lightning_decgan.cli.arguments import UsageError
-from lightning_decgan.cli.pictures import INK, MUTED, PAPER, save_figure
+from lightning_decgan.cli.drawing.pictures import INK, MUTED, PAPER, save_figure
 from lightning_decgan.topology import GraphTopology, Hypercube, MatrixTopology, Topology, Torus
 
 MOST_WORKERS, MOST_ROUNDS = 128, 4

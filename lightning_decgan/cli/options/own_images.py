@@ -16,10 +16,10 @@ from omegaconf import OmegaConf
 
 from lightning_decgan.checks import check_integer
 from lightning_decgan.cli.arguments import UsageError, one_line, usable_cores
-from lightning_decgan.cli.conf_folder import config_dir
-from lightning_decgan.cli.joining import SHARED, Offer
-from lightning_decgan.cli.runs import holds_run, path_option
-from lightning_decgan.cli.words import asks_for_sweep, nearest
+from lightning_decgan.cli.options.conf_folder import config_dir
+from lightning_decgan.cli.options.joining import SHARED, Offer
+from lightning_decgan.cli.options.words import asks_for_sweep, nearest
+from lightning_decgan.cli.run_folder.runs import holds_run, path_option
 from lightning_decgan.invitation import is_open_run
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.cli.checkpoint import drawn_batches
-from lightning_decgan.cli.pictures import Rows, draw_rows
+from lightning_decgan.cli.drawing.pictures import Rows, draw_rows
 from lightning_decgan.metrics import check_memorization, real_features
 
 if TYPE_CHECKING:

@@ -18,11 +18,11 @@ from hydra.utils import get_object
 from omegaconf import DictConfig, OmegaConf
 
 from lightning_decgan.cli.arguments import UsageError
-from lightning_decgan.cli.conf_folder import config_dir
-from lightning_decgan.cli.migration import read_options
-from lightning_decgan.cli.own_images import with_recipe
-from lightning_decgan.cli.runs import CONFIG, find_checkpoint, leaves, path_option, run_folder
-from lightning_decgan.cli.words import nearest, plain_words
+from lightning_decgan.cli.options.conf_folder import config_dir
+from lightning_decgan.cli.options.own_images import with_recipe
+from lightning_decgan.cli.options.words import nearest, plain_words
+from lightning_decgan.cli.run_folder.migration import read_options
+from lightning_decgan.cli.run_folder.runs import CONFIG, find_checkpoint, leaves, path_option, run_folder
 from lightning_decgan.invitation import is_open_run
 
 CONFIG_NAME = "train"

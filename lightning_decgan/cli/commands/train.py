@@ -25,14 +25,16 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from lightning_decgan.cli import joining, run
 from lightning_decgan.cli.arguments import UsageError, one_line, usable_cores
 from lightning_decgan.cli.build import check_numbers, make_run, silence_warnings, warnings_logged_once
-from lightning_decgan.cli.conf_folder import config_dir
-from lightning_decgan.cli.config import command_line, trained_steps
-from lightning_decgan.cli.own_images import with_recipe
-from lightning_decgan.cli.report import write_report
-from lightning_decgan.cli.runs import (
+from lightning_decgan.cli.commands import run
+from lightning_decgan.cli.commands.report import write_report
+from lightning_decgan.cli.options import joining
+from lightning_decgan.cli.options.conf_folder import config_dir
+from lightning_decgan.cli.options.config import command_line, trained_steps
+from lightning_decgan.cli.options.own_images import with_recipe
+from lightning_decgan.cli.options.words import asks_for_sweep, options_in, plain_words
+from lightning_decgan.cli.run_folder.runs import (
     BEFORE_SITE_LEFT,
     CONFIG,
     claim_folder,
@@ -41,7 +43,6 @@ from lightning_decgan.cli.runs import (
     path_option,
     read_summary,
 )
-from lightning_decgan.cli.words import asks_for_sweep, options_in, plain_words
 from lightning_decgan.invitation import FOLDERS, WORKERS_LOST, is_open_run
 from lightning_decgan.journal import Journal
 from lightning_decgan.temporary import changed, restored_environment
@@ -131,7 +132,7 @@ def train(
     """Trains as a configuration says; results go to the folder `config.run_dir`.
 
     Args:
-        config: as `lightning_decgan.cli.config.compose` or Hydra makes it.
+        config: as `lightning_decgan.cli.options.config.compose` or Hydra makes it.
         typed: the options of the command line, for the report.
         told: lines that the user has seen; warnings do not repeat them.
         offer: of the run that this machine joins; its options take the place of the configuration's.
@@ -163,7 +164,7 @@ def train(
     from lightning_decgan.callbacks.batches import find_callback
     from lightning_decgan.callbacks.run_summary import RunSummary, cause_of, mark_failed
     from lightning_decgan.callbacks.sample_grid import REAL, SampleGrid
-    from lightning_decgan.cli.stopping import SaveAndStop, stops_on_signals
+    from lightning_decgan.cli.callbacks.stopping import SaveAndStop, stops_on_signals
     from lightning_decgan.data import ImageDataModule
     from lightning_decgan.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
     from lightning_decgan.strategy.launchers import let_parametrized_layers_travel

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer
-from lightning_decgan.cli.runs import run_folder, sample_grids
+from lightning_decgan.cli.run_folder.runs import run_folder, sample_grids
 
 LAST_FRAMES = 5
 """How often the last grid is repeated, so that it is seen."""
@@ -29,7 +29,7 @@ def main(argv: Sequence[str]) -> int:
         raise UsageError(f"{folder} has no sample grids (samples/step-*.png); the callback SampleGrid draws them")
     from PIL import Image
 
-    from lightning_decgan.cli.pictures import save_animation
+    from lightning_decgan.cli.drawing.pictures import save_animation
 
     every = -(-len(grids) // MOST_FRAMES)
     frames = [Image.open(grid, formats=("PNG",)).copy() for grid in grids[::-every][::-1]]  # the last one always

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer
-from lightning_decgan.cli.runs import run_folder
+from lightning_decgan.cli.run_folder.runs import run_folder
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -53,7 +53,7 @@ def main(argv: Sequence[str]) -> int:
 
     from lightning_decgan.callbacks.sample_grid import image_grid, save_png, to_pil
     from lightning_decgan.cli.checkpoint import load_trained
-    from lightning_decgan.cli.pictures import save_animation
+    from lightning_decgan.cli.drawing.pictures import save_animation
 
     trained = load_trained(arguments.run, trust_targets=arguments.trust_targets)
     model, label = trained.model, trained.label(arguments.label)

@@ -27,9 +27,9 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.cli.arguments import UsageError, one_line
-from lightning_decgan.cli.conf_folder import config_dir
-from lightning_decgan.cli.runs import leaves
-from lightning_decgan.cli.trust import is_trusted
+from lightning_decgan.cli.options.conf_folder import config_dir
+from lightning_decgan.cli.options.trust import is_trusted
+from lightning_decgan.cli.run_folder.runs import leaves
 from lightning_decgan.invitation import JOINS, OFFER, Invitation, WrongKey, explain_failed_call, is_open_run, read_offer
 
 log = logging.getLogger(__name__)

@@ -6,8 +6,8 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from lightning_decgan.cli.runs import run_folder
-from lightning_decgan.cli.words import options_in, plain_words
+from lightning_decgan.cli.options.words import options_in, plain_words
+from lightning_decgan.cli.run_folder.runs import run_folder
 
 _TYPED_EVERYWHERE = re.compile(r"data(\..+)?|experiment|num_classes|(model|optim|strategy)\b.*\._target_")
 
@@ -26,7 +26,7 @@ def words_for_others(words: Sequence[str]) -> list[str]:
     if not typed.keys() & {"resume", "ckpt_path"}:
         return [*words]
     if "resume" in typed:
-        from lightning_decgan.cli.run_facts import typed_options
+        from lightning_decgan.cli.run_folder.run_facts import typed_options
 
         earlier = typed_options(run_folder(Path(typed["resume"].strip("'\"")).expanduser()))
         typed = ({"data": "FOLDER"} if earlier is None else earlier) | typed

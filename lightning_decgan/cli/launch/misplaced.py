@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from lightning_decgan.cli.arguments import UsageError
-from lightning_decgan.cli.command import is_python_file
+from lightning_decgan.cli.launch.command import is_python_file
 
 # Each flag with a placeholder for its value, and the values with which it can only be meant for `decgan run`.
 _OWN_FLAGS = {

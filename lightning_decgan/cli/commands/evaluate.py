@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lightning_decgan.cli.arguments import Parser, UsageError, file, integer, one_line, picture
-from lightning_decgan.cli.runs import run_folder
+from lightning_decgan.cli.run_folder.runs import run_folder
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -162,7 +162,7 @@ def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, 
         "classes": class_shares(fake, network, data.class_names or ()),
     }
     if arguments.memorization:
-        from lightning_decgan.cli.copies import find_copies
+        from lightning_decgan.cli.commands.copies import find_copies
 
         path = arguments.picture or run_folder(trained.path) / "memorization.png"
         result["memorization"] = find_copies(

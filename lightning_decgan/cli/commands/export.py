@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lightning_decgan.cli.arguments import Parser, UsageError, one_line
-from lightning_decgan.cli.runs import find_checkpoint, run_folder
+from lightning_decgan.cli.run_folder.runs import find_checkpoint, run_folder
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer, usable_cores
-from lightning_decgan.cli.check_worker import PARTS, WORKERS, Job, Result
+from lightning_decgan.cli.selfcheck.check_worker import PARTS, WORKERS, Job, Result
 
 _PACKAGES = "lightning_decgan", "torch", "lightning", "pytorch_lightning", "numpy"
 _LOOK_SECONDS = 0.1
@@ -106,7 +106,7 @@ def _started(job: Job) -> Iterator[list[_Worker]]:
     variables = {"OMP_NUM_THREADS": str(max(usable_cores() // WORKERS, 1)), **inherited}
     variables |= {"WORLD_SIZE": str(WORKERS), "LOCAL_WORLD_SIZE": str(WORKERS), "TORCHELASTIC_RUN_ID": job.folder}
     variables |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
-    command = [sys.executable, "-P", "-m", "lightning_decgan.cli.check_worker", json.dumps(job)]
+    command = [sys.executable, "-P", "-m", "lightning_decgan.cli.selfcheck.check_worker", json.dumps(job)]
     workers = []
     try:
         for rank in range(WORKERS):

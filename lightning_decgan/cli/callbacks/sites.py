@@ -12,7 +12,7 @@ from typing import Any
 
 from lightning_decgan.callbacks.batches import find_callback
 from lightning_decgan.callbacks.sample_grid import SampleGrid
-from lightning_decgan.cli.absent_sites import AbsentSites
+from lightning_decgan.cli.callbacks.absent_sites import AbsentSites
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
 from lightning_decgan.data.folder.left_out import listed

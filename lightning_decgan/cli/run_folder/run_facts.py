@@ -16,9 +16,9 @@ import numpy as np
 from omegaconf import OmegaConf
 from PIL import Image
 
-from lightning_decgan.cli.charts import Chart, Series, charts_of, read_metrics, read_own_curves
-from lightning_decgan.cli.migration import read_options, with_members
-from lightning_decgan.cli.runs import (
+from lightning_decgan.cli.drawing.charts import Chart, Series, charts_of, read_metrics, read_own_curves
+from lightning_decgan.cli.run_folder.migration import read_options, with_members
+from lightning_decgan.cli.run_folder.runs import (
     CONFIG,
     OWN_CURVES,
     TYPED,
@@ -163,7 +163,7 @@ class Run:
     @property
     def exchanges(self) -> list[dict[str, Any]]:
         """Who averages with whom, round by round: the workers' places from 0 to 100, and the lines between them."""
-        from lightning_decgan.cli.plots import layout
+        from lightning_decgan.cli.drawing.plots import layout
 
         members, name = self.summary["members"] or (), self.summary["topology"]
         if name not in TOPOLOGIES or not 1 < len(members) <= MOST_DRAWN_WORKERS:

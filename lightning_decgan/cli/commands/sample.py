@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer
-from lightning_decgan.cli.runs import run_folder
+from lightning_decgan.cli.run_folder.runs import run_folder
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -43,7 +43,7 @@ def main(argv: Sequence[str]) -> int:
 
     from lightning_decgan.callbacks.sample_grid import image_grid, row_names, save_png
     from lightning_decgan.cli.checkpoint import draw, load_trained
-    from lightning_decgan.cli.pictures import Rows, draw_rows
+    from lightning_decgan.cli.drawing.pictures import Rows, draw_rows
 
     trained = load_trained(arguments.run, trust_targets=arguments.trust_targets)
     folder = run_folder(arguments.run)

@@ -22,9 +22,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer, number, usable_cores
-from lightning_decgan.cli.command import worker_command
-from lightning_decgan.cli.lobby import Lobby, NotFound, Ranks, ask_for_ranks
-from lightning_decgan.cli.misplaced import check_flags
+from lightning_decgan.cli.launch.command import worker_command
+from lightning_decgan.cli.launch.lobby import Lobby, NotFound, Ranks, ask_for_ranks
+from lightning_decgan.cli.launch.misplaced import check_flags
 from lightning_decgan.files import remove_unfinished
 from lightning_decgan.invitation import (
     BAD_INPUT,
@@ -122,7 +122,7 @@ def main(argv: Sequence[str]) -> int:
         hide_key(arguments.join)
     words = arguments.arguments
     if arguments.script == "train" and not arguments.module:
-        from lightning_decgan.cli.join_line import words_for_others
+        from lightning_decgan.cli.launch.join_line import words_for_others
 
         words = words_for_others(words)
     line = shlex.join([*(["-m"] if arguments.module else []), arguments.script, *words])

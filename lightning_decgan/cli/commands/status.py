@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from lightning_decgan.cli.arguments import Parser, UsageError, invitation
-from lightning_decgan.cli.lobby import call
-from lightning_decgan.cli.run import hide_key
+from lightning_decgan.cli.commands.run import hide_key
+from lightning_decgan.cli.launch.lobby import call
 from lightning_decgan.invitation import Invitation, explain_failed_call
 from lightning_decgan.payoff import summary
 from lightning_decgan.payoff.figures import by_machine

@@ -1,0 +1,1 @@
+"""The callbacks that `decgan train` adds by itself."""

@@ -1,0 +1,1 @@
+"""The pictures and charts that the commands draw."""

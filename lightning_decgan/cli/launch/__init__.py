@@ -1,0 +1,1 @@
+"""What `decgan run` works out before it starts the workers."""

@@ -1,0 +1,1 @@
+"""From the words after `decgan train` to a checked configuration."""

@@ -1,0 +1,1 @@
+"""Finds a run's folder and reads its files."""

@@ -1,0 +1,1 @@
+"""The workers of `decgan check`, and what they try."""
