@@ -18,7 +18,7 @@ from torch.nn import functional
 
 LETTERS, CONTEXT, WIDTH, HEADS = 64, 8, 48, 3
 STEPS, WARMUP_STEPS, BATCH_SIZE = 3000, 50, 6
-RATES = {"best": 2e-3, "usual": 5e-4}
+RATES = {"best": 1.5e-3, "usual": 5e-4}
 """The learning rate that is best for one machine, and one that scripts often have."""
 
 
