@@ -93,6 +93,8 @@ def gossiping(
 ) -> Iterator[Any]:
     """Yield the function to call after each step of all sites; a site sends at most `bits` a weight and step."""
     count, boxes = len(modules), defaultdict[Any, Any](deque)
+    scale = LearningRateScale(lr_scale)
+    scale.steps = 0
     sites = [Site(worker, count, modules[worker], optimizers[worker], boxes) for worker in range(count)]
 
     @changed(auto, choose=lambda *_, **__: Size(blocks, 1))
@@ -102,12 +104,13 @@ def gossiping(
             site.exchange(is_sending=False)
         for site in sites:
             site.exchange(is_sending=True)
+        scale.steps += 1
 
     vector = sites[0].vector
     blocks = min(int(bits * sum(map(Tensor.numel, vector.tensors)) / BLOCK_BITS), Blocks(vector).count)
     with ExitStack() as stack:
         for site, module, own in zip(sites, modules, optimizers, strict=True):
-            hooks = Optimizers(module, own.copy, LearningRateScale(lr_scale))
+            hooks = Optimizers(module, own.copy, scale)
             stack.callback(hooks.close)
             hooks.is_training, hooks.scale.workers, hooks.correct = True, count, site.correction.apply
         yield gossip if count > 1 else lambda: None

@@ -419,6 +419,7 @@ class Node:
         if not self.settings.mode.has_rounds and self.settings.pace == "equal":
             collectives.gather_values("the beginning of a batch", None)  # a barrier
         self.optimizers.is_training, self.optimizers.steps = True, self.steps
+        self.optimizers.scale.steps = self.steps
         if self._has_weights:
             self.optimizers.pace_factor = self.roster.weight.factor
             self.optimizers.scale.workers = self.roster.effective_workers

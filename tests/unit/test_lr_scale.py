@@ -150,6 +150,26 @@ def test_a_resumed_optimizer_has_the_factor_only_if_it_began_with_it_or_the_user
         earlier, second = resumed, None
 
 
+@pytest.mark.parametrize(("setting", "factors"), [(None, [1.01, 1.25, 2]), ("auto", [1.01, 1.25, 2]), (3.0, [3] * 3)])
+def test_the_factor_rises_in_the_first_hundred_steps_of_the_run_unless_it_is_a_number(worker, setting, factors):
+    one = worker(adam, setting)
+    assert [one.step() for one.watch.scale.steps in (0, 24, 100)] == factors
+
+
+@pytest.mark.parametrize(
+    ("saved_at", "stored", "resumed_at", "factor"),
+    [(49, {}, 50, 1.51), (100, {}, 0, 2), (49, {"gossip_lr_scale": "auto"}, 50, 2)],
+    ids=["while it rises", "by a loop that counts from zero", "from a release without the rise"],
+)
+def test_a_resumed_factor_does_not_fall_back(worker, saved_at, stored, resumed_at, factor):
+    earlier, resumed = worker(adam), worker(adam)
+    earlier.watch.scale.steps, resumed.watch.scale.steps = saved_at, resumed_at
+    earlier.step()
+    earlier.optimizer.param_groups[0].update(stored)
+    resumed.optimizer.load_state_dict(earlier.optimizer.state_dict())
+    assert resumed.step() == factor
+
+
 def test_adagrad_is_new_although_it_has_a_state(worker):
     assert worker(lambda parameters: torch.optim.Adagrad(parameters, RATE, eps=0.0)).step() == 2
 

@@ -178,5 +178,6 @@ def train_sharded(remembers_its_rank, into_one_tensor):
 @pytest.mark.processes
 @pytest.mark.parametrize("into_one_tensor", [False, True])
 def test_a_sharded_optimizer_trains_all_rows_on_the_data_of_all_workers_or_is_refused(into_one_tensor):
-    assert run_workers(2, train_sharded, False, into_one_tensor) == [pytest.approx([10 * RATE * 2**0.5 / 2] * 2)] * 2
+    distance = sum(RATE * (1 + (2**0.5 - 1) * step / 100) for step in range(1, 11))
+    assert run_workers(2, train_sharded, False, into_one_tensor) == [pytest.approx([distance / 2] * 2)] * 2
     assert all("Sharded shards its step" in text for text in run_workers(2, train_sharded, True, into_one_tensor))

@@ -4,6 +4,8 @@ Adam divides its step by the size of the gradients. One worker's gradients are m
 steps is about 1/√N of the step that DDP takes with the mean gradient. A factor of √N on each worker's step undoes that.
 It is only for optimizers whose step does not grow with the gradient; `behaviour.py` finds out which.
 
+At the start of a run the workers' gradients still agree, and √N would be too much. So the factor rises to it from 1.
+
 SGD needs no factor. But clipping cuts a worker's noisy gradients more than DDP's, so there the limit gets the factor.
 """
 
@@ -28,8 +30,15 @@ Setting = float | Literal["auto"] | None
 MOST_WORKERS = 16
 """Beyond this number the factor stops growing: nothing larger has been measured."""
 
-# A key in an optimizer's first parameter group, so that checkpoints and joining workers get it too.
-_GROUP_KEY = "gossip_lr_scale"
+RISING_STEPS = 100
+"""The steps of a run in which the factor rises from 1 to √N."""
+
+GROUP_KEY = "gossip_lr_scale"
+"""A key in an optimizer's first parameter group, so that checkpoints and joining workers get it too.
+
+Its value is `"rising"` at first and then `"auto"`, or 1 for an optimizer that has trained without the factor.
+"""
+
 _LOG_RATIO = 1.2  # the factor is logged again when it has grown or shrunk by this ratio
 _WHY_NOT = {
     "proportional": "its steps grow with the gradient",
@@ -48,16 +57,17 @@ class LearningRateScale:
 
     Attributes:
         workers: N, the samples that all workers train on in one step of the run, divided by the fastest worker's.
+        steps: the steps that the run has done. Until it is set, the factor counts as risen.
     """
 
     def __init__(self, setting: Setting, should_log: Callable[[], bool] = lambda: False) -> None:
         self._setting, self._should_log = setting, should_log
-        self.workers = 1.0
+        self.workers, self.steps = 1.0, RISING_STEPS
         self._logged_factors: dict[type, float] = {}  # the factor that was last logged for each optimizer class
         self._logged_lines: set[str] = set()
 
     def factors(self, optimizer: Optimizer) -> list[float]:
-        """Return the factor for each group, for the step that an optimizer is about to take."""
+        """Return the full factor for each group, for the step that an optimizer is about to take."""
         if isinstance(self._setting, int | float):
             return [float(self._setting)] * len(optimizer.param_groups)
         # An optimizer inside this one gets the factor when it steps.
@@ -67,6 +77,12 @@ class LearningRateScale:
             1.0 if passed_on.issuperset(group["params"]) else self._factor(optimizer, behaviour)
             for group, behaviour in zip(optimizer.param_groups, behaviours(optimizer), strict=True)
         ]
+
+    def risen(self, optimizer: Optimizer, factor: float) -> float:
+        """Return the value that one of an optimizer's `factors` has risen to in this step."""
+        if isinstance(self._setting, int | float) or optimizer.param_groups[0].get(GROUP_KEY) != "rising":
+            return factor
+        return 1 + (factor - 1) * (self.steps + 1) / RISING_STEPS
 
     def log_once(self, line: str) -> None:
         """Log a line about an optimizer, as soon as there are other workers."""
@@ -119,10 +135,13 @@ class LearningRateScale:
     def _wants_factor(self, optimizer: Optimizer) -> bool:
         """Whether an optimizer has had the factor from its first step on, or the user wants it in any case."""
         group = optimizer.param_groups[0]
-        if _GROUP_KEY not in group or self._setting == "auto":
-            is_new = self._setting == "auto" or not any(map(_has_stepped, optimizer.state.values()))
-            group[_GROUP_KEY] = "auto" if is_new else 1
-        return bool(group[_GROUP_KEY] == "auto")
+        if GROUP_KEY not in group:
+            group[GROUP_KEY] = 1 if any(map(_has_stepped, optimizer.state.values())) else "rising"
+        # The end of the rise is stored, because a plain loop that resumes may count its steps from zero again.
+        has_risen = group[GROUP_KEY] == "rising" and self.steps >= RISING_STEPS
+        if has_risen or (group[GROUP_KEY] == 1 and self._setting == "auto"):
+            group[GROUP_KEY] = "auto"
+        return group[GROUP_KEY] in ("rising", "auto")
 
     def _log_if_changed(self, optimizer: Optimizer, factor: float, line: str) -> float:
         """Log `line` if the factor differs clearly from the one that was last logged; returns `factor`."""

@@ -180,7 +180,8 @@ class Optimizers:
         outer_factors = {id(rate): factor for other in self._steps if other is not step for rate, factor in other.rates}
         self._turn_off_sharding(step)
         scales = self.scale.factors(optimizer)
-        for group, behaviour, scale in zip(optimizer.param_groups, behaviours(optimizer), scales, strict=True):
+        for group, behaviour, full_scale in zip(optimizer.param_groups, behaviours(optimizer), scales, strict=True):
+            scale = self.scale.risen(optimizer, full_scale)
             rate, factor = group.get("lr"), self.pace_factor * scale
             outer_factor = outer_factors.get(id(rate))
             is_scaled_already = outer_factor is not None and (scale == 1.0 or outer_factor == factor)
@@ -189,7 +190,7 @@ class Optimizers:
             step.set(group, "lr", rate * (factor / (outer_factor or 1.0)))
             step.rates.append((group["lr"], factor))
             # A rate that is a tensor belongs to a compiled step, which is compiled again for each new weight decay.
-            divisor = 2 ** (round(8 * math.log2(scale)) / 8) if isinstance(rate, Tensor) else scale
+            divisor = 2 ** (round(8 * math.log2(full_scale)) / 8) if isinstance(rate, Tensor) else scale
             for name in DECAY_NAMES:
                 if behaviour.has_decoupled_decay and group.get(name):
                     step.set(group, name, group[name] / divisor)

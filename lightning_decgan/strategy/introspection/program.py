@@ -18,6 +18,7 @@ from torch.nn.parameter import is_lazy
 
 from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.declarations import Declared
+from lightning_decgan.gossip.model.lr_scale import GROUP_KEY
 from lightning_decgan.lightning_api import ProgressBar
 from lightning_decgan.strategy.introspection import snapshots
 from lightning_decgan.strategy.introspection.attributes import Attribute, Attributes, Version, has_state, some_items
@@ -95,7 +96,7 @@ class ProgramState:
         for number, optimizer in self._optimizers.items():
             for index, group in enumerate(optimizer.param_groups):
                 # The learning rates are left out, as they are sent with the counters after each batch (`BatchRecord`).
-                watch(f"optimizer {number}, group {index}", group, skipped=("lr",))
+                watch(f"optimizer {number}, group {index}", group, skipped=("lr", GROUP_KEY))
         sources = trainer.datamodule, getattr(trainer.train_dataloader, "dataset", None)
         for path, data in zip(DATA_PATHS, sources, strict=True):
             if hasattr(data, "__dict__") and not is_library(type(data).__module__):
