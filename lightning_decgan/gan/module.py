@@ -1,11 +1,13 @@
-"""The LightningModule of a GAN. It trains under any Lightning strategy; the step itself is in `step.py`."""
+"""The LightningModule of a GAN. It holds the settings and Lightning's hooks, and trains under any strategy.
+
+What the players minimise is in `objective.py`, and the step itself in `step.py`.
+"""
 
 from __future__ import annotations
 
 import functools
 import inspect
 import math
-import sys
 import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, Self, TypeAlias
@@ -20,26 +22,14 @@ from typing_extensions import override
 from lightning_decgan.checks import check_choice, check_integer, check_number
 from lightning_decgan.data.base import ImageDataModule
 from lightning_decgan.gan.augment import DiffAugment
-from lightning_decgan.gan.checks import (
-    check_classes,
-    check_images,
-    check_inputs,
-    check_networks,
-    check_range,
-    class_labels,
-    each_of,
-    real_samples,
-    slots_of,
-    treats_samples_independently,
-)
+from lightning_decgan.gan.checks import check_networks, check_range, each_of, treats_samples_independently
 from lightning_decgan.gan.ema import averaged_copy, precisely, update_average
 from lightning_decgan.gan.losses import LossSpec, get_loss
-from lightning_decgan.gan.networks.base import ImageGenerator
-from lightning_decgan.gan.penalties import LazyPenalty, Penalty, r1, r2
+from lightning_decgan.gan.objective import Objective
+from lightning_decgan.gan.penalties import LazyPenalty, Penalty
 from lightning_decgan.gan.replay import Replay
-from lightning_decgan.gan.sampling import Sampling, seeded
+from lightning_decgan.gan.sampling import seeded
 from lightning_decgan.gan.step import (
-    Game,
     Losses,
     adversarial_loss,
     alternating_step,
@@ -66,7 +56,7 @@ LOOK_EVERY = 50
 """Batches between two looks at the losses on a GPU, where looking waits for the device."""
 
 
-class DecentralizedGANModule(LightningModule, Game, Sampling):
+class DecentralizedGANModule(LightningModule, Objective):
     """A GAN whose two players move at once, by default with optimistic Adam, under whatever strategy the Trainer has.
 
     Override one method to change one thing: :meth:`discriminator_loss`, :meth:`generator_loss`, :meth:`penalty`,
@@ -240,7 +230,7 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
         self._averaged_at: int | None = None  # the batch of the run in which that was last updated
         self.batches_seen = 0
         self.class_replay = Replay()  # stands in for the images of sites that have left
-        self.own_slots: Sequence[int] = ()  # with a `class_table`: the slot of each label of this site
+        self.own_slots = ()  # with a `class_table`: the slot of each label of this site
         given = {
             "loss": loss, "penalty": penalty, "augment": augment, "optimizer": optimizer, "lr_scheduler": lr_scheduler,
         }  # fmt: skip
@@ -250,95 +240,7 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
         self._losses: Losses = {}
         self._last_finite = "none"
 
-    # What a subclass may change
-
-    @override
-    def discriminator_loss(self, real_logits: Tensor, fake_logits: Tensor) -> Tensor:
-        """The scalar that the discriminator minimises, without the penalty; logits are ``(n,)``, float32 or better."""
-        return self.loss.discriminator(real_logits, fake_logits)
-
-    @override
-    def generator_loss(self, fake_logits: Tensor, *real_logits: Tensor) -> Tensor:
-        """The scalar that the generator minimises; the real logits are given if the loss or class is ``relative``."""
-        return self.loss.generator(fake_logits, *real_logits)
-
-    @override
-    def penalty(self, real: Tensor, fake: Tensor, *labels: Tensor) -> Tensor | None:
-        """The weighted scalar added to the discriminator's loss in this step besides R1 and R2, or None.
-
-        Args:
-            real: Real images.
-            fake: Generated images, without a graph.
-            labels: The classes of both, if the GAN is conditional; or the generator's inputs.
-        """
-        due = self._due_penalties()
-        judges: list[Any]
-        if self._has_several_discriminators:  # each gets its own R1 and R2 too: in a sum their slopes could cancel
-            judges = [
-                _Judge(each, functools.partial(self._logits_of, each), labels or (None,))
-                for each in each_of(self.discriminator)
-            ]
-        else:
-            plain = self.augment is None and not labels
-            judges = [self.discriminator if plain else _Judge(self.discriminator, self.discriminate, labels)]
-            due = [penalty for penalty in due if penalty.function not in (r1, r2)]
-        terms = [penalty(judge, real, fake) for judge in judges for penalty in due]
-        return functools.reduce(torch.add, terms) if terms else None
-
-    @override
-    def slope_weights(self) -> tuple[float, float]:
-        """The weights of R1 and R2 in this step."""
-        due = [] if self._has_several_discriminators else self._due_penalties()
-        first, second = (sum(each.factor for each in due if each.function is function) for function in (r1, r2))
-        return first, second
-
-    @property
-    def _has_several_discriminators(self) -> bool:
-        """Whether there is a list of discriminators, which a subclass does not combine in a way of its own."""
-        return type(self.discriminator) is nn.ModuleList and type(self).discriminate is Game.discriminate
-
-    def _due_penalties(self) -> list[LazyPenalty]:
-        step = self.batches_seen // self.discriminator_every_steps
-        return [penalty for penalty in self._penalties if penalty.is_due(step)]
-
-    def real_images(self, batch: Any) -> Tensor:
-        """The real samples ``(n, ...)`` of a batch: the batch itself or the first element of a sequence."""
-        must_be_images = isinstance(self.generator, ImageGenerator) or isinstance(self.augment, DiffAugment)
-        return real_samples(batch, must_be_images)
-
-    def generator_input(self, batch: Any) -> Tensor | None:
-        """Override this to return the inputs ``(n, ...)`` from which the generator should make a batch's real samples.
-
-        It is then called as ``generator(inputs)``, or as ``generator(latent, inputs)`` if ``latent_dim`` was given.
-        """
-        return None
-
-    def discriminator_input(self, samples: Tensor, inputs: Tensor) -> Tensor | tuple[Tensor, ...]:
-        """What the discriminator sees if the generator has an input: by default only the real or generated samples.
-
-        A tuple gives it several arguments. ``augment`` is applied to the first.
-        """
-        return samples
-
-    @override
-    def generate(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
-        """Samples by the generator in training; its inputs, if it has any, take the place of ``labels``."""
-        return super().generate(latent, labels) if self.latent_dim or labels is None else self.generator(labels)
-
-    @override
-    def _discriminator_arguments(self, images: Tensor, labels: Tensor | None) -> tuple[Tensor, ...]:
-        if not self._takes_input or labels is None:
-            return super()._discriminator_arguments(images, labels)
-        seen = self.discriminator_input(images, labels)
-        first, *others = (seen,) if isinstance(seen, Tensor) else seen
-        return *super()._discriminator_arguments(first, None), *others
-
-    def real_labels(self, batch: Any) -> Tensor:
-        """The classes ``(n,)`` of the real images: the second element of a batch; for conditional GANs only."""
-        assert self.num_classes is not None
-        if self.class_table is not None:
-            return slots_of(class_labels(batch, sys.maxsize), self.own_slots)
-        return class_labels(batch, self.num_classes)
+    # What depends on the gossip strategy
 
     @override
     def before_clipping(self, optimizer: Optimizer) -> None:
@@ -354,13 +256,6 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
             return None
         classes = self.num_classes if self.class_table is None else len(self.class_table.names)
         return torch.randint_like(labels, classes) if classes and len({*self.own_slots}) < classes else None
-
-    def check_data(self, data: Any, with_classes: bool = True) -> None:
-        """Raise unless the networks fit a DataModule. A subclass may make other images or labels of a batch."""
-        if type(self).real_images is DecentralizedGANModule.real_images:
-            check_images(self.generator, self.discriminator, data)
-        if with_classes and self.class_table is None and type(self).real_labels is DecentralizedGANModule.real_labels:
-            check_classes(self.num_classes, data)
 
     @property
     def same_for_all(self) -> list[str]:
@@ -570,14 +465,6 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
             average._apply(precisely(fn))
         return self
 
-    def _conditions(self, batch: Any, count: int) -> Tensor | None:
-        """What the networks are conditioned on: the generator's inputs, the classes of a batch, or nothing."""
-        return check_inputs(self.generator_input(batch), count) if self._takes_input else self._labels(batch)
-
-    def _labels(self, batch: Any) -> Tensor | None:
-        """The classes of a batch, if the GAN is conditional."""
-        return None if self.num_classes is None else self.real_labels(batch)
-
     def _on_turn(self, optimizer: Optimizer, every_steps: int) -> Optimizer | None:
         """The optimizer, if its player moves on this batch; a frozen player never does."""
         trained = any(parameter.requires_grad for group in optimizer.param_groups for parameter in group["params"])
@@ -607,19 +494,6 @@ class DecentralizedGANModule(LightningModule, Game, Sampling):
         self._last_finite = described
 
     on_validation_start = on_train_epoch_end = _check_losses  # before the model is evaluated and saved
-
-
-class _Judge:
-    """The discriminator of augmented images of these classes; all but the call is the network's."""
-
-    def __init__(self, network: nn.Module, call: Callable[..., Tensor], labels: tuple[Tensor | None, ...]) -> None:
-        self._network, self._call, self._labels = network, call, labels
-
-    def __call__(self, images: Tensor) -> Tensor:
-        return self._call(images, *self._labels)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._network, name)
 
 
 def _is_plain(value: object) -> bool:
