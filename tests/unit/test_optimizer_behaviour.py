@@ -80,6 +80,20 @@ def test_well_known_optimizers_are_recognized(kinds, step, is_decoupled):
     for kind in kinds:
         (found,) = behaviours(kind(nn.Linear(3, 2).parameters(), lr=1e-5))
         assert (found.step, found.has_decoupled_decay, found.failure) == (step, is_decoupled, ""), kind
+        assert not found.starts_proportional, kind
+
+
+@pytest.mark.parametrize(("start", "setting", "warnings"), [(1.0, None, 1), (0.0, None, 0), (1.0, 1.0, 0)])
+def test_a_factor_on_steps_that_are_normalized_only_later_is_reported(worker, caplog, start, setting, warnings):
+    class RootMeanSquare(Signs):
+        def move(self, weight, group):
+            squares = self.state[weight].setdefault("squares", torch.full_like(weight, start))
+            weight -= group["lr"] * weight.grad / squares.lerp_(weight.grad.square(), 0.1).sqrt()
+
+    one = worker(RootMeanSquare, setting)
+    for _ in range(3):
+        one.step()
+    assert caplog.text.count("RootMeanSquare acts like SGD at first") == warnings
 
 
 @pytest.mark.parametrize("settings", [{}, {"fixed": True}, {"lr": torch.tensor(RATE, dtype=torch.float64)}])

@@ -65,6 +65,7 @@ class Behaviour:
         sharding: `"optional"` if the optimizer divides its step among the ranks but also works alone, and `"fixed"`
             if it does not work alone.
         failure: why the optimizer could not be tried. The other attributes are then those of a base class, if any.
+        starts_proportional: whether normalized steps are proportional at first, as when second moments start at 1.
     """
 
     step: StepKind = "unknown"
@@ -74,6 +75,7 @@ class Behaviour:
     kept: float = 1.0
     sharding: Literal["none", "optional", "fixed"] = "none"
     failure: str = ""
+    starts_proportional: bool = False
 
     @property
     def loses_increments(self) -> bool:
@@ -234,7 +236,9 @@ class _Trial:
         else:  # A moving average needs no increments. An untouched copy may be used later, as by a slow Lookahead.
             copies = {name: value for name, value in copies.items() if value.equal(self._start)}
         is_decoupled = step == "normalized" and self._is_decay_decoupled()
-        return Behaviour(step, is_decoupled, frozenset(dict(state)), frozenset(copies), kept)
+        is_late = step == "normalized" and self._steps == _MANY_STEPS  # the short runs have looked proportional
+        names = frozenset(dict(state))
+        return Behaviour(step, is_decoupled, names, frozenset(copies), kept, starts_proportional=is_late)
 
     def _kind_of_step(self, plain: _Run) -> StepKind:
         """Fit `step ~ gradient^a * rate^b`. To move as under DDP, N workers need `√N^((1 - a) / b)` times the rate."""

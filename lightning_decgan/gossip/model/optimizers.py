@@ -26,6 +26,10 @@ from lightning_decgan.gossip.model.unsharded import GroupOfOne, default_group, s
 from lightning_decgan.gossip.model.weight_copies import CopyFinder, OverwriteDetector
 
 _WATCHED_STEP = 10  # in this step, optimizers in doubt are checked for overwriting their parameters
+_STARTS_PROPORTIONAL = (
+    "acts like SGD at first and like Adam later, so the factor on its learning rate makes early steps larger than under"
+    " DDP. If the start is unstable, warm the rate up for longer, or set lr_scale=1"
+)
 
 
 @dataclass
@@ -187,6 +191,8 @@ class Optimizers:
             is_scaled_already = outer_factor is not None and (scale == 1.0 or outer_factor == factor)
             if rate is None or factor == 1.0 or is_scaled_already:
                 continue
+            if behaviour.starts_proportional and scale > 1:
+                self.scale.log_once(f"{type(optimizer).__name__} {_STARTS_PROPORTIONAL}")
             step.set(group, "lr", rate * (factor / (outer_factor or 1.0)))
             step.rates.append((group["lr"], factor))
             # A rate that is a tensor belongs to a compiled step, which is compiled again for each new weight decay.
