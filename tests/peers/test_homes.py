@@ -153,6 +153,11 @@ def test_a_machine_with_another_script_is_warned_once(tmp_path, monkeypatch, cap
         ),
         ({"max_epochs": 4}, {"loss": {"on_epoch": True}}, "(25 %), workers: 2, loss_step: 0.25"),
         ({"max_epochs": 1}, {"error": {}}, "(100 %), workers: 2, error: 0.25"),
+        (  # both would take 101 columns
+            {"max_epochs": 1},
+            {"a" * 29: {}, "b" * 30: {}},
+            f"(100 %), workers: 2, {'a' * 29}: 0.25",
+        ),
     ],
 )
 def test_a_machine_without_a_bar_logs_its_progress_and_what_the_script_logs(monkeypatch, caplog, limit, logged, line):
