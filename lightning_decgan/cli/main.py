@@ -13,7 +13,7 @@ from lightning_decgan.cli.arguments import UsageError, one_line
 from lightning_decgan.version import __version__
 
 COMMANDS = {
-    "run": "run any Lightning script on this machine's workers; others can join and leave at any time",
+    "run": "run a script for Lightning or torchrun on this machine, together with other machines",
     "status": "show who takes part in such a run, and how far they are",
     "check": "try gossip on this machine's GPU or CPU, and print what to paste into a bug report",
     "train": "train a GAN on several workers that average with their neighbours (a Hydra application)",

@@ -166,10 +166,12 @@ class Worker:
         if world.size == 1:
             _log.warning("this is a script for torchrun, which nobody can join later: it trains alone. %s", _TOGETHER)
         elif world.is_first:
+            is_one_machine = world.size == int(os.environ["LOCAL_WORLD_SIZE"])
             _log.warning(
                 "this is a script for torchrun: its %d workers train every step at equal pace, nobody can join later,"
-                " and the run ends if one is lost",
+                " and the run ends if one is lost%s",
                 world.size,
+                f". {_TOGETHER}" if is_one_machine else "",
             )
 
     def _begin_training(self) -> _Training:

@@ -37,7 +37,7 @@ def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab
         photos = fill(lab.folder / owner / "photos", {"cats": 50, owner: 20 * len(owner)})
         with contextlib.chdir(photos.parent):
             lab.start(*place, "--restarts", "0", script="train", arguments=["photos", *words])
-        lab.wait_until(lambda: "Others can join" in lab.log(0).read_text())
+        lab.wait_until(lambda: "decgan run --join" in lab.log(0).read_text())
     assert [machine.wait(400) for machine in lab.machines] == [143, 0], lab.log(1).read_text()
     folder = lab.folder / "ben" / "run" / "checkpoints"
     kept = folder / "before-site-left-step-000030.ckpt"
@@ -51,7 +51,7 @@ def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab
 
     with contextlib.chdir(photos.parent):
         lab.start(*first, script="train", arguments=["resume=run", "steps=+20", "~callbacks.leaves"])
-    lab.wait_until(lambda: "Others can join" in lab.log(2).read_text())
+    lab.wait_until(lambda: "decgan run --join" in lab.log(2).read_text())
     printed = shlex.split(re.search(r"--join \S+ train (.*)", lab.log(2).read_text())[1])
     assert printed == ["data=photos"]
     with contextlib.chdir(lab.folder / "anna"):

@@ -56,6 +56,8 @@ def test_the_workers_of_a_compiled_script_train_one_model(tmp_path):
     done = run(tmp_path, TRAINS, 2, "compiled")
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "weight-0").read_text() == (tmp_path / "weight-1").read_text()
+    assert "can join" not in done.stdout
+    assert "start the first with decgan run --min-workers" in done.stderr
 
 
 def test_a_worker_that_dies_ends_the_run_and_is_not_started_again(tmp_path):

@@ -109,7 +109,7 @@ def test_the_workers_of_a_script_for_ddp_train_one_model_in_one_folder(lab: Lab)
 @pytest.mark.parametrize("front", ["trainer", "fabric"])
 def test_a_machine_that_joins_takes_the_runs_options_and_has_the_right_variables(lab: Lab, front):  # noqa: F811
     run(lab, front, "--pace", "equal", "--min-workers", "2", "--max-mbit", "5")
-    lab.wait_until(lambda: "Others can join" in lab.log(0).read_text())  # or the second could take the run's port
+    lab.wait_until(lambda: "decgan run --join" in lab.log(0).read_text())  # or the second could take the run's port
     run(lab, front, "--max-mbit", "2")
     first, second = sorted(results(lab), key=lambda found: found["rank"])
     assert first["weights"] == second["weights"]

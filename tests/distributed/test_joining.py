@@ -254,7 +254,7 @@ def test_whoever_is_left_alone_goes_on_after_its_worker_has_died(lab: Lab) -> No
 
 def test_a_worker_that_pauses_for_more_workers_ends_with_one_that_does_not(lab: Lab) -> None:
     lab.begin(steps=250, least=2)
-    lab.wait_until(lambda: "Others can join" in lab.log(0).read_text())  # or the second may take the port and begin
+    lab.wait_until(lambda: "decgan run --join" in lab.log(0).read_text())  # or the second may take the port and begin
     lab.start("--join", lab.invitation, "--wait", "600", steps=250, least=3)
     assert [found["steps"] for found in lab.results()] == [250] * 2
     assert "training pauses until there are 3 workers" in lab.log(1).read_text()

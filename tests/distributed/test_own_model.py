@@ -32,7 +32,7 @@ def test_each_site_writes_its_own_model_under_its_own_names(lab: Lab):  # noqa: 
         (lab.folder / owner).mkdir()
         with contextlib.chdir(lab.folder / owner):
             lab.start(*place, *flags, script=SCRIPT, arguments=["friends", owner])
-        lab.wait_until(lambda: "Others can join" in lab.log(0).read_text())
+        lab.wait_until(lambda: "decgan run --join" in lab.log(0).read_text())
     lab.results()
     for number, owner in enumerate(places):
         home, log = lab.folder / owner, lab.log(number).read_text()

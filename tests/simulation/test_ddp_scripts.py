@@ -78,6 +78,14 @@ def test_two_networks_start_alike_and_learn_the_mean_of_all_targets(lab):
     assert (len({*firsts}), ranks) == (1, (0, 1, 2))
     assert [*lasts] == [pytest.approx((1, -1), abs=0.25)] * 3
     assert lab.workers[0].said("its 3 workers train every step at equal pace, nobody can join later")
+    assert not lab.workers[0].said("--min-workers")
+
+
+@simulated
+def test_a_worker_that_is_alone_says_how_others_can_take_part(lab):
+    results(lab, lambda rank: pull(*wrapped(), rank, 1), 1)
+    (line,) = lab.workers[0].said("nobody can join later")
+    assert "--min-workers" in line
 
 
 @simulated

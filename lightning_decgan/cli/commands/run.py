@@ -135,7 +135,8 @@ def main(argv: Sequence[str]) -> int:
     text = f"{workers} worker{'s' * (workers > 1)} on {socket.gethostname()}."
     if not arguments.join:  # else whoever has typed the line has it
         advice = ", if DECGAN_KEY is set to the same text there" if os.environ.get("DECGAN_KEY") else ""
-        text += f" Others can join at any time{advice}:\n  decgan run --join {shlex.quote(printed(run))} {line}"
+        # This promises no late joining: only the workers find out whether the script allows it.
+        text += f" The command for other machines{advice}:\n  decgan run --join {shlex.quote(printed(run))} {line}"
         if not arguments.address and (advice := explain_private_address(run.address, run.port)):
             text += f"\n{advice}"
     print(text, flush=True)
