@@ -50,6 +50,12 @@ def test_waiting_for_a_slower_machine_is_measured_and_does_not_pay(lab):
     assert fast.waits["other workers"] == pytest.approx(2 * SECONDS * len(second.batches), rel=0.1)
     assert slow.waits["other workers"] < 3 * SECONDS
     assert fast.run_rate / fast.own_rate == pytest.approx(2 / 3, rel=0.08)
+    measured, _, _ = last_words(second).partition("Estimated:")
+    for machine in (fast, slow):
+        assert f"{machine.host} {machine.batches} {machine.seconds:.0f} s {machine.models:.0f} times" in measured
+    assert f"other workers {fast.waits['other workers']:.0f} s" in measured
+    assert f"The fastest machine alone ({fast.host}" in measured
+    assert "pay" not in measured
     assert "does not pay" in last_words(first)
     assert "mostly for other workers" in last_words(first)
 
