@@ -1,0 +1,68 @@
+"""What are two, four and sixteen machines worth on a thin line, beside one machine and DDP? A simulation.
+
+    python benchmarks/quality.py
+
+Three tiny models train for 3,000 steps, at the learning rate that is best for one machine and at a usual one. Gossip
+is the package's own exchange, codec and factor on learning rates, with their defaults; only the network is imitated
+(`quality_simulation.py`). A line is given in the bits that a worker may send for each weight and step. DDP is one model
+with all workers' batches. A run is "worth" 2 if one machine, at the same rate, needs twice the steps for its score.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from harness import Result, make_parser, measure_all
+from quality_simulation import ALONE, DDP, GOSSIP, TASKS, train
+from quality_tasks import STEPS
+
+HOME_BITS = 0.15
+
+
+def cases(task: str, seed: int, steps: int) -> Iterator[Result]:
+    """Yield a task's runs with one seed, the most important first. `part` names the table that a run belongs to."""
+    best, usual = TASKS[task].rates.values()
+    is_gan = task != "transformer"
+
+    def run(form: str, workers: int = 1, bits: float = 0, **other: Any) -> Result:
+        case = {"part": "main", "task": task, "rate": best, "form": form, "workers": workers, "bits": bits}
+        return case | {"steps": steps, "seed": seed} | other
+
+    for rate in (best, usual):
+        yield from (run(ALONE, rate=rate, steps=length * steps) for length in ([2] if is_gan else [1, 2, 4]))
+        yield from (run(DDP, 4, rate=rate), run(GOSSIP, 4, HOME_BITS, rate=rate))
+    if not is_gan:
+        yield from (run(GOSSIP, 4, bits) for bits in (0.05, 1))
+        for workers in (2, 16):
+            yield from (run(DDP, workers), run(GOSSIP, workers, HOME_BITS))
+    if seed:
+        return
+    yield from (run(ALONE, part="rates", rate=round(best * factor, 4)) for factor in (1 / 3, 3))
+    if not is_gan:
+        yield run(ALONE, steps=10 * steps)
+        for change in ({"lr_scale": 1}, {"lr_scale": 1.4}, {"precision": 2}, {"is_bundled": False}):
+            yield run(GOSSIP, 4, HOME_BITS, part="changes", **change)
+
+
+def measure(case: Result) -> Result:
+    """Return the scores of a run."""
+    return {"scores": train(**{name: value for name, value in case.items() if name != "part"})}
+
+
+def main() -> None:
+    """Measure, and write the tables and the chart."""
+    parser = make_parser(__doc__, "quality")
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=[*TASKS])
+    parser.add_argument("--seeds", type=int, default=3)
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    torch.backends.mkldnn.enabled = False  # it slows down convolutions this small
+    runs = [case for seed in range(options.seeds) for task in options.tasks for case in cases(task, seed, STEPS)]
+    measure_all(runs, measure, options)
+
+
+if __name__ == "__main__":
+    main()
