@@ -252,8 +252,12 @@ class OwnPaceExchange(Exchange):
         own, theirs = link.sent, Head(*arrived.head)
         older, newer = sorted((own, theirs), key=lambda head: head.amount)
         usual_gap = max(own.tolerance, theirs.tolerance)
-        link.gap = 0.0 if older.is_stale else newer.amount - older.amount
-        if link.gap > usual_gap:
+        gap = 0.0 if older.is_stale else newer.amount - older.amount
+        # Only the older end can tell whether its weights were old, or just its snapshot. If it has missed this swap,
+        # the next one must be refused too.
+        if gap <= usual_gap or older is own:
+            link.gap = gap
+        if gap > usual_gap:
             self._least_fresh_amount = max(self._least_fresh_amount, theirs.amount - usual_gap)
             return
         if own.is_stale and theirs.is_stale:
