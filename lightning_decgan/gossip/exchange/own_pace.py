@@ -2,8 +2,8 @@
 
 After a batch a worker answers the swaps that neighbours have begun, and begins one itself. An answer may come many
 batches later; the swap stays open until then. The slower of two workers begins, so that the faster one's snapshot is
-fresh. Fast workers swap along the topology. A slow worker swaps with a fast one, and waits briefly for the answer,
-because otherwise its next gradient would be two of its long steps old.
+fresh. Fast workers swap along the topology. A slow worker swaps with a fast one, and waits for the answer if that is
+quick, because otherwise its next gradient would be two of its long steps old.
 
 On a thin line a message takes most of a step, so its answer often comes just too late for the next one. A worker that
 finds no free neighbour then posts the next fragment ahead, which keeps its uplink busy. A link has at most two open
@@ -296,7 +296,8 @@ class OwnPaceGossiper(Gossiper):
         # Steps may be skipped, so an exchange is due when a multiple of `every` has been passed.
         self._is_due |= self.totals.steps // self.every != self._started_step // self.every
         if self.exchange.plan(self._is_due):
-            are_answers_late = self.exchange.has_open_swaps
+            last_seconds = self.last_report.exchange_seconds if self.last_report else 0.0
+            are_answers_late = self.exchange.has_open_swaps or last_seconds > _SLOW_WAIT * step_seconds
             self._start(has_snapshot=True)
             if not self.overlap:
                 patience_seconds = _NO_OVERLAP_WAIT_SECONDS
