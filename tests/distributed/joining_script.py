@@ -115,7 +115,8 @@ def main(folder: str, steps: int, width: int, least: int) -> None:
         mock.patch("lightning_decgan.gossip.run.pace._LEAST_DIFFERENCE_SECONDS", 0.1).start()
     trainer = Trainer(
         strategy=strategy, accelerator="cpu", devices=4, max_steps=steps, default_root_dir=disk,
-        enable_progress_bar=False, enable_model_summary=False, callbacks=callbacks, log_every_n_steps=5,
+        enable_progress_bar=False, enable_model_summary=False, callbacks=callbacks,
+        log_every_n_steps=100_000 if seldom else 5,
         limit_val_batches=float(os.environ.get("PART", "1")), check_val_every_n_epoch=100_000 if seldom else 1,
     )  # fmt: skip
     module = Line(width, folder)

@@ -6,7 +6,7 @@ import os
 import pytest
 import torch
 
-from tests.simulation.climbers import Climber, together
+from tests.simulation.climbers import Climber, Slope, together
 from tests.simulation.runners import simulate, simulated
 
 
@@ -110,3 +110,26 @@ def test_messages_shrink_only_where_they_do_not_fit_and_one_line_says_so(lab, mb
         sent_bytes = climber.node.gossiper.last_report.bytes_sent
         assert sent_bytes < 300_000 if shrinks else sent_bytes == 1_000_000
         assert climber.height == pytest.approx(16), "the change has left the mean alone"
+
+
+@simulated
+def test_a_slow_worker_does_not_wait_for_answers_that_come_late_anyway(lab):
+    climbers = [Climber(lab, 100, seconds) for seconds in (0.25, 1.0)]
+    for climber in climbers:
+        climber.start(climbers[0], latency_seconds=0.2)
+    lab.finish()
+    first, *_, last = climbers[1].batches[-11:]
+    assert last.time - first.time < 10.5
+
+
+@pytest.mark.slow
+@simulated
+def test_a_slow_worker_that_may_skip_only_a_few_steps_at_a_time_does_not_fall_ever_further_behind(lab):
+    def note_phase(module, *_):
+        module.phase = module.global_step // 5
+
+    Slope.on_train_batch_end = note_phase
+    slow, fast = together(lab, 2.5, 0.25, steps=250, epoch_samples=10_000)
+    lab.until(lambda: fast.node.steps > 200)
+    assert fast.node.steps - slow.node.steps < 45, "the usual lag of 26 steps, and two steps of the slow worker"
+    assert fast.worker.said("they change phase")

@@ -31,6 +31,7 @@ class Pacing:
         self.has_skipped = False
         self._was_away = False  # this worker has missed much of the run, and skips steps until it has caught up
         self._is_held_up = False  # this worker has fallen behind at steps that it may not skip, so the others wait
+        self._last_lag = 0  # the steps by which it stayed behind when it last chose what to skip
         clock.on_record = lambda: self._slack.follow(clock.furthest.steps)  # also in the middle of this worker's step
 
     @property
@@ -70,12 +71,13 @@ class Pacing:
         else:
             records = self._clock.choose(position, may_skip, is_in_a_hurry)
         self.has_skipped |= bool(records)
-        if not records:
-            # Even a worker that may skip every step lags: by the steps that any two workers may differ, by up to
-            # `CHOICES` steps because it skips to a random recent batch, and by two of its own steps. If it lags by
-            # more, steps that it may not skip are holding it up, and the others must wait.
-            usual_lag = self._slack.steps + CHOICES + 2 / self._roster.weight.pace
-            self._is_held_up |= self._clock.furthest.steps - self._slack.done > usual_lag
+        # Even a worker that may skip every step lags: by the steps that any two workers may differ, by up to `CHOICES`
+        # steps because it skips to a random recent batch, and by two of its own steps. If it lags by more and does not
+        # gain, steps that it may not skip are holding it up, and the others must wait.
+        usual_lag = self._slack.steps + CHOICES + 2 / self._roster.weight.pace
+        lag = self._clock.furthest.steps - (records[-1].steps if records else self._slack.done)
+        self._is_held_up |= usual_lag < self._last_lag <= lag
+        self._last_lag = lag
         return records
 
     def stragglers(self) -> list[int]:
