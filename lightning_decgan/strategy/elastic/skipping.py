@@ -25,6 +25,7 @@ _DECLARE = (
     "If each worker may keep its own value, say --own-attribute NAME. If it is small and must be the same on all, say"
     " --shared-attribute NAME"
 )
+_MAKE_ATTRIBUTE = "To declare a global variable or one of a class, first make it an attribute of the module"
 _TEST_STEP_FIRST = "Test the step before the rank: `global_step % 100 == 0 and is_global_zero`"
 _CHECKPOINT = Reason("a checkpoint is due", "Save less often")
 _LOGGING = Reason("rank 0 logs them", "Raise log_every_n_steps, or begin the run on the fastest machine", True)
@@ -117,6 +118,7 @@ class Skipping:
         """Record the state before a batch that this worker is about to train."""
         if self._has_run_hooks:  # every worker has run those, so their changes do not count
             self._adapter.program.find_changes()
+            self._adapter.program.variables.find_changes()
         self._has_run_hooks = self._has_just_skipped = False
         self._run.questions.rank_read_at = self._run.questions.local_rank_read_at = ""
         self._node.optimizers.stepped.clear()
@@ -135,6 +137,7 @@ class Skipping:
         forbidding, values = self._adapter.changes.look(bool(self._node.roster.skipping), is_within_step)
         names = (program.public_path(program.whole_of(path)).removeprefix("self.") for path in forbidding)
         reasons = [*self._reasons_in_batch(), *(Reason(f"they change {name}", _DECLARE) for name in names)]
+        reasons += [Reason(f"they change {name}", _MAKE_ATTRIBUTE) for name in program.variables.find_changes()]
         self._reasons |= dict.fromkeys(reasons)
         if not is_within_step:
             of_epoch = [_EPOCH] if record.is_last and self._has_epoch_results() else []

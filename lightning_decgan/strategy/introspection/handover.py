@@ -39,6 +39,7 @@ class Handover:
         self._program = program
         self.copied: set[str] = set()
         self.missing: set[str] = set()
+        self._variables: list[str] = []
         self._unchecked_kinds: Mapping[str, str] = {}
 
     def describe(self, room_bytes: int) -> dict[str, Any]:
@@ -82,6 +83,7 @@ class Handover:
             "in_place": [path for path in values if path in program.changed_in_place],
             "deleted": deleted,
             "kinds": kinds,
+            "variables": program.changed_variables(),
             "missing": [[program.public_path(path), is_collection] for path, is_collection in missing.items()],
         }
 
@@ -107,6 +109,7 @@ class Handover:
         self.copied |= {*map(program.whole_of, undeclared - parts - counters)}
         self.missing = ({*map(program.whole_of, parts)} - self.copied) | (counters - parts)
         self._unchecked_kinds = description["kinds"]
+        self._variables = description["variables"]
 
     def report(self, say: Callable[[str, str], None]) -> None:
         """Tell the user what this worker has got and what it lacks. `say` takes the kind of an event and its text."""
@@ -119,6 +122,12 @@ class Handover:
                 f"this worker did not get {_names(self.missing)}, except as a checkpoint has them. They are too large,"
                 " stay at their site, hold objects, or may count something that is missing. Say --shared-attribute NAME"
                 " if it needs one, and --own-attribute NAME if not"
+            )
+            say("differs", detail)
+        if self._variables:
+            detail = (
+                f"the training has changed {', '.join(self._variables)}, but global variables and those of classes are"
+                " not copied. If this worker needs the run's value, make it an attribute of the module"
             )
             say("differs", detail)
         self.copied, self.missing = set(), set()

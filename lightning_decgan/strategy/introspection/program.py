@@ -23,6 +23,7 @@ from lightning_decgan.lightning_api import ProgressBar
 from lightning_decgan.strategy.introspection import snapshots
 from lightning_decgan.strategy.introspection.attributes import Attribute, Attributes, Version, has_state, some_items
 from lightning_decgan.strategy.introspection.questions import is_library
+from lightning_decgan.strategy.introspection.variables import Variables
 
 DATA_PATHS = ("trainer.datamodule", "trainer.train_dataloader.dataset")
 """The paths of the data, whose attributes are sent only if they are declared shared."""
@@ -67,6 +68,7 @@ class ProgramState:
         changed_in_place: those that have remained the same object in a change.
         weight_copies: the paths of copies of a network that are no part of the module, such as a moving average. Their
             updates cannot always be seen, so they count as changing in every step.
+        variables: the program's global variables and class attributes.
     """
 
     def __init__(self, trainer: Any, border: Border | None = None) -> None:
@@ -78,6 +80,7 @@ class ProgramState:
         self.changed: set[str] = set()
         self.changed_in_place: set[str] = set()
         self.weight_copies: set[str] = set()
+        self.variables = Variables([*module.modules(), *trainer.callbacks])
         trained = ([p for p in part.parameters() if p.requires_grad] for part in (module, *module.children()))
         self._shapes_of_networks = [*filter(None, map(_shapes, trained))]
         self._most_tensors = len([*module.named_parameters(remove_duplicate=False), *module.buffers()])
@@ -196,6 +199,11 @@ class ProgramState:
         """Name in the log those of these attributes that may not leave this site."""
         staying = (path for path in paths if not self.may_cross(path, self.value(path)))
         self._border.name_in_log(path.removeprefix("self.") for path in staying)
+
+    def changed_variables(self) -> list[str]:
+        """Return the `variables` that have changed, as other workers may be told them."""
+        names = sorted(self.variables.changed)
+        return ["a variable at another site"] if names and self._border.is_private() else names
 
     def public_path(self, path: str) -> str:
         """Return a path as other workers may be told it, with `*` in place of a part that may come from data."""
