@@ -6,13 +6,18 @@ one of these targets changes, so that somebody reads it again. This module impor
 
 from __future__ import annotations
 
+import signal
+from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
+from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 from lightning_decgan.temporary import changed
 
 _LOOPS, _CONNECTORS = "lightning.pytorch.loops", "lightning.pytorch.trainer.connectors"
 _ACCELERATOR = f"{_CONNECTORS}.accelerator_connector"
+_SIGNALS = f"{_CONNECTORS}.signal_connector:_SignalConnector"
 
 PATCHES = {
     # ---- on one Trainer, by strategy/rerouting.py ----
@@ -32,6 +37,13 @@ PATCHES = {
     f"{_ACCELERATOR}:_AcceleratorConnector._check_config_and_set_final_flags": "accepts the strategy on Apple's GPU",
     f"{_ACCELERATOR}:ParallelStrategy": "is hidden during that check",
     "torch.distributed:is_initialized": "keeps Lightning from making a gloo group around prepare_data",
+    # ---- by strategy/like_ddp.py, strategy/rerouting.py and strategy/launchers.py ----
+    "lightning.pytorch:Trainer.model": "is a proxy with DDP's attributes",
+    f"{_LOOPS}.fetchers:_PrefetchDataFetcher.__next__": "is behind a proxy that yields this worker's share",
+    f"{_SIGNALS}._sigterm_notifier_fn": "does not wait in a broadcast",
+    f"{_SIGNALS}._slurm_sigusr_handler_fn": "waits for the end of the batch",
+    "torch.multiprocessing.reductions:init_reductions": "sends parameters to a child by value",
+    "torch.nn.utils.parametrize:_inject_new_class": "lets a parametrized layer be sent to a child",
     # ---- on the user's objects, by strategy/data/ and strategy/loop/node_adapter.py ----
     "torch.utils.data:DataLoader.__iter__": "resumes within an epoch",
     "torch.utils.data:DataLoader.__len__": "notices that the program reads the length of an epoch",
@@ -77,6 +89,35 @@ def patch_class(instance: Any, subclass: type) -> None:
     methods = {name: member for name, member in vars(subclass).items() if hasattr(member, "__get__")}
     _listed({name: method for name, method in methods.items() if name != "__reduce_ex__"})
     instance.__class__ = subclass
+
+
+def patch_signal(number: int, wrapper: Callable[..., None]) -> None:
+    """Wrap a signal's handler, if it has one. `wrapper` gets the handler, followed by its arguments."""
+    if callable(handler := signal.getsignal(number)):
+        signal.signal(number, partial(wrapper, handler))
+
+
+def patch_pickling(cls: type, reducer: Callable[[Any], Any]) -> Any:
+    """Set how multiprocessing sends instances of a class to a child; returns the reducer that it had, or None."""
+    before = ForkingPickler._extra_reducers.get(cls)  # type: ignore[attr-defined]
+    ForkingPickler.register(cls, reducer)
+    return before
+
+
+class Proxy:
+    """Stands in for an object, also before `isinstance`. A subclass adds or replaces attributes."""
+
+    _original: Any
+
+    def __init__(self, original: Any) -> None:
+        vars(self)["_original"] = original
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._original)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._original, name)
 
 
 def _listed(replacements: dict[str, Any]) -> dict[str, Any]:

@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing import connection
-from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 import torch
@@ -43,6 +42,7 @@ from lightning_decgan.lightning_api import (
     _TunerExitException,
     move_data_to_device,
 )
+from lightning_decgan.patches import patch_pickling
 from lightning_decgan.peers import GivenUp, PeerError
 from lightning_decgan.peers.rendezvous.meeting import is_connected
 from lightning_decgan.peers.rendezvous.open_run import end_after
@@ -175,8 +175,7 @@ class SpawnLauncher(_MultiProcessingLauncher):
         global_states = _GlobalStateSnapshot.capture() if self._start_method == "spawn" else None
         self._strategy.run_name = secrets.token_hex(16)
         # Send parameters by value: torch would put them into /dev/shm, which has only 64 MB in a container.
-        torch_reducer = ForkingPickler._extra_reducers[Parameter]  # type: ignore[attr-defined]
-        ForkingPickler.register(Parameter, _by_value)
+        torch_reducer = patch_pickling(Parameter, _by_value)
         try:
             started = mp.start_processes(
                 self._work,
@@ -186,7 +185,7 @@ class SpawnLauncher(_MultiProcessingLauncher):
                 join=False,
             )
         finally:
-            ForkingPickler.register(Parameter, torch_reducer)
+            patch_pickling(Parameter, torch_reducer)
         self.procs = started.processes
         results_writer.close()
         try:
@@ -334,12 +333,13 @@ def let_parametrized_layers_travel(module: Module) -> None:
         >>> import torch
         >>> layer = torch.nn.utils.parametrizations.spectral_norm(torch.nn.Linear(3, 2))
         >>> let_parametrized_layers_travel(layer)
+        >>> from multiprocessing.reduction import ForkingPickler
         >>> ForkingPickler.dumps(layer).nbytes > 0
         True
     """
     for layer in module.modules():
         if parametrize.is_parametrized(layer):
-            ForkingPickler.register(type(layer), _take_apart)
+            patch_pickling(type(layer), _take_apart)
 
 
 def _take_apart(layer: Module) -> tuple[Callable, tuple[type[Module], dict[str, Any]]]:

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.lightning_api import SLURMEnvironment
+from lightning_decgan.patches import Proxy, patch_signal
 from lightning_decgan.peers.backend import reduction
 from lightning_decgan.peers.protocols.collectives import Share
 from lightning_decgan.peers.protocols.objects import Objects
@@ -25,12 +26,13 @@ from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.leaving import Leaving
 
 
-class Unwrapped:
+class Unwrapped(Proxy):
     """What `trainer.model` returns during `fit`: a proxy for the LightningModule with DDP's extra attributes."""
 
     module: Any
 
     def __init__(self, module: Any, device_ids: list[int] | None) -> None:
+        super().__init__(module)
         vars(self).update(module=module, device_ids=device_ids, require_backward_grad_sync=True, no_sync=nullcontext)
 
     @property
@@ -41,13 +43,6 @@ class Unwrapped:
     def join(self, *_: Any, **__: Any) -> Any:
         """Return a context that does nothing: unequal numbers of batches need no special handling here."""
         return nullcontext()
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        return type(self.module)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.module, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name in vars(self):
@@ -141,5 +136,4 @@ def wrap_signal_handlers(run: Run, environment: Any) -> None:
     if threading.current_thread() is not threading.main_thread():  # no other thread may set signal handlers
         return
     for number, wrapper in wrappers.items():
-        if callable(handler := signal.getsignal(number)):
-            signal.signal(number, partial(wrapper, handler))
+        patch_signal(number, wrapper)

@@ -22,7 +22,7 @@ from lightning_decgan.lightning_api import (
     MPSAccelerator,
     _FitLoop,
 )
-from lightning_decgan.patches import patch, patch_class, patched
+from lightning_decgan.patches import Proxy, patch, patch_class, patched
 from lightning_decgan.strategy.internals import REST_KEY, stop_and_save_callbacks, validation_loop
 
 
@@ -155,11 +155,12 @@ def allow_apples_gpu() -> None:
     patch(module._AcceleratorConnector, _check_config_and_set_final_flags=check)
 
 
-class Batches:
+class Batches(Proxy):
     """A proxy for Lightning's data fetcher during one batch, which gets the batch from `fetch`."""
 
     def __init__(self, fetcher: Any, fetch: Callable[[], tuple[Any, bool]]) -> None:
-        self._fetcher, self._fetch = fetcher, fetch
+        super().__init__(fetcher)
+        self._fetch = fetch
         self._is_last = False
 
     def __next__(self) -> Any:
@@ -170,14 +171,7 @@ class Batches:
     def done(self) -> bool:
         """Whether this was the epoch's last batch."""
         # With `training_step(dataloader_iter)` the user's code takes the batches, as many as it likes.
-        return self._fetcher.done if hasattr(self._fetcher, "iterator_wrapper") else self._is_last
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        return type(self._fetcher)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._fetcher, name)
+        return self._original.done if hasattr(self._original, "iterator_wrapper") else self._is_last
 
 
 class FirstHooks(Callback):
