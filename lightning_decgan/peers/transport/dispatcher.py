@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Unpack
 
 import numpy as np
 
-from lightning_decgan.peers.membership.members import Members, Messages, Row, Table, View
+from lightning_decgan.peers.membership.members import Members, Messages, Row, State, Table, View
 from lightning_decgan.peers.membership.status import Status
 from lightning_decgan.peers.membership.tables import decode, encode
 from lightning_decgan.peers.transport.limits import Limits, TooLarge, has_body
@@ -69,6 +69,7 @@ class Dispatcher(ABC):
             "break": lambda message: self._breaks.update([message.envelope["from"]])
         }
         self._breaks = Counter[int]()  # how often either end has seen the link to a worker end, by worker name
+        self._ignored: set[int] = set()  # the lost workers from which a message has arrived, by name
         self._error: Exception | None = None  # the first error that was raised on the mesh's thread
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -166,10 +167,15 @@ class Dispatcher(ABC):
                 # Only the other end of a link can decode the changes, so a relayed table is sent whole.
                 envelope = {"table": link.tables.encode(table) if link.name == name else encode(table)}
                 self._soon(link.post, self.router.address(name, envelope, Lane.CONTROL))
+        # When two parts of a run meet, one may count the other in a moment earlier, and then waits for answers.
+        for name in self._ignored - self.members.lost.keys():
+            self._ignored.remove(name)
+            if name in self.members.rows and self.members.rows[name].state is State.ACTIVE:
+                self.note_break(name)
         self.changed.notify_all()
 
     def note_break(self, name: int) -> None:
-        """Record that the link to a worker has ended, and tell that worker.
+        """Record that messages to or from a worker may be lost, as when its link has ended, and tell that worker.
 
         That worker may have noticed the break already, but this worker may have lost more messages to it since then.
         """
@@ -249,6 +255,8 @@ class Dispatcher(ABC):
                 envelope, body = message
                 if envelope["topic"] == "failed" or envelope["from"] not in self.members.lost:
                     self._handle(Message(envelope["worker"], envelope["head"], body, envelope))
+                else:
+                    self._ignored.add(envelope["from"])
             self.changed.notify_all()
 
     def _handle(self, message: Message) -> None:
