@@ -1,14 +1,19 @@
 """A checkpoint of an earlier release resumes as that release's own run went on, each worker with its own state."""
 
 import shutil
+import time
 
 import pytest
 import torch
+from lightning.pytorch.callbacks import LambdaCallback
+from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, CheckpointError, lacks_shards, open_shard, verify
+from tests.distributed.models import make_trainer
 from tests.distributed.workers import run_cases
 from tests.promises.write_files import CHECKPOINTS, LAST_STEP, Regression, fit
+from tests.simulation.runners import simulated
 
 CASES = [
     ("830b7e6", "epoch_end"), ("830b7e6", "int8"), ("830b7e6", "power_gossip"),
@@ -62,6 +67,25 @@ def test_the_resumed_run_ends_as_the_uninterrupted_one_did(resumed, stored, rele
         torch.testing.assert_close(found["last"], its["last"], rtol=0, atol=1e-6)
         if (release, name) != ("830b7e6", "epoch_end"):  # it left its last outer step out of the final average
             torch.testing.assert_close(found["final"], its["final"], rtol=0, atol=1e-6)
+
+
+@pytest.mark.slow
+@simulated
+def test_sites_resume_with_a_correction_of_zero_and_then_learn_it(lab, stored):
+    def site():
+        module, strategy, is_zero = Regression(), DecentralizedGossipStrategy(data="own"), []
+        watch = LambdaCallback(
+            on_train_batch_start=lambda *_: is_zero.append(strategy.node.correction.values is None),
+            on_train_batch_end=lambda *_: time.sleep(0.05),
+        )
+        trainer = make_trainer(strategy, 1, num_nodes=2, max_steps=40, limit_val_batches=0, callbacks=[watch])
+        data = DataLoader(TensorDataset(torch.rand(200, 6).double()), 4)
+        trainer.fit(module, data, ckpt_path=file_of(stored, "01ea6f9", "sparse"))
+        return min(module.seen), is_zero[0], is_zero[-1]
+
+    workers = lab.torchrun(site, [lab.network.add(), lab.network.add()])
+    lab.finish()
+    assert [worker.result for worker in workers] == [(CHECKPOINTS["sparse"][0], True, False)] * 2
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 import torch
 from lightning.fabric import Fabric
 from lightning.fabric.plugins import MixedPrecision
-from lightning.pytorch import LightningModule
+from lightning.pytorch import LightningModule, plugins
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
@@ -81,10 +81,13 @@ class Site:
             self.node.average()  # ends the open swaps
             self.correction = self.node.correction.values
 
-    def trainer(self):
-        options = {"max_steps": self.steps, "accumulate_grad_batches": 2, "gradient_clip_val": 6.0}
+    def trainer(self, **options):
+        options |= {"max_steps": self.steps, "accumulate_grad_batches": 2, "gradient_clip_val": 6.0}
         trainer = make_trainer(DecentralizedGossipStrategy(**self.settings), 1, **options)
         trainer.fit(self.module, DataLoader(torch.zeros(1000)))
+
+    def scaled_trainer(self):
+        self.trainer(plugins=plugins.MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", growth_interval=20)))
 
     def fabric(self):
         precision = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", growth_interval=20))
@@ -126,6 +129,7 @@ def assert_sum_is_zero(sites):
 def test_sites_of_unequal_weight_and_pace_reach_the_pooled_optimum(lab):
     sites = start(lab, Site(lab, 400), Site(lab, 400, weight=3), Site(lab, 400, weight=2, seconds=0.05))
     assert error(sites) < 1e-10
+    assert [site.correction.numel() for site in sites] == [512] * 3, "one model in whole blocks, for all neighbours"
     assert_sum_is_zero(sites)
 
 
@@ -163,7 +167,9 @@ def test_optimizers_reach_the_pooled_optimum_with_a_rate_that_falls_to_zero(lab,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("program", "is_fused"), [("trainer", False), ("fabric", False), ("fabric", True)])
+@pytest.mark.parametrize(
+    ("program", "is_fused"), [("trainer", False), ("scaled_trainer", False), ("fabric", False), ("fabric", True)]
+)
 @simulated
 def test_accumulation_clipping_and_loss_scaling_keep_the_pooled_optimum(lab, program, is_fused):
     """At the optimum each site's own gradient is longer than the limit, so it must be corrected before it is cut."""

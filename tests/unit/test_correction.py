@@ -11,11 +11,11 @@ from benchmarks.simulated_sites import gossiping
 from lightning_decgan.gossip.exchange.ledger import Ledger
 
 
-def train(initial, loss, steps=150):
+def train(initial, loss, steps=150, lr_scale=1):
     """Return the mean of two sites' parameters after they have minimized `loss(site, step, parameters)`."""
     modules = [torch.nn.ParameterList(tensor.clone() for tensor in initial) for _ in range(2)]
-    optimizers = [[torch.optim.SGD(module.parameters(), lr=0.05)] for module in modules]
-    with gossiping(modules, optimizers, bits=1000, is_corrected=True) as gossip:
+    optimizers = [[torch.optim.SGD(module.parameters(), lr=0.05 / lr_scale)] for module in modules]
+    with gossiping(modules, optimizers, bits=1000, is_corrected=True, lr_scale=lr_scale) as gossip:
         for step in range(steps):
             for site, (optimizer,) in enumerate(optimizers):
                 optimizer.zero_grad()
@@ -34,6 +34,13 @@ def test_parameters_of_any_dtype_and_memory_format_reach_the_pooled_optimum():
         return (1, 3)[site] * sum((each - (4, 0)[site] * optimum).abs().square().sum() for each, optimum in pairs)
 
     torch.testing.assert_close(train([*map(torch.zeros_like, optima)], loss), optima, rtol=0, atol=0.03)
+
+
+def test_the_correction_follows_the_factor_on_the_learning_rate():
+    def loss(site, step, parameters):
+        return (1, 3)[site] * (parameters[0] - site).square().sum()
+
+    torch.testing.assert_close(*(train([torch.zeros(1)], loss, 15, lr_scale) for lr_scale in (1, 8)))
 
 
 @pytest.mark.parametrize("steps_in_use", [0, 10])
