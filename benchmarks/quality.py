@@ -19,6 +19,8 @@ from quality_simulation import ALONE, DDP, GOSSIP, TASKS, train
 from quality_tasks import STEPS
 
 HOME_BITS = 0.15
+NOT_FITTED = [("transformer", 4, 0.075), ("transformer", 8, 0.3), ("optimistic GAN", 2, 0.1)]
+"""The task, workers and bits of the runs that check `decgan plan`."""
 
 
 def cases(task: str, seed: int, steps: int) -> Iterator[Result]:
@@ -39,7 +41,9 @@ def cases(task: str, seed: int, steps: int) -> Iterator[Result]:
             yield from (run(DDP, workers), run(GOSSIP, workers, HOME_BITS))
     if seed:
         return
-    yield from (run(ALONE, part="rates", rate=round(best * factor, 4)) for factor in (1 / 3, 3))
+    yield from (run(GOSSIP, *setup, part="plan", seed=100) for name, *setup in NOT_FITTED if name == task)
+    for rate in sorted({round(best / 3, 4), round(best * 3, 4)} - {usual}):
+        yield run(ALONE, part="rates", rate=rate)
     if not is_gan:
         yield run(ALONE, steps=10 * steps)
         for change in ({"lr_scale": 1}, {"lr_scale": 1.4}, {"precision": 2}, {"is_bundled": False}):
@@ -59,7 +63,6 @@ def main() -> None:
     options = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    torch.backends.mkldnn.enabled = False  # it slows down convolutions this small
     runs = [case for seed in range(options.seeds) for task in options.tasks for case in cases(task, seed, STEPS)]
     measure_all(runs, measure, options)
 
