@@ -4,7 +4,8 @@
     python benchmarks/optimizer_behaviour.py
 
 The package judges an optimizer on a stand-in. This checks the result on the optimizer itself, with a 64 x 64 matrix and
-gradients that are mostly noise. Four workers in one process average exactly after each step. The columns are:
+gradients that are mostly noise. Four workers in one process average exactly after each step. The factor has its
+full size from the first of the 60 steps, whereas in a run it rises from 1. The columns are:
 
 - factor, decay: what the package has decided.
 - progress: how far the workers' mean moves along the true gradient, as a multiple of DDP's distance. It should be 1.
@@ -102,7 +103,7 @@ def measure(make: Make) -> list[str]:
         "{:.2f} ({:.2f})".format(*progress),
         f"{shrinking:.2f}",
         "{:z.0%} ({:z.0%})".format(*kept),
-        "; ".join(line.split(", as ")[-1] for line in lines if "are scaled by" not in line),
+        "; ".join(line.split(", as ")[-1].split(", so ")[0] for line in lines if "are scaled by" not in line),
     ]
 
 
