@@ -90,7 +90,9 @@ def measure(make: Make) -> list[str]:
     def ratio(found: Tensor, wanted: Tensor, direction: Tensor) -> float:
         return float((found * direction).sum() / (wanted * direction).sum())
 
-    logging.getLogger("lightning_decgan").handlers = [log := BufferingHandler(1000)]
+    logger = logging.getLogger("lightning_decgan")
+    logger.setLevel(logging.INFO)  # the level at which the factor is logged
+    logger.handlers = [log := BufferingHandler(1000)]
     ddp, gossip = train(make, 1), train(make, WORKERS)
     lines = [record.getMessage() for record in log.buffer]
     progress = [ratio(each - START, ddp - START, SIGNAL) for each in (gossip, train(make, WORKERS, 1.0))]
