@@ -1,4 +1,4 @@
-"""Memory that a training step has freed stays with the process, for the next step."""
+"""Decides whether freed memory stays with the process, for the next step, or goes back to the system."""
 
 from __future__ import annotations
 
@@ -33,3 +33,15 @@ def keep_freed_memory() -> bool:
         return False
     kept = any(mallopt(_M_MMAP_THRESHOLD, size) == 1 for size in _THRESHOLDS_BYTES)
     return mallopt(_M_TRIM_THRESHOLD, max(_THRESHOLDS_BYTES)) == 1 and kept
+
+
+def release_freed_memory() -> None:
+    """Give the memory that is free now back to the kernel; with glibc on Linux, and elsewhere do nothing.
+
+    glibc often cannot reuse the gaps between tensors, nor what another thread has freed. After work that needed a
+    model's worth of memory only once, the process would hold that much more for good.
+
+    Source: malloc_trim(3).
+    """
+    if sys.platform.startswith("linux") and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(ctypes.c_size_t(0))

@@ -14,6 +14,7 @@ from lightning.pytorch import LightningModule
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
+from lightning_decgan.gossip.model import consensus
 from lightning_decgan.optim import OptimisticAdam
 from lightning_decgan.peers.transport.link import Link
 from lightning_decgan.strategy.checkpoints.sending import at_hand
@@ -113,12 +114,36 @@ def test_a_slow_line_carries_one_byte_for_each_number_that_training_changes(lab,
     first, copied, sent = begin(lab, **program)
     friend = Tuner(lab, first, **program)
     got, (state,) = first_state(lab, friend), copied
-    assert 2 + 1 / 8 < sent[first.machine] / NUMBERS < 2.2 + 1 / 8
+    assert 2 < sent[first.machine] / NUMBERS < 2.2
     assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table", "step"))
     assert all((got[name] - state[name]).abs().max() < RATE / 10 for name in ("weight", "average"))
     assert torch.allclose(got["exp_avg_sq"], state["exp_avg_sq"], rtol=1e-3, atol=0)
     assert friend.node.freshness.is_stale
     assert friend.node.clock.furthest.steps >= first.node.steps - 1
+
+
+@simulated
+def test_a_copy_is_small_right_after_a_mean_too(lab):
+    consensus.WORTH_ASKING_BYTES = 100 * NUMBERS  # so that one worker takes a mean as several would
+    Tuner.on_train_batch_end = lambda self, *_: self.trainer.world_size == 1 and self.node.take_average()
+    first, _, sent = begin(lab, has_trainer=True)
+    first_state(lab, Tuner(lab, first, has_trainer=True))
+    assert sent[first.machine] < 2.2 * NUMBERS
+
+
+@simulated
+def test_a_single_worker_saves_a_large_model_without_copying_it(lab):
+    found = []
+
+    def save(self, *_):
+        self.trainer.save_checkpoint("own.ckpt")
+        saved = torch.load("own.ckpt", weights_only=True)["state_dict"]
+        found.append((len(self.node.consensus.means), torch.equal(saved["weight"], self.weight)))
+
+    Tuner.on_train_batch_end = save
+    Tuner(lab, has_trainer=True)
+    lab.until(lambda: len(found) > 1)
+    assert found[:2] == [(0, True)] * 2
 
 
 @pytest.mark.parametrize("program", [{"mbit": 100}, {"compression": "int8"}, {"optimizer": UnknownAdam}], ids=str)

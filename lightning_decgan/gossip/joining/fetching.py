@@ -66,6 +66,8 @@ class Fetcher:
         self._own: dict[str, Tensor] = parameters_of(training) | buffers | initial
         self._fingerprints = {}
         for name, tensor in self._own.items():
+            for worker in sources(mesh)[:1] if origin.tensors else ():
+                mesh.measure(worker)  # the probes travel meanwhile
             self._fingerprints[name] = packing.fingerprint(tensor)
             self._meter.show(0)
 

@@ -21,11 +21,13 @@ from lightning_decgan.gossip.joining.fetching import Fetcher
 from lightning_decgan.gossip.joining.server import Age, CopyServer
 from lightning_decgan.gossip.joining.training import Training
 from lightning_decgan.gossip.model.border import Border
+from lightning_decgan.gossip.model.consensus import Consensus
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import Participants
@@ -45,6 +47,7 @@ class Worker(Protocol):
     peers: Peers
     border: Border
     clock: Clock
+    consensus: Consensus
     events: EventLog
     freshness: Freshness
     gossiper: Gossiper
@@ -74,7 +77,9 @@ class Joiner:
     def serve(self) -> None:
         """Send the training state to the workers that have asked for it. Call this between two batches."""
         freshness = self._worker.freshness
-        with self._worker.peers.world.among(Participants.SOLO):  # hooks that save a checkpoint may have collectives
+        # Hooks that save a checkpoint may have collectives. Right after a validation a checkpoint would hold the mean,
+        # but only the model's own tensors can be rounded or left out.
+        with self._worker.peers.world.among(Participants.SOLO), self._worker.consensus.set_aside():
             self._server.serve(Age(self._steps, freshness.amount, freshness.is_stale))
 
     @waiting(Wait.JOINING)
@@ -152,5 +157,6 @@ class Joiner:
         age, form = taken
         if form == "exact":
             return age
+        release_freed_memory()
         worker.pacing.has_skipped = True  # so its moving averages do not count in the next mean, which replaces them
         return age._replace(is_stale=True) if form == "small" else None

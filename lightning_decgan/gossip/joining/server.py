@@ -23,6 +23,7 @@ from lightning_decgan.gossip.model.device import needs_training_thread
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.model.sameness import digest_lines
 from lightning_decgan.gossip.model.vector import describe_tensors
+from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers.protocols.transfer import Content, Offer
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.mesh import Mesh
@@ -141,6 +142,8 @@ class CopyServer:
             chain.is_packing = False
             mesh.notify()
         mesh.send(message, "ticket", answer | {"number": message.head[0]})
+        if answer.get("form") == "small":
+            release_freed_memory()
 
     def _join_chain(self, key: Hashable, new: _Chain) -> dict[str, Any]:
         """Return the answer for a newcomer that can follow another. If it cannot, its `new` chain begins."""

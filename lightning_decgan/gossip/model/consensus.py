@@ -18,6 +18,7 @@ from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from lightning_decgan.gossip.model.short_mean import References, ShortMean, Weights
+from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers.protocols.averages import (
     MOST_PIECE_BYTES,
     WORTH_ASKING_BYTES,
@@ -200,6 +201,7 @@ class Consensus:
         is_slow = exact_bytes > _LONG_SECONDS * bytes_a_second and not collectives.is_alone
         piece_bytes = MOST_PIECE_BYTES
         if is_slow:
+            release_freed_memory()  # a worker's memory is at its peak during a mean
             piece_bytes = int(min(max(_PIECE_SECONDS * bytes_a_second, _LEAST_PIECE_BYTES), MOST_PIECE_BYTES))
         short = ShortMean(collectives, live, weights, gossiped)
         own, means = dict[str, Tensor](), short.means
@@ -243,8 +245,9 @@ class Consensus:
     ) -> tuple[dict[str, int], dict[int, _Report]]:
         """Return the checksums of the tensors to leave out of the average, and all workers' reports.
 
-        A large frozen network that is the same on all workers need not be sent. A buffer whose shape differs between
-        workers cannot be averaged. This worker's `report` is completed here.
+        A large frozen network that is the same on all workers need not be sent, and a single worker's large model need
+        not be copied. A buffer whose shape differs between workers cannot be averaged. This worker's `report` is
+        completed here.
         """
         kept = self._kept_buffers(*self._modules())
         untrained = {name: each for name, each in tensors.items() if id(each) in kept or not self._is_trained(each)}
@@ -255,11 +258,14 @@ class Consensus:
         listed = {name: summary for name, summary in own_summaries.items() if id(tensors[name]) not in kept}
         local = [name for name, tensor in self._not_gossiped().items() if id(tensor) not in kept]
         updated = [name for name, tensor in self.updated().items() if id(tensor) not in kept]
-        last_mean = sum(map(sum_of_bits, self._means)) if not self.is_applied and self.is_recent() else None
+        has_last_mean = self._means and not self.is_applied and self.is_recent()
+        last_mean = sum(map(sum_of_bits, self._means)) if has_last_mean else None
         report = report._replace(summaries=listed, local=local, updated=updated, last_mean=last_mean)
         gathered = collectives.gather_values("a comparison of buffers", report)
         listings = zip(gathered, map(_Report._make, gathered.values()), strict=True)
         reports = {worker: each._replace(local={*each.local}, updated={*each.updated}) for worker, each in listings}
+        if len(reports) == 1 and sum(tensor.nbytes for tensor in tensors.values()) > WORTH_ASKING_BYTES:
+            return {name: sum_of_bits(tensor) for name, tensor in tensors.items()}, reports
         summaries_by_worker = [each.summaries for each in reports.values()]
         common = (tensor for name, tensor in untrained.items() if all(name in each for each in summaries_by_worker))
         is_large = sum(tensor.nbytes for tensor in common) > WORTH_ASKING_BYTES
@@ -321,6 +327,10 @@ class Consensus:
             self._live = {name: tensors[name] for name in self._live}
         else:
             self.forget()
+
+    def set_aside(self) -> AbstractContextManager[object]:
+        """Return a context manager within which an average that the model does not hold is not `is_recent`."""
+        return changed(self, _left_out=None)
 
     def own_values(self) -> AbstractContextManager[None]:
         """Return a context manager within which the model holds this worker's own values."""

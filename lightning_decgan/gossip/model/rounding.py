@@ -42,7 +42,8 @@ def round_blocks(values: Tensor, bits: int = 8) -> Tensor:
     """
     blocks, top = in_blocks(values), 2 ** (bits - 1) - 1
     steps = blocks.abs().amax(1, keepdim=True).div_(top)
-    levels = blocks.div_(steps).nan_to_num_(0.0).round_().clamp_(-top, top).add_(top).to(torch.uint8).view(-1).numpy()
+    blocks.div_(steps).nan_to_num_(0.0).round_().clamp_(-top, top).add_(top)
+    levels = blocks.view(-1).numpy().astype(np.uint8)  # torch takes several times as long
     planes = [levels] if bits == 8 else [np.packbits(levels & (1 << bit)) for bit in range(bits)]
     return torch.from_numpy(np.concatenate([steps.view(-1).numpy().view(np.uint8), *planes]))
 

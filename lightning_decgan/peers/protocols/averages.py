@@ -176,7 +176,7 @@ def squared_norm(flat: Tensor) -> float:
 
 def digest(tensor: Tensor) -> str:
     """Return a hash of the tensor's bytes."""
-    return hashlib.blake2b(_bytes(tensor.cpu()).numpy().data, digest_size=8).hexdigest()
+    return hashlib.sha256(_bytes(tensor.cpu()).numpy().data).hexdigest()[:16]  # most processors do it in hardware
 
 
 def _join(tensors: Sequence[Tensor]) -> Tensor:
