@@ -7,6 +7,7 @@ import torch
 
 from lightning_decgan import Node
 from lightning_decgan.gossip.exchange.link import Link
+from lightning_decgan.gossip.model.fragments import Fragments
 from tests.simulation import kernel
 from tests.simulation.climbers import Climber
 from tests.simulation.runners import simulated
@@ -58,6 +59,13 @@ class Idlers:
 @simulated
 def test_gossip_fills_the_uplink_wherever_the_steps_of_two_workers_end(lab, offset):
     assert min(Idlers(lab, offset=offset).mbits(12)) > 0.85 * MBIT
+
+
+@simulated
+def test_the_uplink_stays_full_while_training_pauses_for_a_snapshot(lab):
+    take = Fragments.take
+    Fragments.take = lambda *arguments: (kernel.sleep(STEP_SECONDS / 5), take(*arguments))
+    assert min(Idlers(lab).mbits(12)) > 0.85 * MBIT
 
 
 @simulated

@@ -66,6 +66,7 @@ class Budget:
         self._costs = deque[_Cost](maxlen=_EXCHANGES)
         self._spent_seconds, self._blocks, self._links = 0.0, 0, 0  # summed since the last entry in `_costs`
         self._clocks = deque[tuple[float, float]](maxlen=2 * _EXCHANGES)  # wall time and the training thread's CPU time
+        self._pauses = deque[float](maxlen=_EXCHANGES)
         self._is_core_idle = False  # whether the training thread mostly waits, as it does for Apple's GPU
         self._logged_sizes: list[int] = []  # the last two message sizes that were logged, in bytes
         # Per neighbour, the exchanges since the bandwidth was measured; message sizes adapt with a delay.
@@ -77,6 +78,11 @@ class Budget:
         (began, core_began), (now, core_now) = self._clocks[0], self._clocks[-1]
         self._is_core_idle = core_now - core_began < (now - began) / 2
         self._spent_seconds += core_seconds
+
+    def count_pause(self, seconds: float) -> None:
+        """Record how long training has paused for increments and a snapshot. Open swaps use the line meanwhile."""
+        if self._device_bytes is None:  # a device would have gone on with its batch
+            self._pauses.append(seconds)
 
     def count_post(self, codec: AutoCodec | None, is_ahead: bool = False) -> None:
         """Count a message that is about to be encoded, and its blocks."""
@@ -120,8 +126,9 @@ class Budget:
                 blocks_in_memory /= 2
             most_blocks = min(blocks_in_time, blocks_in_memory)
         line = Line(speed.bytes_a_second, speed.latency_seconds, self.step_seconds, busy_seconds, self.every)
+        paused_part = min(statistics.median_low([*self._pauses] or [0.0]) / period_seconds, _MOST_PART)
         usable_line = line._replace(
-            bytes_a_second=self.codec_part * speed.bytes_a_second / self._rounds,
+            bytes_a_second=(1 + paused_part) * self.codec_part * speed.bytes_a_second / self._rounds,
             latency_seconds=self._rounds * speed.latency_seconds if self.has_rounds else 0.0,
             busy_seconds=busy_seconds if self.has_rounds else 0.0,
         )

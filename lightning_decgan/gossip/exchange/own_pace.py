@@ -48,6 +48,7 @@ _UNTIMED_MASS = 1e-3  # scales the mass of a worker until its pace is known
 _LOOK_AHEAD = 8  # a worker looks for a free neighbour in this many rounds of the topology
 _HURRY = 0.05  # the fraction of a step for which a worker waits for the arithmetic of a hurried exchange,
 _HURRY_EXTRA_SECONDS = 0.001  # plus this time
+_STREAM_HURRY = 0.15  # that fraction on a thin line, which is idle for a whole step if the worker stops waiting
 _SLOW_WAIT = 0.3  # the fraction of its step for which a slow worker waits for its fast partner's answer
 _NO_OVERLAP_WAIT_SECONDS = 1.0  # how long a worker waits for the answers with `overlap=False`
 
@@ -88,6 +89,11 @@ class OwnPaceExchange(Exchange):
     def has_open_swaps(self) -> bool:
         """Whether a swap waits for its answer."""
         return bool(self._open)
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether a link sends its next fragment ahead."""
+        return any((codec := link.auto) and codec.ahead for link in [*self._links.values()])
 
     @property
     def is_slow(self) -> bool:
@@ -287,10 +293,11 @@ class OwnPaceGossiper(Gossiper):
 
     @override
     def _step(self) -> None:
-        step_seconds = self._timer.seconds
+        step_seconds, began = self._timer.seconds, time.perf_counter()
         if self._in_flight is not None and not self._wait_while_free(self._in_flight):
             self.exchange.hurry()
-            if not wait([self._in_flight], _HURRY * step_seconds + _HURRY_EXTRA_SECONDS).done:
+            part = _STREAM_HURRY if self.exchange.is_streaming else _HURRY
+            if not wait([self._in_flight], part * step_seconds + _HURRY_EXTRA_SECONDS).done:
                 return
         self.finish()
         # Steps may be skipped, so an exchange is due when a multiple of `every` has been passed.
@@ -299,6 +306,7 @@ class OwnPaceGossiper(Gossiper):
             last_seconds = self.last_report.exchange_seconds if self.last_report else 0.0
             are_answers_late = self.exchange.has_open_swaps or last_seconds > _SLOW_WAIT * step_seconds
             self._start(has_snapshot=True)
+            self.exchange.budget.count_pause(time.perf_counter() - began)
             if not self.overlap:
                 patience_seconds = _NO_OVERLAP_WAIT_SECONDS
             elif self.exchange.is_slow and not are_answers_late:

@@ -145,8 +145,10 @@ def _two_levels(rows: Tensor) -> list[Tensor]:
     """Return the means of the low and of the high numbers of each row, and packed bits that mark the high ones."""
     is_high = rows.numpy() > rows.sqrt().mean(1, keepdim=True).square_().numpy()
     high = torch.from_numpy(is_high.astype(np.float32))
-    means = [(rows * mask).sum(1, keepdim=True) / mask.sum(1, keepdim=True).clamp_(min=1) for mask in (1 - high, high)]
-    return [*means, torch.from_numpy(np.packbits(is_high))]
+    count, above = high.sum(1, keepdim=True), high.mul_(rows)
+    high_mean = above.sum(1, keepdim=True) / count.clamp(min=1)
+    low_mean = torch.sub(rows, above, out=above).sum(1, keepdim=True) / (rows.shape[1] - count).clamp_(min=1)
+    return [low_mean, high_mean, torch.from_numpy(np.packbits(is_high))]
 
 
 def _as_matrix(tensor: Tensor) -> Tensor:
