@@ -2,9 +2,13 @@
 
     sudo .venv/bin/python benchmarks/line_use.py
 
-Two workers with the same initial weights gossip at their own pace. Their steps sleep, as a host does while its GPU
-computes, and their messages are made on the CPU. Only the bodies of finished swaps count as gossip. With the headers
-and acknowledgements of TCP, 0.91 of the line is the most that they can reach. The first worker also pings a third node.
+Workers with the same initial weights gossip at their own pace: two on equal lines, or three with unequal uplinks. Their
+steps sleep, as a host does while its GPU computes, and their messages are made on the CPU. Only the bodies of finished
+swaps count as gossip. With the headers and acknowledgements of TCP, 0.91 of the line is the most that they can reach.
+A swap has the same size in both directions, so no worker can send more than the others together. Each worker also pings
+a further node.
+
+Messages shrink if their arithmetic has to wait for a core. The last column shows whether other programs were running.
 
 Short steps on a GPU are modelled. The real codec runs with a GPU's chunks, each of its waits for the device costs one
 poll, and its arithmetic takes 1 ms for the whole model.
@@ -12,6 +16,7 @@ poll, and its arithmetic takes 1 ms for the whole model.
 
 from __future__ import annotations
 
+import os
 import socket
 import statistics
 import struct
@@ -36,25 +41,28 @@ from lightning_decgan.temporary import changed
 
 STEP_SECONDS, WARM_SECONDS, TIMED_SECONDS = 0.4, 20.0, 20.0
 LOSSY = HOME | {"delay_ms": 50.0, "loss": 0.005}
-LINES = {"20 Mbit/s": HOME, "20 Mbit/s, 0.5 % loss, round trip of 100 ms": LOSSY, "100 Mbit/s": HOME | {"mbit": 100.0}}
+LINES = {
+    "20 Mbit/s": HOME,
+    "20 Mbit/s, 0.5 % loss, round trip of 100 ms": LOSSY,
+    "100 Mbit/s": HOME | {"mbit": 100.0},
+    "40, 20 and 5 Mbit/s": HOME | {"uplinks": (40.0, 20.0, 5.0)},
+}
 _SO_TIMESTAMP = 29  # asm-generic/socket.h
 
 
-def uplink_share(line: Mapping[str, float] = HOME, millions: int = 70, has_bbr: bool = True) -> Result:
+def gossip_on(line: Mapping[str, Any], millions: int = 70, has_bbr: bool = True) -> list[Result]:
     """Gossip on a line for 40 s.
 
     Returns:
-        `mbit` and `share` of the uplink; `ping_ms`, by which nine of ten pings have grown at most; `part` of the model
-        in a message, and its `bits` a number; `cpu_ms` of the whole process in a step.
+        For each worker, `mbit` and `share` of its uplink; `ping_ms`, by which nine of ten pings have grown at most;
+        `part` of the model in its largest message, and its `bits` a number; `cpu_ms` of the whole process in a step.
     """
-    found = run_workers(2, _gossip, millions, has_bbr, network={**line, "bystanders": 1}, seconds=300)[0]
-    ping_ms = 1e3 * statistics.quantiles(found.pop("pings"), n=10)[-1] - 2 * line["delay_ms"]
-    return found | {"share": found["mbit"] / line["mbit"], "ping_ms": ping_ms}
-
-
-def lossy_mbit(millions: int = 70, has_bbr: bool = True) -> float:
-    """The Mbit/s of gossip on a line of 20 Mbit/s with 0.5 % loss and a round trip of 100 ms."""
-    return uplink_share(LOSSY, millions, has_bbr)["mbit"]
+    uplinks = line.get("uplinks", [line["mbit"]] * 2)
+    workers = run_workers(len(uplinks), _gossip, millions, has_bbr, network={**line, "bystanders": 1}, seconds=300)
+    for found, mbit in zip(workers.values(), uplinks, strict=True):
+        ping_ms = 1e3 * statistics.quantiles(found.pop("pings"), n=10)[-1] - 2 * line["delay_ms"]
+        found |= {"share": found["mbit"] / mbit, "ping_ms": ping_ms}
+    return [*workers.values()]
 
 
 def short_steps_part(step_seconds: float = 0.015, millions: int = 11) -> float:
@@ -104,10 +112,10 @@ def _gossip(millions: int, has_bbr: bool) -> Result:
 
     before = train(WARM_SECONDS)
     with ThreadPoolExecutor(1) as thread:
-        pings = thread.submit(_ping, ShapedNetwork.address(2), TIMED_SECONDS)
+        pings = thread.submit(_ping, ShapedNetwork.address(node.world_size), TIMED_SECONDS)
         after = train(TIMED_SECONDS)
     seconds, cpu_seconds, sent_bytes, steps = (end - start for start, end in zip(before, after, strict=True))
-    codec = node.gossiper.exchange._link(1 - node.rank).auto
+    codec = max((link.auto for link in node.gossiper.exchange._links.values()), key=lambda each: each.size.bytes)
     node.peers.collectives.gather_values("the end of the benchmark", None)
     node.release()  # without a last mean
     return {
@@ -155,15 +163,23 @@ def main() -> None:
     options = parser.parse_args()
 
     def measure(case: Result) -> Result:
-        return uplink_share(LINES[case["line"]], options.millions, case["tcp"] == "BBR")
+        workers = gossip_on(LINES[case["line"]], options.millions, case["tcp"] == "BBR")
+        return {"workers": workers, "load": os.getloadavg()[0]}
 
-    cases = [{"line": line, "tcp": tcp} for line in LINES for tcp in ("BBR", "CUBIC")]
-    rows = [
-        [each["line"], each["tcp"], f"{each['mbit']:.1f}", f"{each['share']:.2f}", f"{each['ping_ms']:.0f}",
-         f"{each['part']:.0%} in {each['bits']} bit", f"{each['cpu_ms']:.0f}"]
-        for each in measure_all(cases, measure, options, "millions")
-    ]  # fmt: skip
-    heading = ["uplink", "TCP", "gossip (Mbit/s)", "share", "ping grows by (ms)", "a message", "CPU a step (ms)"]
+    columns = {
+        "gossip (Mbit/s)": "{mbit:.1f}",
+        "share": "{share:.2f}",
+        "ping grows by (ms)": "{ping_ms:.0f}",
+        "a message": "{part:.0%} in {bits} bit",
+        "CPU a step (ms)": "{cpu_ms:.0f}",
+    }
+    cases = [{"line": line, "tcp": tcp} for tcp in ("BBR", "CUBIC") for line in LINES]
+    rows = []
+    for each in measure_all(cases, measure, options, "millions"):
+        shown = each["workers"] if "uplinks" in LINES[each["line"]] else each["workers"][:1]
+        cells = (", ".join(map(form.format_map, shown)) for form in columns.values())
+        rows.append([each["line"], each["tcp"], *cells, f"{each['load']:.1f}"])
+    heading = ["uplink", "TCP", *columns, "load average"]
     modelled = f"With GPU steps of 15 ms (modelled), a message carries {short_steps_part():.0%} of 11 M parameters."
     write_report(f"{markdown_table(heading, rows)}\n\n{modelled}", options)
 

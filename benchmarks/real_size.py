@@ -57,7 +57,8 @@ ROWS = {
     "gpu": ("GPU steps of 15 ms, 11 M (modelled)", "25 % of the model a step"),
     "batches": ("batches of two machines, to those of one", "1.6"),
     "weights": ("final weights of the two machines", "the same"),
-    "memory": ("peak memory beyond DDP's", "1 model"),
+    "memory 0": ("peak memory of the first machine, beyond DDP's rank 0", "1 model"),
+    "memory 1": ("peak memory of the friend, beyond DDP's rank 1", "1 model"),
 }
 
 
@@ -201,9 +202,8 @@ class Table:
             self.found["copy_bytes"] = copy_bytes = first.sent_bytes(joined - STEP_SECONDS)
             self._add("join", f"{joined - called:.0f} s ({joined - friend.started:.0f} s from the command)", copy_bytes)
 
-            friend.wait_for(
-                "batch", friend.started + 0.93 * 60 * self._options.minutes
-            )  # the rest is for the last mean
+            training_seconds = 0.93 * 60 * self._options.minutes  # the rest is for the last mean
+            friend.wait_for("batch", friend.started + training_seconds)
             (first.folder / "stop").touch()
             ends = {machine: machine.wait_for("returned") for machine in (first, friend)}
             lasts = {machine: machine.events("batch")[-1] for machine in ends}
@@ -236,7 +236,9 @@ class Table:
             validated = first.wait_for("validation", joined + 10.0)["time"]
             before, after = first.events("batch", until=validated)[-1], first.wait_for("batch", validated)
             pause_seconds = after["time"] - before["time"] - STEP_SECONDS
-            self._add("pause", f"{pause_seconds:.1f} s", after["sent_bytes"] - before["sent_bytes"])
+            saving_seconds = after["time"] - STEP_SECONDS - first.wait_for("saving", before["time"])["time"]
+            text = f"{pause_seconds:.1f} s, of which {saving_seconds:.1f} s to write the file"
+            self._add("pause", text, after["sent_bytes"] - before["sent_bytes"])
             asleep = friend.wait_for("batch", after["time"] + 1.0)["time"]
             self._add("broken silence", f"{max(machine.silence_seconds(asleep) for machine in (first, friend)):.1f} s")
 
@@ -256,17 +258,18 @@ class Table:
         with Machine("DDP", [sys.executable, SCRIPT], self._options.verbose, millions=millions, **settings) as machine:
             end = machine.wait_for("returned")
             ends = end, machine.wait_for("returned", fits=lambda event: event is not end)
-        ddp_peaks = sorted((end["peak_bytes"] for end in ends), reverse=True)
-        ours, ddps = (" and ".join(f"{peak / 1e9:.2f}" for peak in each) for each in (peaks, ddp_peaks))
-        self._add("memory", f"{(max(peaks) - max(ddp_peaks)) / (4e6 * millions):.1f} models ({ours} GB; DDP {ddps})")
+        for end in ends:
+            ours, ddps = peaks[end["rank"]], end["peak_bytes"]
+            text = f"{(ours - ddps) / (4e6 * millions):.1f} models ({ours / 1e9:.2f} GB; DDP {ddps / 1e9:.2f})"
+            self._add(f"memory {end['rank']}", text)
 
     def uplink(self) -> None:
-        found = line_use.uplink_share(millions=math.ceil(self._options.millions))
+        found, _ = line_use.gossip_on(HOME, math.ceil(self._options.millions))
         self._add("uplink", f"{found['share']:.2f}, ping {found['ping_ms']:+.0f} ms")
 
     def loss(self) -> None:
-        mbit = line_use.lossy_mbit(millions=math.ceil(self._options.millions))
-        self._add("loss", f"{mbit:.1f} Mbit/s", wire=f"{HOME['mbit']:g} Mbit/s")
+        found, _ = line_use.gossip_on(line_use.LOSSY, math.ceil(self._options.millions))
+        self._add("loss", f"{found['mbit']:.1f} Mbit/s", wire=f"{HOME['mbit']:g} Mbit/s")
 
     def gpu(self) -> None:
         self._add("gpu", f"{100 * line_use.short_steps_part():.0f} %")

@@ -79,6 +79,9 @@ class SleepingGAN(LightningModule):
     def on_validation_end(self) -> None:
         note("validation")
 
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        note("saving")
+
 
 def main() -> None:
     """Train with the settings in the variable REAL_SIZE; those that the module does not take go to the Trainer."""
@@ -89,7 +92,7 @@ def main() -> None:
     note("fit")
     trainer = Trainer(accelerator="cpu", max_epochs=-1, **quiet, **settings)
     trainer.fit(model, DataLoader(torch.zeros(100_000)), DataLoader(torch.zeros(8)))
-    note("returned")
+    note("returned", rank=trainer.global_rank)
     note("weights", checksums=[zlib.crc32(weight.numpy().data) for weight in model.state_dict().values()])
 
 
