@@ -338,12 +338,12 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         sameness.compare_workers(collectives, [*lines, f"launch {self.launches} of the script"])
         # Each worker keeps the tensors that it has restored, and gets the other buffers from worker 0.
         kept: set[int] = set()
-        if self.checkpoints.restored is not None:
+        if self.checkpoints.loader.restored is not None:
             saved = model.state_dict()  # users may override `state_dict`
             kept = {id(value) for name, value in Module.state_dict(model, keep_vars=True).items() if name in saved}
         if self.is_fitting or self.evaluate == "consensus" or self.node is None:
             sameness.start_from_first(collectives, model, border, kept)
-        if self.is_fitting and self.checkpoints.restored is None:
+        if self.is_fitting and self.checkpoints.loader.restored is None:
             for average in internals.averaged_modules(self.trainer)[1:]:  # callbacks have copied the module already
                 sameness.start_from_first(collectives, average, border)
         return model
@@ -353,7 +353,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if self.is_fitting:
             start.check_trainer(trainer, self.is_open)
             # After a resume, a worker with non-finite weights leaves the run by itself.
-            if self.checkpoints.restored is None:
+            if self.checkpoints.loader.restored is None:
                 start.check_finite(self.module)  # not earlier, as a hook may only just have loaded the weights
             start.warn_of_shared_statistics(self.module)
         # These are Lightning's own steps, without what DDP adds for its wrapper. In Lightning 2.1, `Strategy.setup`
@@ -377,8 +377,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             with suppress(ImportError):  # the logger may use tensorboardX instead
                 # Import this early, or a worker that takes over the logging would stall for it between two batches.
                 from torch.utils import tensorboard  # noqa: F401
-        if self.checkpoints.restored is not None:
-            self.run.data_order.load_state_dict(self.checkpoints.restored["data_order"])
+        if self.checkpoints.loader.restored is not None:
+            self.run.data_order.load_state_dict(self.checkpoints.loader.restored["data_order"])
         run = self.run
         adapter = TrainerAdapter(run, self.files, self.evaluate)
         node = run.node = Node.of(adapter, self.peers, self.settings)
@@ -417,7 +417,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def on_train_start(self) -> None:
         trainer, run, node, steps = self.trainer, self.run, self.node, self.steps
-        restored = self.checkpoints.restored
+        restored = self.checkpoints.loader.restored
         assert node is not None
         assert steps is not None
         assert self._adapter is not None
@@ -428,7 +428,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if not self.is_outside:
             self.files.agree()
         run.is_training = True
-        self.checkpoints.restored = None  # Free the shard, which is larger than the model.
+        self.checkpoints.loader.restored = None  # Free the shard, which is larger than the model.
         if restored is not None:
             node.resume(restored["gossip"], restored["average"])
         # If a different number of workers saved the checkpoint, the gossip's step count was not restored.
@@ -514,7 +514,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if weights_only:
             warn_of_old_torch()
         read = partial(call_loading, super().load_checkpoint)
-        checkpoint = self.checkpoints.load(checkpoint_path, read, weights_only)
+        checkpoint = self.checkpoints.loader.load(checkpoint_path, read, weights_only)
         if self.node is not None:  # the model gets other weights, as it does after a learning rate search
             self.node.consensus.forget()
             self.node.gossiper.forget()
@@ -558,7 +558,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.evaluations.end()
         self.evaluations.end_predictions()
         run.is_training = False  # the hooks that follow may save more checkpoints
-        self.checkpoints.restored = self.checkpoints.rest_of_epoch = None
+        self.checkpoints.loader.restored = self.checkpoints.loader.rest_of_epoch = None
         self.checkpoints.finish()
         if self._peers is not None:
             self._peers.collectives.outlive_losses = self.is_open

@@ -15,6 +15,7 @@ import pytest
 import torch
 from fsspec.implementations.memory import MemoryFileSystem
 
+from lightning_decgan.strategy.checkpoints import saving
 from lightning_decgan.strategy.checkpoints.format import (
     MANIFEST_KEY,
     CheckpointError,
@@ -30,6 +31,7 @@ from lightning_decgan.strategy.checkpoints.format import (
 )
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
+from lightning_decgan.temporary import changed
 
 
 def alone(value: Any) -> list[Any]:
@@ -53,9 +55,9 @@ def save_as_one_of_two(worker: int, path: Path, other: Callable[[], list[Any] | 
     run.trainer.configure_mock(world_size=2, is_global_zero=False)
     run.trainer.strategy.checkpoint_io.save_checkpoint = write or WholeFiles().save_checkpoint
     checkpoints: Any = Checkpoints(run, SimpleNamespace(place=str, on_this_machine=str), MagicMock())
-    checkpoints._together = SimpleNamespace(name=path.name, mark="mark", writer=0, has_mean=True)
-    checkpoints._make_shard = lambda *_: {}
-    checkpoints.write({"state_dict": {}, "optimizer_states": []}, path, None)
+    checkpoints._together = SimpleNamespace(name=path.name, mark="mark", writer=0, has_mean=True, average=None)
+    with changed(saving, make_shard=lambda *_: {}):
+        checkpoints.write({"state_dict": {}, "optimizer_states": []}, path, None)
 
 
 def full(*_: Any, **__: Any) -> None:

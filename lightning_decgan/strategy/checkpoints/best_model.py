@@ -59,29 +59,29 @@ def bring_to_each_machine(run: Run, checkpoints: Checkpoints) -> None:
         best_content, best_file = None, ""
         for attribute in PATHS:
             path = getattr(saver, attribute)
-            file = path and checkpoints.file_for(path)
-            content = checkpoints.contents.get(os.path.realpath(file))
+            file = path and checkpoints.catalog.file_for(path)
+            content = checkpoints.catalog.contents.get(os.path.realpath(file))
             is_best = content is not None and content == best_content  # the last often is, under another name
-            report = stamp_of(file), checkpoints.mark_of(file), is_best
+            report = stamp_of(file), checkpoints.catalog.mark_of(file), is_best
             (stamp, mark, is_best), *_ = run.gather_values(report, _WHAT)
             if not stamp:  # there is no such checkpoint, or it is at a URL
                 continue
             if not is_best:
                 # With per-worker metrics, workers may disagree on which file is the best.
-                file = _bring(run, checkpoints, checkpoints.file_for(path, mark), stamp)
+                file = _bring(run, checkpoints, checkpoints.catalog.file_for(path, mark), stamp)
                 best_content, best_file = content, file
             elif stamp_of(file) != stamp:
                 file = best_file
             if file:
                 redirect(saver, attribute, file)
-                checkpoints.same_model[file] = stamp_of(file)
+                checkpoints.catalog.same_model[file] = stamp_of(file)
 
 
 def _bring(run: Run, checkpoints: Checkpoints, file: str, stamp: list[int]) -> str:
     """Return this machine's file for the first worker's, which has this stamp; "" if it could not get one."""
     open_run, mesh, is_first = OpenRun.of_this_process(), run.peers.mesh, run.peers.world.is_first
     assert open_run is not None
-    found = file if stamp_of(file) == stamp else own_file_like(file, checkpoints.contents)
+    found = file if stamp_of(file) == stamp else own_file_like(file, checkpoints.catalog.contents)
     is_wanted = bool(file) and not found and open_run.is_first_of_command(run.peers)
     if any(run.gather_values(is_wanted, _WHAT)):
         size_bytes, _ = stamp

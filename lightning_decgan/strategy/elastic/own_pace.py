@@ -56,7 +56,7 @@ class OwnSteps(Steps):
     @override
     def begin_training(self) -> None:
         self._loaders.follow()
-        if (rest := self._checkpoints.rest_of_epoch) is not None:
+        if (rest := self._checkpoints.loader.rest_of_epoch) is not None:
             self._epochs.load_state_dict(rest)
         super().begin_training()
 

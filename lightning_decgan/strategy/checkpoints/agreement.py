@@ -1,0 +1,88 @@
+"""Lets the workers agree on a checkpoint's name, on its model, and on who writes it.
+
+The writer is the first worker. But if the workers decide not to average their models (`means.py`), the file holds the
+writer's own model, so the writer is then the first one that has kept up with the run's steps and moving averages.
+Callbacks may name a file after a metric that differs between workers; the first worker's name is then used.
+"""
+
+from __future__ import annotations
+
+import os
+import uuid
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lightning_decgan.peers import WorkerLost
+from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.strategy.evaluation import means
+from lightning_decgan.strategy.evaluation.setup import Evaluations
+from lightning_decgan.strategy.fit_state import Run
+
+
+@dataclass
+class Agreement:
+    """What the workers have agreed on for a checkpoint that they save together.
+
+    Attributes:
+        name: the file name that this worker uses.
+        mark: a random token that tells the shards from those of an older checkpoint of the same name.
+        writer: the worker that writes the file, if it is still there by then.
+        has_mean: whether the file gets the mean of all workers, or the writer's own model.
+        average: the averaged state dict that Lightning was given for this checkpoint.
+    """
+
+    name: str
+    mark: str
+    writer: int
+    has_mean: bool = True
+    average: dict[str, Any] | None = None
+
+
+def agree(run: Run, evaluations: Evaluations, path: str | Path, is_users_call: bool) -> Agreement | None:
+    """Agree with the others on the checkpoint's name, model and writer. Return None if this worker saves alone."""
+    node, trainer, world = run.node, run.trainer, run.peers.world
+    # The workers cannot meet after an interrupt, so the first one saves its own state.
+    if trainer.interrupted and world.size > 1:
+        world.participants = Participants.ECHO
+    if run.peers.collectives.is_alone:
+        return None
+    if node and node.consensus.is_applied and not trainer.state.finished and node.consensus.is_changed():
+        node.consensus.restore()
+    is_recent = not node or node.consensus.is_recent()
+    is_evaluating = bool(node and node.consensus.is_applied)
+    skips = bool(node and (node.roster.skips or node.freshness.is_stale))
+    vote = evaluations.means.vote()
+    name = os.path.basename(path)
+    offer = [
+        "" if run.sites.is_private else name,
+        uuid.uuid4().hex[:16],
+        run.worker,
+        skips,
+        is_recent,
+        vote,
+        is_users_call,
+    ]
+    try:
+        offers = run.gather_values(offer, "save_checkpoint")
+    except WorkerLost:
+        if not trainer.state.finished:
+            raise
+        # Many scripts save on the main worker only. The other workers have then reached the end of the script.
+        world.participants = Participants.ECHO
+        world.refresh()  # if the first worker is gone, the next one writes
+        return None
+    names, tokens, workers, do_skip, are_recent, votes, are_users_calls = zip(*offers, strict=True)
+    if all(names):  # otherwise there are sites
+        name = names[0]
+    if node and not all(are_recent):  # the model may have changed on only one worker
+        node.consensus.restore()
+        node.consensus.forget()
+        *_, writer = min(zip(means.are_behind(votes), do_skip, workers, strict=True))
+        # The user's next line may read the file on the first worker, so that worker must write it.
+        if not means.is_taken(votes) and not (are_users_calls[0] and means.is_first_outdated(votes)):
+            return Agreement(name, tokens[0], workers[0] if are_users_calls[0] else writer, has_mean=False)
+        evaluations.means.take(is_evaluated=evaluations.model == "consensus")
+        if is_evaluating:
+            node.consensus.apply()
+    return Agreement(name, tokens[0], writer=workers[0])

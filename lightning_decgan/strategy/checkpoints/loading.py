@@ -1,0 +1,126 @@
+"""Loads a checkpoint on all workers, also on those whose machines lack the file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+from lightning_decgan.files import stamp_of
+from lightning_decgan.lightning_api import rank_zero_info
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.strategy import internals
+from lightning_decgan.strategy.checkpoints import format as stored
+from lightning_decgan.strategy.checkpoints import own_files
+from lightning_decgan.strategy.checkpoints.catalog import Catalog, renamed
+from lightning_decgan.strategy.checkpoints.disk_tasks import DiskTasks
+from lightning_decgan.strategy.checkpoints.sending import at_hand
+from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.outputs.paths_and_loggers import Files
+
+
+class Loader:
+    """Chooses the checkpoint that the workers load, and keeps what each of them needs to resume from it.
+
+    Attributes:
+        restored: this worker's shard of the checkpoint that is resumed.
+        rest_of_epoch: the samples that are left in the resumed checkpoint's epoch, if it lists them.
+    """
+
+    def __init__(self, run: Run, files: Files, catalog: Catalog, tasks: DiskTasks) -> None:
+        self._run, self._files, self._catalog, self._tasks = run, files, catalog, tasks
+        self.restored: dict[str, Any] | None = None
+        self.rest_of_epoch: dict[str, Any] | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"restored": None}
+
+    def resume(self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Call Lightning's `resume_start`, so that a worker with no `"last"` checkpoint loads another worker's.
+
+        A worker that has died alone loads the run's newest checkpoint in place of the script's.
+        """
+        run = self._run
+        if run.is_fitting and run.is_outside:
+            return  # this worker is joining a run, and gets a copy from the others
+        open_run = OpenRun.of_this_process()
+        is_tuning = any(getattr(callback, "_early_exit", False) for callback in run.trainer.callbacks)
+        if open_run and open_run.restart.must_resume and run.is_fitting and not is_tuning:
+            try:
+                original(self._agree_to_resume(open_run.restart.choose(path and str(path))), *args, **kwargs)
+            except stored.CheckpointError as error:
+                open_run.restart.give_up(str(error))
+        else:
+            original(self._agree_to_resume(path), *args, **kwargs)
+
+    def _agree_to_resume(self, path: Any) -> Any:
+        """Return `path`, or if only other workers have one, a path that stands for theirs. All must call this."""
+        is_private = self._catalog.is_private
+        report = [bool(path), None] if is_private else [path and str(path), self._files.own_folders()]
+        for their_path, their_folders in self._run.gather_values(report, "ckpt_path"):
+            if their_path and not path:
+                if is_private or their_folders is None:  # there is no such file, so this worker is sent a copy
+                    return os.path.join(self._run.trainer.default_root_dir, "checkpoint-of-another-site")
+                # The other worker's folders are needed to translate the path for this machine.
+                path, self._files.folders = their_path, their_folders
+        return path
+
+    def load(self, path: str | Path, read: Callable[..., dict[str, Any]], weights_only: bool) -> dict[str, Any]:
+        """Load a checkpoint, with this worker's shard if as many workers resume it as have saved it."""
+        self._tasks.finish()
+        run = self._run
+        self.restored = None
+        path = self._catalog.saved_as.get(str(path), self._files.on_this_machine(path))
+        is_own_copy = bool(stamp := stamp_of(path)) and self._catalog.on_each_machine.get(path) == stamp
+        is_own_copy |= not run.is_fitting and self._catalog.same_model.get(path) == stamp  # its counters may differ
+        is_private = self._catalog.is_private
+        path_or_mark = self._catalog.marks.get(path, "") if is_private else path
+        reports = run.gather_values([path_or_mark, is_private, is_own_copy], "load_checkpoint")
+        (first_path, *_), are_private, are_own_copies = zip(*reports, strict=True)
+        # With per-worker metrics, workers may disagree on which file is the best.
+        if any(are_private) and not all(are_own_copies):
+            path = self._catalog.file_of(first_path) or path
+        elif not self._files.own_suffix and not all(are_own_copies):
+            path = renamed(path, first_path)
+        source = nullcontext(path) if all(are_own_copies) else at_hand(path, run)
+        trusted_digests = own_files.of_all_workers(run.peers) if run.connection else own_files.digests
+        with stored.explain_unpickling_error(path), source as file:
+            is_of_other_site = file != path and run.peers.collectives.is_between_sites()
+            is_trusted = not is_of_other_site and (not weights_only or own_files.is_among(file, trusted_digests))
+            checkpoint = read(file, weights_only=not is_trusted)
+        if file == path and run.settings.data == "own":
+            self._catalog.resumed_paths.update(_kept_paths(checkpoint))
+        manifest = stored.verify(path, checkpoint) or {}
+        self.rest_of_epoch = checkpoint.get(internals.REST_KEY)
+        saved_by = manifest.get("workers") if run.is_fitting else None  # how many workers have saved it
+        # Whether the file has come without its shard folder, as it does from W&B and MLflow, for example.
+        lacks_shards = False
+        if saved_by and "://" not in str(path):
+            lacks_shards = all(run.gather_values(stored.lacks_shards(path, manifest), "load_checkpoint"))
+        if saved_by and saved_by == run.trainer.world_size and not lacks_shards:
+            if manifest["shards"]:
+                checkpoint.pop("optimizer_states", None)  # the shard has this worker's own
+                own_shard = stored.shard_path(path, manifest["shards"][run.trainer.global_rank])
+                weights_only = weights_only and not own_files.is_among(own_shard, trusted_digests)
+            shard = stored.read_shard(path, manifest, run.trainer.global_rank, run.gather_values, weights_only)
+            # Shards omit what is the same on all workers.
+            common_tensors = {name: checkpoint["state_dict"][name] for name in shard.get("in_file", ())}
+            shard["checkpoint"].get("state_dict", {}).update(common_tensors)
+            self.restored = shard | {"average": checkpoint["state_dict"]}
+            return checkpoint | shard["checkpoint"]
+        if saved_by:
+            rank_zero_info(
+                f"The checkpoint was saved by {saved_by} workers and is resumed by {run.trainer.world_size}"
+                f"{', without the hidden folder that was beside it' if lacks_shards else ''}: all"
+                " start from its average model, with worker 0's optimizer state."
+            )
+        return checkpoint
+
+
+def _kept_paths(checkpoint: dict[str, Any]) -> Iterator[str]:
+    """Yield the files that the `ModelCheckpoint` callbacks kept when a checkpoint was saved."""
+    for state in checkpoint.get("callbacks", {}).values():
+        if isinstance(state, dict) and "best_k_models" in state:
+            yield from (*state["best_k_models"], state.get("best_model_path"), state.get("last_model_path"))
