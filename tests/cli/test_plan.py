@@ -15,9 +15,9 @@ from tests.distributed.workers import free_port
     [
         ("--mbit 10000 --latency-ms 1", "carry the whole model exactly"),
         ("--mbit 10000 --latency-ms 1", " 5.5 MB more for gossip"),
-        ("--mbit 10 --workers 16", "carry 32 % of the model in 1 bit a number: 9.4 Mbit/s each way"),
+        ("--mbit 10 --workers 16", "carry 33 % of the model in 1 bit a number: 9.6 Mbit/s each way"),
         ("--mbit 10 --workers 16", " 27.5 MB more for gossip"),
-        ("--mbit 100 --max-mbit 10", ": 9.4 Mbit/s each way"),
+        ("--mbit 100 --max-mbit 10", ": 9.6 Mbit/s each way"),
         ("--mbit 100 --max-mbit 10", "decgan run --max-mbit 10"),
         ("--mbit 100 --step-ms 100 5000", "Train on the fastest machine alone"),
         ("--mbit 1 --megabytes 600", "Train on the fastest machine alone"),

@@ -9,7 +9,7 @@ from lightning_decgan.gossip.compression.levels import BITS
 from lightning_decgan.gossip.model.fragments import BLOCK
 
 _FILL = 0.8  # the fraction of the time to use: a link is sometimes slower, and carries other messages too
-_STREAM_FILL = 0.94  # the same if the next message need not wait for a late one
+_STREAM_FILL = 0.96  # the same if the next message need not wait for a late one
 _LEAST_FILL = 0.5  # if latency would leave a smaller fraction for sending, an exchange takes one more step
 # A message is sent unrounded only if the link could carry this many times its size in the available time. Without that
 # margin it might arrive late, and would then be no better than a message in 8 bits.
@@ -117,7 +117,7 @@ def choose_streamed(room_bytes: float, blocks: int, all_blocks: int, exact_bits:
 
     Example: the line is the limit; the time for 2,000 blocks is the limit; the whole model fits.
         >>> [choose_streamed(room, blocks, 10_000, 32) for room, blocks in [(1e5, 10_000), (1e5, 2000), (1e6, 10_000)]]
-        [Size(blocks=3455, bits=1), Size(blocks=1780, bits=2), None]
+        [Size(blocks=3529, bits=1), Size(blocks=1818, bits=2), None]
     """
     single = choose(room_bytes, blocks, exact_bits)
     if single.bits >= 8 or single.blocks >= _MOST_STREAMED * all_blocks:
