@@ -28,7 +28,8 @@ import tempfile
 import time
 import traceback
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from datetime import date
 from pathlib import Path
@@ -67,7 +68,11 @@ def make_parser(text: str, name: str) -> argparse.ArgumentParser:
 
 
 def measure_all(
-    cases: Sequence[Result], measure: Callable[[Result], Result], options: argparse.Namespace, *same: str
+    cases: Sequence[Result],
+    measure: Callable[[Result], Result],
+    options: argparse.Namespace,
+    *same: str,
+    together: int = 1,
 ) -> list[Result]:
     """Measure one case after another and keep all results in a file, also those of a run that is ended early.
 
@@ -76,6 +81,7 @@ def measure_all(
         measure: from a case to what was found. A `WorkerFailed` is noted, and the next case follows.
         options: of `make_parser`.
         same: options that all results of a file must have in common.
+        together: how many cases are measured at a time, in threads; for cases that mostly sleep.
 
     Returns:
         The cases that could be measured, each with what was found.
@@ -93,10 +99,10 @@ def measure_all(
     missing = [case for case in cases if not any(case.items() <= result.items() for result in results)]
     commits = [*dict.fromkeys([*commits, current_commit()])]
     started = time.perf_counter()
-    for number, case in enumerate(missing, start=1):
+    for number, (case, outcome) in enumerate(_outcomes(missing, measure, together), start=1):
         title = f"[{number}/{len(missing)}] {', '.join(str(value) for value in case.values())}"
         try:
-            found = measure(case)
+            found = outcome()
         except WorkerFailed as error:
             found = {"error": str(error)}
             say(f"{title} failed: {error}")
@@ -107,6 +113,20 @@ def measure_all(
         minutes_left = (time.perf_counter() - started) / number * (len(missing) - number) / 60
         say(f"{title}: done, about {minutes_left:.0f} min left")
     return [result for result in results if "error" not in result]
+
+
+def _outcomes(
+    cases: Sequence[Result], measure: Callable[[Result], Result], together: int
+) -> Iterator[tuple[Result, Callable[[], Result]]]:
+    """Yield each case with a function that returns what was found, or raises what `measure` has raised."""
+    if together == 1:
+        yield from ((case, functools.partial(measure, case)) for case in cases)
+        return
+    threads = ThreadPoolExecutor(together)
+    try:
+        yield from [(case, threads.submit(measure, case).result) for case in cases]
+    finally:
+        threads.shutdown(cancel_futures=True)
 
 
 def save_results(path: Path, settings: Mapping[str, Any], results: Sequence[Result], commits: Sequence[str]) -> None:
