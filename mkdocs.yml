@@ -40,6 +40,8 @@ nav:
       - train with a friend in another home?: two-homes.md
       - tell whether a second machine helps?: does-it-pay.md
       - train on data that stays at each site?: own-data.md
+      - keep a site's data confidential?: confidential-data.md
+      - train a GAN with friends?: friends.md
       - use machines of different speed?: pace.md
       - start workers on a cluster?: launchers.md
       - choose settings for a slow network?: slow-networks.md
