@@ -34,7 +34,7 @@ from quality_rivals_report import report
 from shaped_network import ShapedNetwork
 from torch import Tensor, nn
 
-WORKERS, BITS, FRAGMENTS, COPIES = 4, 0.15, 8, 16
+WORKERS, BITS, FRAGMENTS, COPIES = 4, 0.15, 8, 32
 _BALLAST_STEPS = 20  # the ballast is renewed this often, so that it is as hard to compress as the weights
 _SLOW_IMPORTS = ["lightning.pytorch", "lightning_decgan.node", "torch._dynamo", "scipy.optimize", "networkx"]
 _POINTS = 20, 40, 60, 70, 80, 85, 90, 95, 100  # of a curve, in percent of the steps
@@ -191,7 +191,7 @@ def main() -> None:
     parser.add_argument("--forms", nargs="+", choices=FORMS, default=[*FORMS], metavar="FORM", help=" | ".join(FORMS))
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=task.STEPS)
-    parser.add_argument("--step-seconds", type=float, default=0.2)
+    parser.add_argument("--step-seconds", type=float, default=0.1)
     parser.add_argument("--together", type=int, default=4, help="runs at a time, each on a network of its own")
     parser.add_argument("--set", type=json.loads, default={}, help="""other settings, such as '{"every": 60}'""")
     options = parser.parse_args()

@@ -148,7 +148,7 @@ def hivemind_optimizer(worker: Worker, every: int) -> Iterator[Update]:
     with _swarm(worker) as dht:
         optimizer = Optimizer(
             dht=dht, run_id="benchmark", optimizer=worker.optimizer, use_local_updates=True, delay_state_averaging=True,
-            batch_size_per_step=_REPORT_STEPS, target_batch_size=every * worker.count, next_chunk_timeout=30.0,
+            batch_size_per_step=_REPORT_STEPS, target_batch_size=every * worker.count, next_chunk_timeout=60.0,
             matchmaking_time=_MATCHMAKING_SECONDS, state_averaging_compression=Uniform8BitQuantization(),
             averager_opts=_averager_settings(worker),
         )  # fmt: skip
