@@ -546,7 +546,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             if run.stage is Stage.TRAINING and trainer.fit_loop.max_batches and not trainer.interrupted:
                 steps.before_last_hooks()
             if run.stage is Stage.OVER and not trainer.interrupted:
-                finished_fits.keep_result(run)
+                with busy_with("ending the training", self.is_open):
+                    finished_fits.keep_result(run)
             trainer.callbacks = [
                 callback for callback in trainer.callbacks if not isinstance(callback, rerouting.FirstHooks)
             ]

@@ -8,6 +8,7 @@ training. Nobody knows yet who will ask, so a result holds only what may leave a
 from __future__ import annotations
 
 import logging
+import math
 import os
 from collections.abc import Mapping
 from contextlib import suppress
@@ -32,6 +33,7 @@ from lightning_decgan.strategy.fit_state import Run
 
 _log = logging.getLogger("lightning_decgan")
 
+_MAPPED_BYTES, _MOST_MAPPINGS = 1 << 27, 8
 _NEXT_FIT_SECONDS = 60.0  # how long a worker that has just missed a `fit` waits for the run to begin another
 
 
@@ -84,13 +86,26 @@ def _describe_saver(saver: ModelCheckpoint, final: Mapping[str, Any], border: Bo
     known = final
     for attribute in (attribute for attribute in PATHS if getattr(saver, attribute)):
         described[attribute] = None
+        others = [final] if known is final else [known, final]
         with suppress(Exception):  # it may be at a URL, hold pickled objects, or have a plugin's format
-            checkpoint = torch.load(getattr(saver, attribute), "cpu", weights_only=True, mmap=True)
-            weights = border.select(checkpoint["state_dict"])
-            for other in (known, final):  # `torch.save` writes a tensor once, however often it occurs
-                weights.update({name: other[name] for name, it in weights.items() if _is_same(it, other.get(name))})
-            described[attribute] = known = weights
+            described[attribute] = known = _read_weights(getattr(saver, attribute), border, others)
     return described
+
+
+def _read_weights(path: str, border: Border, others: list[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return a checkpoint's weights, with the tensors of `others` where they are equal, as those are saved once."""
+
+    def map_file() -> dict[str, Any]:
+        return border.select(torch.load(path, "cpu", weights_only=True, mmap=True)["state_dict"])
+
+    weights = map_file()
+    # What was read of a mapped file stays in this process's memory, so a large one is mapped anew for each part.
+    parts = min(math.ceil(os.path.getsize(path) / _MAPPED_BYTES), _MOST_MAPPINGS)
+    for part in range(parts):
+        compared = [*map_file().items()][part::parts]
+        for other in others:
+            weights.update({name: other[name] for name, it in compared if _is_same(it, other.get(name))})
+    return weights
 
 
 def _is_same(one: Any, other: Any) -> bool:
