@@ -97,8 +97,7 @@ def main() -> None:
     results = measure_all(cases, lambda case: measure(case, options), options, "seeds", "mbit", "delay_ms")
     line = f"Two machines, {options.mbit:g} Mbit/s, {options.delay_ms:g} ms one way, {options.seeds} seeds."
     if any(result["load"] > 1.5 * (os.cpu_count() or 1) for result in results):
-        priority = ", at a lower priority" if os.nice(0) < 0 else ""
-        line += f" The times were taken on a busy machine: other work shared its cores{priority}."
+        line += " The times were taken on a busy machine: other work shared its cores."
     write_report(f"{line}\n\n{table(results)}", options)
 
 
