@@ -62,12 +62,13 @@ class Form(NamedTuple):
     timed_steps: int = 0
 
 
-_DILOCO_32 = {"rate_factor": 1, "every": 50, "outer_rate": 0.7, "momentum": 0.9, "alpha": 0.5}
-_DILOCO_8 = {"rate_factor": 1, "every": 12, "outer_rate": 0.7, "momentum": 0.9, "alpha": 0.5}
+_DILOCO_32 = {"rate_factor": 1, "every": 50, "outer_rate": 1.0, "momentum": 0.75, "alpha": 0.25}
+_DILOCO_8 = {"rate_factor": 1, "every": 14, "outer_rate": 1.0, "momentum": 0.8, "alpha": 0.25}
+_OVERLAPPED = {"rate_factor": 1.33, "every": 120, "alpha": 0.5}
 FORMS = {
     "gossip": Form(libraries.gossip, "lightning_decgan.node", {}, is_open=True),
-    "hivemind": Form(libraries.hivemind_optimizer, "hivemind", {"rate_factor": 1, "every": 400}),
-    "hivemind, overlapped": Form(libraries.hivemind_averager, "hivemind", {"rate_factor": 1, "every": 100}),
+    "hivemind": Form(libraries.hivemind_optimizer, "hivemind", {"rate_factor": 1.33, "every": 630}),
+    "hivemind, overlapped": Form(libraries.hivemind_averager, "hivemind", _OVERLAPPED),
     "torchft": Form(libraries.streaming_diloco, "torchft", _DILOCO_32),
     # Its 8-bit messages need a GPU. A quarter of the numbers takes the same bytes, and has no rounding error.
     "torchft, as if in 8 bits": Form(libraries.streaming_diloco, "torchft", _DILOCO_8, copies=COPIES // 4),

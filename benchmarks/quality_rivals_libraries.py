@@ -161,8 +161,11 @@ def hivemind_optimizer(worker: Worker, every: int) -> Iterator[Update]:
 
 
 @contextmanager
-def hivemind_averager(worker: Worker, every: int) -> Iterator[Update]:
-    """Train with the averager inside `hivemind.Optimizer`, so that training does go on during an average."""
+def hivemind_averager(worker: Worker, every: int, alpha: float) -> Iterator[Update]:
+    """Train with the averager inside `hivemind.Optimizer`, so that training does go on during an average.
+
+    The average arrives late, and a worker moves by `alpha` times the distance that it had from it.
+    """
     from hivemind.compression import Uniform8BitQuantization
     from hivemind.optim.state_averager import TrainingStateAverager
 
@@ -178,7 +181,7 @@ def hivemind_averager(worker: Worker, every: int) -> Iterator[Update]:
         averager = TrainingStateAverager(
             dht=dht, prefix="benchmark", optimizer=worker.optimizer, delta_rule_averaging=True, start=True,
             compression=Uniform8BitQuantization(), allreduce_timeout=_PATIENCE_SECONDS, **_averager_settings(worker),
-            min_matchmaking_time=_MATCHMAKING_SECONDS,
+            min_matchmaking_time=_MATCHMAKING_SECONDS, averaging_alpha=alpha,
         )  # fmt: skip
         yield update
         averager.step(wait_for_delayed_updates=True)
