@@ -8,6 +8,7 @@ import platform
 import signal
 import sys
 import time
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -192,7 +193,7 @@ class RunSummary(Callback):
             "images_per_second": round(images / training_seconds, 1) if training_seconds > 0 else None,
             "share_per_worker": self._gathered.get("shares"),
             **{f"{name}_per_worker": self._gathered.get(name) for name in COUNTERS},
-            "machines": [machine._asdict() for machine in node.recorder.machines] if node else None,
+            "machines": [asdict(machine) for machine in node.recorder.machines] if node else None,
             "lost_workers": list(getattr(strategy, "lost_workers", ())),
             "events": self._gathered.get("events", [vars(event) for event in getattr(strategy, "events", ())]),
             **{name: getattr(strategy, name, None) for name in ("consensus_distance", "relative_consensus_distance")},

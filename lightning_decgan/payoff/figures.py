@@ -4,21 +4,19 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from lightning_decgan.peers.membership.members import Row
 from lightning_decgan.peers.transport.waits import Wait
 
 
-class Figures(NamedTuple):
-    """A worker's figures for one `fit`. Time is "shared" while another machine trains too.
+@dataclass(frozen=True)
+class _Measured:
+    """What is known of a worker and of a machine alike. Time is "shared" while another machine trains too.
 
     Attributes:
-        session: the number of that `fit` (`Mesh.session`).
-        workers: the most workers that its machine has had at once.
         batches, samples: what it has trained. A batch of unknown size counts as one sample.
         seconds: the time since it began to train or to join.
-        waits: the seconds that it has waited for each `Wait`.
         models: how often it has exchanged the whole model with other machines.
         own_rate: its samples in a second in which it does not wait.
         shared_seconds: the shared time, to which the following refer.
@@ -27,12 +25,9 @@ class Figures(NamedTuple):
         bits, mbit: its gossip to other machines, in bits for each weight and step, and in Mbit/s while it trains.
     """
 
-    session: int
-    workers: int
     batches: int
     samples: int
     seconds: float
-    waits: Sequence[float]
     models: float
     own_rate: float
     shared_seconds: float
@@ -42,21 +37,27 @@ class Figures(NamedTuple):
     mbit: float
 
 
-class Machine(NamedTuple):
+@dataclass(frozen=True)
+class Figures(_Measured):
+    """A worker's figures for one `fit`.
+
+    Attributes:
+        session: the number of that `fit` (`Mesh.session`).
+        workers: the most workers that its machine has had at once.
+        waits: the seconds that it has waited for each `Wait`.
+    """
+
+    session: int
+    workers: int
+    waits: Sequence[float]
+
+
+@dataclass(frozen=True)
+class Machine(_Measured):
     """The `Figures` of a machine. Times are means over its workers; amounts and rates are sums."""
 
     host: str
-    batches: int
-    samples: int
-    seconds: float
     waits: dict[str, float]
-    models: float
-    own_rate: float
-    shared_seconds: float
-    run_rate: float
-    waiting: float
-    bits: float
-    mbit: float
     has_own_data: bool
 
 

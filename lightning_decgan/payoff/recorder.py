@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import defaultdict
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 
 from lightning_decgan.payoff.figures import Figures, Machine, by_machine, figures_of
 from lightning_decgan.payoff.summary import describe, estimate
@@ -115,7 +115,7 @@ class Recorder:
         for name in self._partners:
             self._seconds_with[name] += now.seconds - last.seconds
         self._follow_members()
-        self._mesh.note(figures=self._figures(now, is_training))
+        self._mesh.note(figures=astuple(self._figures(now, is_training)))
         self._keep(self._mesh.members.own)
 
     def _follow_members(self) -> None:

@@ -175,8 +175,8 @@ def test_the_page_of_a_machine_that_has_joined_has_its_curves_and_all_machines(c
         patch.setattr(own_curves, "training_batches", lambda trainer: 4)
         patch.setattr(own_curves.internals, "last_logged", lambda trainer: ({}, {"d_loss": 0.4321, "g_loss": math.nan}))
         curves.on_validation_end(trainer)
-    anna = Machine("anna", 600, 4800, 60.0, {"averaging": 2.0}, 12.0, 80.0, 60.0, 160.0, 0.0, 0.15, 20.0, False)
-    change_summary(copy, machines=[anna._asdict(), anna._replace(host="ben")._asdict()])
+    anna = Machine(600, 4800, 60.0, 12.0, 80.0, 60.0, 160.0, 0.0, 0.15, 20.0, "anna", {"averaging": 2.0}, False)
+    change_summary(copy, machines=[vars(anna), vars(anna) | {"host": "ben"}])
     assert decgan("report", copy, cwd=tmp_path).code == 0
     text = Page(copy / "report.html").text
     for words in ("0.4321", "by 2 workers on 2 machines", "averaging 2 s", "160 samples a second", "1.5 to 1.9 times"):
