@@ -1,4 +1,11 @@
-"""Estimates how much of the other machines' training reaches the model, given how much gossip carries."""
+"""Estimates how much of the other machines' training reaches the model, given how much gossip carries.
+
+`decgan plan` and a run's own verdict both use it. The model has the form of Amdahl's law: N machines are worth
+
+    N / (1 + waste (N - 1))
+
+times one machine. The waste is 0 if they learn N times as fast, and 1 if nothing gets through.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +17,11 @@ WORTHWHILE = 1.1
 ENOUGH_BITS = 0.15
 """The bits for each weight and step that advice aims at."""
 
-# What a sample on another machine is worth, as a fraction of a sample on the fastest: the worst and the best case in
-# simulations of small language models on two and four workers. Nothing was measured below 0.05 bits.
-_BITS = (0.0, 0.05, 0.15, 1.1)
-_LEAST = (0.0, 0.24, 0.46, 0.75)
-_MOST = (0.0, 0.70, 0.87, 1.0)
-_FEW_OTHERS, _CROWD_EXPONENT = 3.0, 0.25  # beyond four workers the gain grew only with this power of their number
+# The range of the waste for the transformer of benchmarks/results/quality.md, widened by a quarter. At 1 bit the high
+# end is DDP's at the usual rate. Nothing was measured below 0.05 bit.
+_BITS = (0.0, 0.05, 0.15, 1.0)
+_MOST_WASTE = (1.0, 0.57, 0.35, 0.25)
+_LEAST_WASTE = (1.0, 0.34, 0.14, 0.05)
 
 
 def gain(others: float, bits: float) -> tuple[float, float]:
@@ -26,8 +32,9 @@ def gain(others: float, bits: float) -> tuple[float, float]:
         bits: what each of them sends for a weight of the model in a step.
 
     Example:
-        >>> gain(others=1.0, bits=0.15)
-        (0.46, 0.87)
+        >>> [round(end, 2) for end in gain(others=1.0, bits=0.15)]
+        [0.48, 0.75]
     """
-    crowded = min(others, _FEW_OTHERS * (others / _FEW_OTHERS) ** _CROWD_EXPONENT)
-    return crowded * float(np.interp(bits, _BITS, _LEAST)), others * float(np.interp(bits, _BITS, _MOST))
+    wastes = (float(np.interp(bits, _BITS, ends)) for ends in (_MOST_WASTE, _LEAST_WASTE))
+    least, most = ((1 + others) / (1 + waste * others) - 1 for waste in wastes)
+    return least, most

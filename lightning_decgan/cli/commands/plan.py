@@ -12,15 +12,12 @@ from lightning_decgan.cli.commands.run import hide_key, invite, printed
 from lightning_decgan.invitation import Invitation
 
 if TYPE_CHECKING:
+    from lightning_decgan.gossip.compression.line import Size
     from lightning_decgan.peers.transport.speed import Speed
 
 _MEASURE_SECONDS = 3.0
 _BETWEEN_SECONDS = 0.1
 _PATIENCE_SECONDS = 30.0
-# What a further worker's batches are worth, by the bits that a message has for each number of the model. From four
-# workers of a small language model and an autoencoder, at their ordinary rates (benchmarks/results/same_rate.md).
-_BITS, _WORTH = (0.0, 0.19, 2.0), (0.0, 0.28, 0.32)
-_WORTHWHILE = 1.1
 
 
 def main(argv: Sequence[str]) -> int:
@@ -34,7 +31,8 @@ def main(argv: Sequence[str]) -> int:
         mean     1.32 s for the exact mean, at the end and for some validations
         memory   44 MB to train with Adam; in main memory 16.5 MB more for gossip, and 22 MB for the mean
         <BLANKLINE>
-        4 workers may be worth about 2.0 times the fastest alone, at an ordinary learning rate.
+        4 workers may be worth 2.3 to 3.5 times the fastest alone.
+        This rests on our runs of small models, and holds only if a larger batch helps yours.
         0
     """
     parser = Parser(
@@ -83,16 +81,13 @@ def main(argv: Sequence[str]) -> int:
 
 def report(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: float = math.inf) -> Iterator[str]:
     """What the command prints, line by line, for a model in float32 and the seconds of each worker's step."""
-    import numpy as np
-
-    from lightning_decgan.gossip.compression.line import Line, choose, choose_streamed, short
-    from lightning_decgan.gossip.model.fragments import BLOCK
+    from lightning_decgan.gossip.compression.line import Line, short
     from lightning_decgan.gossip.model.memory import MEAN_MODELS, ORIGIN_MODELS, TRAINING_MODELS, public_models
+    from lightning_decgan.payoff.worth import WORTHWHILE
 
-    workers, step, blocks = len(steps), min(steps), math.ceil(size_bytes / 4 / BLOCK)
-    line = Line(min(speed.bytes_a_second, max_mbit * 1e6 / 8), speed.latency_seconds, step)
-    size = choose_streamed(line.room_bytes, blocks, blocks, 32) or choose(line.room_bytes, blocks, 32)
-    mbit = 8e-6 * size.bytes / line.steps / step
+    workers, step = len(steps), min(steps)
+    size, blocks, bits = _traffic(size_bytes, speed, step, max_mbit)
+    mbit = 1e-6 * bits * size_bytes / 4 / step
     mean_seconds = 2 * (size_bytes * (workers - 1) / workers / speed.bytes_a_second + speed.latency_seconds)
     models = TRAINING_MODELS, ORIGIN_MODELS + (0 if size.is_exact else public_models(workers)), MEAN_MODELS
     training, gossip, mean = (f"{short(each * size_bytes / 1e6)} MB" for each in models)
@@ -101,14 +96,35 @@ def report(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: fl
     yield f"mean     {short(mean_seconds)} s for the exact mean, at the end and for some validations"
     yield f"memory   {training} to train with Adam; in main memory {gossip} more for gossip, and {mean} for the mean"
     yield ""
-    others = sum(step / each for each in steps) - 1
-    worth = 1 + others * float(np.interp(size.bits * size.blocks / blocks / line.steps, _BITS, _WORTH))
-    if worth < _WORTHWHILE:
-        yield f"Train on the fastest machine alone: {workers} workers may be worth only {worth:.2f} times as much."
+    least, most = worth(size_bytes, speed, steps, max_mbit)
+    if most < WORTHWHILE:
+        yield f"Train on the fastest machine alone: {workers} workers may be worth only {most:.2f} times as much."
         return
-    yield f"{workers} workers may be worth about {worth:.1f} times the fastest alone, at an ordinary learning rate."
+    yield f"{workers} workers may be worth {least:.1f} to {most:.1f} times the fastest alone."
+    yield "This rests on our runs of small models, and holds only if a larger batch helps yours."
     if math.isfinite(max_mbit):
         yield f"To keep to the limit: decgan run --max-mbit {max_mbit:g}"
+
+
+def worth(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: float = math.inf) -> tuple[float, float]:
+    """Return the range of how many times as fast the workers learn as the fastest alone."""
+    from lightning_decgan.payoff.worth import gain
+
+    _, _, bits = _traffic(size_bytes, speed, min(steps), max_mbit)
+    least, most = gain(others=sum(min(steps) / each for each in steps) - 1, bits=bits)
+    return 1 + least, 1 + most
+
+
+def _traffic(size_bytes: float, speed: Speed, step_seconds: float, max_mbit: float) -> tuple[Size, int, float]:
+    """Return the size of a message, the blocks of the model, and the bits that are sent for each weight and step."""
+    from lightning_decgan.gossip.compression.line import Line, choose, choose_streamed
+    from lightning_decgan.gossip.model.fragments import BLOCK
+
+    weights = size_bytes / 4
+    blocks = math.ceil(weights / BLOCK)
+    line = Line(min(speed.bytes_a_second, max_mbit * 1e6 / 8), speed.latency_seconds, step_seconds)
+    size = choose_streamed(line.room_bytes, blocks, blocks, 32) or choose(line.room_bytes, blocks, 32)
+    return size, blocks, 8 * size.bytes / line.steps / weights
 
 
 def _measure(place: Invitation, worker: int, seconds: float) -> Speed:
