@@ -17,11 +17,12 @@ WORTHWHILE = 1.1
 ENOUGH_BITS = 0.15
 """The bits for each weight and step that advice aims at."""
 
-# The range of the waste for the transformer of benchmarks/results/quality.md, widened by a quarter. At 1 bit the high
-# end is DDP's at the usual rate. Nothing was measured below 0.05 bit.
+# The range of the waste for two and four workers on the transformer of benchmarks/results/quality.md, widened by a
+# quarter. At 1 bit the high end is DDP's at the usual rate. Nothing was measured below 0.05 bit.
 _BITS = (0.0, 0.05, 0.15, 1.0)
 _MOST_WASTE = (1.0, 0.57, 0.35, 0.25)
 _LEAST_WASTE = (1.0, 0.34, 0.14, 0.05)
+_FEW_OTHERS = 3.0  # sixteen workers were worth no more than four, so the low end counts only this many others
 
 
 def gain(others: float, bits: float) -> tuple[float, float]:
@@ -35,6 +36,8 @@ def gain(others: float, bits: float) -> tuple[float, float]:
         >>> [round(end, 2) for end in gain(others=1.0, bits=0.15)]
         [0.48, 0.75]
     """
-    wastes = (float(np.interp(bits, _BITS, ends)) for ends in (_MOST_WASTE, _LEAST_WASTE))
-    least, most = ((1 + others) / (1 + waste * others) - 1 for waste in wastes)
-    return least, most
+
+    def added(count: float, wastes: tuple[float, ...]) -> float:
+        return (1 + count) / (1 + float(np.interp(bits, _BITS, wastes)) * count) - 1
+
+    return added(min(others, _FEW_OTHERS), _MOST_WASTE), added(others, _LEAST_WASTE)
