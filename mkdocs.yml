@@ -50,6 +50,7 @@ nav:
   - Good to know:
       - How it works: how-it-works.md
       - Is it as good as DDP?: quality.md
+      - How does it compare with hivemind and torchft?: rivals.md
       - Which optimizers can I use?: optimizers.md
       - When a worker is lost: lost-workers.md
       - What the key protects: keys.md

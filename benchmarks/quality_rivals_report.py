@@ -66,6 +66,8 @@ def report(results: Sequence[Result], step_seconds: float) -> str:
     if forms := group(trained, "form"):
         times = [part * trained[0]["steps"] * step_seconds for part in (0.4, 0.6, 0.8, 0.9, 1.0, 1.1)]
         parts += [_ends(forms), _curves(forms, times), _races(forms)]
+    if starved := [f"{run['form']} (seed {run['seed']})" for run in trained if run["late_ms"] > 1e3 * step_seconds]:
+        parts.append(f"**The processor was too busy, so these runs' times are too long:** {'; '.join(starved)}.")
     parts += [
         f"{run['form']} takes {run['loop_seconds'] / run['steps']:.0f} s a step on this line, and sends "
         f"{run['bits']:.0f} bits a weight and step ({run['steps']} steps were timed)."
