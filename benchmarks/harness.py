@@ -1,4 +1,4 @@
-"""What all benchmarks share: cases that are measured in turn and can be resumed, worker processes, tables and pictures.
+"""What all benchmarks share: cases that are measured in turn and can be resumed, worker processes and tables.
 
 A benchmark lists its cases, has a function that measures one of them, and writes a report of all results:
 
@@ -220,34 +220,6 @@ def markdown_table(heading: Sequence[str], rows: Sequence[Sequence[str]]) -> str
         "| " + " | ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]) + " |"
         for row in [heading, rule, *rows]
     )
-
-
-def draw_bars(
-    path: Path, title: str, unit: str, panels: Mapping[str, Mapping[str, float]], most: float = 0, rows: int = 1
-) -> None:
-    """Panels with a bar for every name; one that is longer than `most` ends in a point. Gossip has its own colour."""
-    from matplotlib.figure import Figure
-
-    names = [*dict.fromkeys(name for bars in panels.values() for name in bars)]  # all panels share their labels
-    figure = Figure(figsize=(7, 0.7 + rows * (0.4 + 0.3 * len(names))), layout="constrained")
-    axes = figure.subplots(rows, len(panels) // rows, sharex=True, sharey=True, squeeze=False).ravel()
-    most = most or max(value for bars in panels.values() for value in bars.values())
-    for axis, (heading, bars) in zip(axes, panels.items(), strict=True):
-        for name, value in bars.items():
-            color = "#4878a8" if name.startswith(("DDP", "DiLoCo", "one machine")) else "#d9722e"
-            place, end = names.index(name), min(value, most)
-            tip = end + 0.05 * most * (value > most)
-            axis.fill([0, end, tip, end, 0], [place + side / 3 for side in (-1, -1, 0, 1, 1)], color=color, linewidth=0)
-            label = f"{value:,.2g}" if value < 1 else f"{value:,.3g}" if value < 10 else f"{value:,.0f}"
-            axis.text(tip + 0.03 * most, place, label, verticalalignment="center")
-        axis.set_title(heading, fontsize=10)
-        axis.set(xlim=(0, 1.3 * most), xticks=[], yticks=range(len(names)), yticklabels=names)
-        axis.spines[["top", "right", "bottom"]].set_visible(False)
-        axis.tick_params(axis="y", length=0, labelsize=10)
-    axes[0].invert_yaxis()
-    figure.suptitle(title, fontsize=11)
-    figure.supxlabel(unit, fontsize=9)
-    figure.savefig(path, dpi=200)
 
 
 # ---- workers ----

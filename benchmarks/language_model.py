@@ -13,7 +13,6 @@ from torch.nn import functional
 from torch.utils.data import DataLoader
 
 SYMBOLS, CONTEXT, WIDTH, HEADS, BATCH, WARMUP_STEPS = 128, 32, 64, 4, 8, 50
-USUAL_RATE = 4e-3
 
 
 def dictionary() -> list[bytes]:

@@ -6,6 +6,8 @@ Three tiny models train for 3,000 steps, at the learning rate that is best for o
 is the package's own exchange, codec and factor on learning rates, with their defaults; only the network is imitated
 (`quality_simulation.py`). A line is given in the bits that a worker may send for each weight and step. DDP is one model
 with all workers' batches. A run is "worth" 2 if one machine, at the same rate, needs twice the steps for its score.
+
+`quality_rivals.py` is the other part of this benchmark: it trains the transformer in real processes.
 """
 
 from __future__ import annotations
@@ -14,7 +16,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import torch
-from harness import Result, make_parser, measure_all
+from harness import Result, make_parser, measure_all, write_report
+from quality_report import draw, tables
 from quality_simulation import ALONE, DDP, GOSSIP, TASKS, train
 from quality_tasks import STEPS
 
@@ -48,6 +51,7 @@ def cases(task: str, seed: int, steps: int) -> Iterator[Result]:
         yield run(ALONE, steps=10 * steps)
         for change in ({"lr_scale": 1}, {"lr_scale": 1.4}, {"precision": 2}, {"is_bundled": False}):
             yield run(GOSSIP, 4, HOME_BITS, part="changes", **change)
+        yield run(GOSSIP, 16, HOME_BITS, part="changes", lr_scale=2)
 
 
 def measure(case: Result) -> Result:
@@ -64,7 +68,9 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     runs = [case for seed in range(options.seeds) for task in options.tasks for case in cases(task, seed, STEPS)]
-    measure_all(runs, measure, options)
+    results = measure_all(runs, measure, options)
+    write_report(tables(results), options)
+    draw(results, options.output / f"{options.name}.png")
 
 
 if __name__ == "__main__":

@@ -2,32 +2,26 @@
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import json
 import os
 import socket
 import subprocess
 import sys
-import sysconfig
 import time
 from pathlib import Path
 from typing import Any
 
 import harness
-import many_workers
 import numpy as np
 import paper
 import pytest
 import real_size
 import shaped_network
 import theory
-import time_to_quality
 import torch
 import whole_run
-from PIL import Image
 
-from lightning_decgan.data.fashion_mnist import SYSTEM_FOLDER
 from lightning_decgan.optim import ExtraSGD, OptimisticSGD
 from lightning_decgan.topology import build_topology
 
@@ -191,16 +185,6 @@ def test_a_shaped_loopback_delays_packets_to_its_own_address() -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("form", ["DDP", "DDP, PowerSGD", "DDP, bfloat16"])
-def test_every_form_of_ddp_trains(form: str) -> None:
-    if not SYSTEM_FOLDER.exists():
-        pytest.skip("needs Debian's dataset-fashion-mnist")
-    answers = harness.run_workers(2, time_to_quality.train, {"task": "autoencoder"}, form, 4)
-    assert [len(answer["ends"]) for answer in answers.values()] == [4, 4]
-
-
-@pytest.mark.slow
-@pytest.mark.processes
 def test_every_machine_of_a_whole_run_is_counted(run: Any) -> None:
     if reason := shaped_network.why_unavailable():
         pytest.skip(reason)
@@ -216,65 +200,6 @@ def test_a_part_that_fails_leaves_the_rest_of_the_table_for_real_size(run: Any, 
     table = (tmp_path / "real_size.md").read_text()
     assert "needs copy_bytes from the part 'together'" in failed["error"]
     assert (table.count("37 %"), table.count("not measured")) == (1, len(real_size.ROWS) - 1)
-
-
-# ---- quality ----
-
-
-def test_bars_keep_their_labels_in_whatever_order_they_were_measured(tmp_path):
-    bars = {"DDP": 2.0, "gossip": 0.5}
-    for name, second in (("same", bars), ("turned", dict(reversed(bars.items())))):
-        harness.draw_bars(tmp_path / f"{name}.png", "", "", {"first": bars, "second": second})
-    assert (tmp_path / "same.png").read_bytes() == (tmp_path / "turned.png").read_bytes()
-
-
-def test_the_best_rates_are_found_and_time_is_read_off_one_machines_curve(run, monkeypatch, tmp_path):
-    def measure(case, options):
-        if "seed" not in case:
-            return {"step_seconds": 0.9}
-        worth = {"gossip": 3, "DiLoCo": 2, "one machine": case["length"]}.get(case["form"], 4)
-        astray = abs(np.log2(case["rate"] / (0.25 if case["form"] == "one machine" else 4))) + (case["momentum"] == 0.5)
-        luck = 1.5 * ((case["form"], case["seed"], case["rate"]) == ("one machine", 0, 0.5))
-        return {"score": 5 - np.log(worth) + astray - luck, "seconds": 66.0}
-
-    monkeypatch.setattr(time_to_quality, "measure", measure)
-    results = run(time_to_quality.main, "--tasks GAN", "time")
-    chosen = {(each["rate"], each["momentum"]) for each in results if each.get("seed")}
-    assert chosen == {(0.25, None), (0.5, None), (1, None), (4, None), (4, 0.9)}
-    rows = [[cell.strip() for cell in line.split("|")] for line in (tmp_path / "time.md").read_text().splitlines()[4:]]
-    times = {row[2]: row[-2] for row in rows if row[3].startswith("100")}
-    assert times == {
-        "gossip": "0.37", "gossip, at DDP's rate": "0.37", "DDP": "2.25", "DDP, PowerSGD": "2.25", "DiLoCo": "1.00"
-    }  # fmt: skip
-    with Image.open(tmp_path / "time.png") as picture:
-        assert picture.width == 1400
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("form", ["gossip", "DiLoCo"])
-def test_four_machines_train_the_autoencoder(form):
-    if not SYSTEM_FOLDER.exists():
-        pytest.skip("needs Debian's dataset-fashion-mnist")
-    if reason := shaped_network.why_unavailable():
-        pytest.skip(reason)
-    case = {"task": "autoencoder", "form": form, "line": "100 Mbit/s, 10 ms", "seed": 0, "rate": 2, "momentum": 0.5}
-    result = time_to_quality.measure(case, argparse.Namespace(steps=45))
-    assert result["score"] < 60  # grey pictures have 68
-    assert result["batches"] >= 45
-
-
-def python_source() -> list[bytes]:
-    """The files of Python's own library: a text that every machine has."""
-    return [file.read_bytes() for file in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))]
-
-
-@pytest.mark.slow
-def test_simulated_workers_learn_what_ddp_does(monkeypatch):
-    monkeypatch.setattr(many_workers, "dictionary", python_source)
-    options = argparse.Namespace(workers=4, mbit=100)
-    alone, gossip, ddp = (many_workers.train(form, 40, 2, options) for form in ("one worker", "gossip", "DDP"))
-    assert abs(gossip - ddp) < (alone - ddp) / 2
 
 
 # ---- the paper's comparison ----

@@ -1,0 +1,69 @@
+"""The quality benchmark trains what it says, and the package's estimate agrees with its results."""
+
+import json
+
+import harness
+import pytest
+import quality_report
+import quality_simulation
+import quality_tasks
+import site_tasks
+import torch
+from quality_simulation import ALONE, DDP, GOSSIP, TASKS
+from torch import nn
+
+from lightning_decgan.payoff.worth import gain
+
+
+def two_workers(task):
+    torch.manual_seed(0)
+    return [[(torch.randn(2, *each.shape) / 9).requires_grad_() for each in net] for net in task.initial_weights()]
+
+
+def stored_results():
+    return json.loads((harness.RESULTS / "quality.json").read_text())["results"]
+
+
+def test_the_matrices_of_the_dcgan_are_its_convolutions():
+    (critic, generator), latents = two_workers(TASKS["DCGAN"]), torch.randn(2, 5, site_tasks.LATENT)
+    both = TASKS["DCGAN"], site_tasks.DCGAN()
+    torch.testing.assert_close(*(gan.discriminate(critic, gan.generate(generator, latents)) for gan in both))
+
+
+def test_a_workers_transformer_does_not_see_the_others():
+    (weights,), batches = two_workers(TASKS["transformer"]), torch.randint(64, (2, 3, quality_tasks.CONTEXT + 1))
+    apart = [quality_tasks.loss([each[[worker]] for each in weights], batches[[worker]]) for worker in range(2)]
+    torch.testing.assert_close(quality_tasks.loss(weights, batches), sum(apart) / 2)
+
+
+@pytest.mark.parametrize(("bits", "steps", "is_bundled"), [(0.05, 12, True), (0.15, 4, True), (0.15, 4, False)])
+def test_the_line_carries_its_bits_and_keeps_the_mean(bits, steps, is_bundled):
+    rows = torch.zeros(2, 51_200)
+    line = quality_simulation.Line(nn.ModuleList(nn.ParameterList([row]) for row in rows), [], bits, is_bundled)
+    rows += torch.tensor([[1.0], [-1.0]])
+    for step in range(1, steps + 2):
+        line.end_step(step)
+    assert (rows[0] != 1).float().mean() * (256 + 16) / 256 == pytest.approx(bits * steps, rel=0.02)
+    assert not rows.sum(0).any()
+
+
+@pytest.mark.slow
+def test_simulated_workers_learn_about_what_ddp_does(monkeypatch):
+    letters = torch.tensor([*json.__doc__.encode()]) % quality_tasks.LETTERS
+    monkeypatch.setattr(quality_tasks, "pieces", lambda is_held_back=False: letters.repeat(9).unfold(0, 9, 1))
+    forms = (ALONE, 1, 0), (GOSSIP, 4, 1), (DDP, 4, 0)
+    alone, gossip, ddp = (quality_simulation.train("transformer", 3e-3, *form, 200, 0)[-1][1] for form in forms)
+    assert abs(gossip - ddp) < (alone - ddp) / 2
+
+
+def test_the_estimate_covers_the_stored_runs_of_the_transformer():
+    cells = quality_report.main_cells([run for run in stored_results() if run["task"] == "transformer"])
+    with_gossip = [cell for cell in cells if cell.case["form"] == GOSSIP]
+    assert with_gossip
+    for cell in with_gossip:
+        least, most = gain(cell.case["workers"] - 1, cell.case["bits"])
+        assert least < cell.worths[0] - 1 < most, cell.case
+
+
+def test_the_stored_tables_are_those_of_the_stored_runs_and_of_todays_plan():
+    assert quality_report.tables(stored_results()) in (harness.RESULTS / "quality.md").read_text()
