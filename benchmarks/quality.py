@@ -52,6 +52,7 @@ def cases(task: str, seed: int, steps: int) -> Iterator[Result]:
         for change in ({"lr_scale": 1}, {"lr_scale": 1.4}, {"precision": 2}, {"is_bundled": False}):
             yield run(GOSSIP, 4, HOME_BITS, part="changes", **change)
         yield run(GOSSIP, 16, HOME_BITS, part="changes", lr_scale=2)
+        yield run(GOSSIP, 16, HOME_BITS, part="changes", precision=2)
 
 
 def measure(case: Result) -> Result:
