@@ -205,7 +205,10 @@ class Consensus:
             piece_bytes = int(min(max(_PIECE_SECONDS * bytes_a_second, _LEAST_PIECE_BYTES), MOST_PIECE_BYTES))
         short = ShortMean(collectives, live, weights, gossiped)
         own, means = dict[str, Tensor](), short.means
-        with changed(collectives.mesh.members, grace_seconds=_GRACE_SECONDS if is_slow else 0.0):
+        # One machine may relay the numbers of all others, and their heartbeats then wait in its queue.
+        relayed_bytes = exact_bytes * (len(collectives.mesh.view.workers) - 1)
+        needs_grace = is_slow or relayed_bytes > _LONG_SECONDS * bytes_a_second
+        with changed(collectives.mesh.members, grace_seconds=_GRACE_SECONDS if needs_grace else 0.0):
             if is_slow and references is not None:
                 short.plan(references)
             total_bytes = exact_bytes - sum(mean.nbytes for mean in means.values()) + short.size_bytes
