@@ -6,7 +6,7 @@ from lightning_decgan.peers.membership.members import Trained
 from tests.simulation.runners import simulate
 from tests.simulation.storm import storm
 
-HAVE_FOUND_FAULTS = (7, 11, 202, 460, 671, 738, 757, 876)
+HAVE_FOUND_FAULTS = (7, 11, 202, 460, 597, 671, 738, 757, 876)
 
 
 @pytest.mark.parametrize("seed", range(7))

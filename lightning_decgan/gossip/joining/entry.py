@@ -10,7 +10,7 @@ from typing import Any
 from lightning_decgan.gossip.model.sameness import explain_differences, explain_other_code
 from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.peers.membership.members import TICK_SECONDS, State
-from lightning_decgan.peers.protocols.transfer import check_not_over
+from lightning_decgan.peers.protocols.transfer import BREAK_TIMEOUTS, check_not_over
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import refuse, report_refusal
 from lightning_decgan.peers.transport.mesh import Mesh
@@ -21,6 +21,11 @@ def check_sameness(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
 
     def ask_the_run() -> Any:
         check_not_over(mesh)
+        seconds = min(map(mesh.members.silence, mesh.members.rows), default=0.0)
+        if not mesh.members.living and seconds > BREAK_TIMEOUTS * mesh.members.timeout:
+            raise TimeoutError(
+                f"worker {mesh.worker} cannot join: no machine of the run has answered for {seconds:.0f} s"
+            )
         answers = (mesh.ask(worker, "about", mesh.session, 4 * TICK_SECONDS) for worker in sources(mesh))
         return next(filter(None, answers), None)
 
