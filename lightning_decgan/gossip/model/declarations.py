@@ -11,6 +11,7 @@ from __future__ import annotations
 import difflib
 import enum
 import inspect
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from types import FunctionType
@@ -93,7 +94,10 @@ class Declarations:
         """Raise a ValueError if a declared name is not the program's, or if a parameter is declared a worker's own."""
         roots = [self.module, dict(self.callbacks), *(self.module.children() if self._is_wrapper else ())]
         owners = [*self.module.modules(), *self.callbacks.values()]
-        sources = [("", roots, self.given)]
+        files = [sys.modules.get(name) for name in {"__main__", *(type(owner).__module__ for owner in owners)}]
+        sources = [("", roots, {Declared.SHARED: self.given.get(Declared.SHARED, ())})]
+        # A global variable can be each worker's own too.
+        sources += [("", [*roots, *files], {Declared.OWN: self.given.get(Declared.OWN, ())})]
         sources += [(f"{type(owner).__name__}.", [owner], _declared_in(owner)) for owner in owners]
         for prefix, starts, declared in sources:
             for kind, names in declared.items():

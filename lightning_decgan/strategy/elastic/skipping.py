@@ -17,6 +17,7 @@ from lightning_decgan.strategy.elastic.waiting import Reason, Waiting
 from lightning_decgan.strategy.evaluation.means import Means
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.program import has_hook, users_objects
+from lightning_decgan.strategy.introspection.variables import is_variable, name_of
 from lightning_decgan.strategy.loop.node_adapter import TrainerAdapter
 
 _MOST_ACCUMULATED = 256  # after this many batches without any optimizer step, a step counts as complete
@@ -25,7 +26,10 @@ _DECLARE = (
     "If each worker may keep its own value, say --own-attribute NAME. If it is small and must be the same on all, say"
     " --shared-attribute NAME"
 )
-_MAKE_ATTRIBUTE = "To declare a global variable or one of a class, first make it an attribute of the module"
+_DECLARE_VARIABLE = (
+    "If each worker may keep its own value, say --own-attribute NAME. To share a global variable, first make it an"
+    " attribute of the module"
+)
 _TEST_STEP_FIRST = "Test the step before the rank: `global_step % 100 == 0 and is_global_zero`"
 _CHECKPOINT = Reason("a checkpoint is due", "Save less often")
 _LOGGING = Reason("rank 0 logs them", "Raise log_every_n_steps, or begin the run on the fastest machine", True)
@@ -118,7 +122,6 @@ class Skipping:
         """Record the state before a batch that this worker is about to train."""
         if self._has_run_hooks:  # every worker has run those, so their changes do not count
             self._adapter.program.find_changes()
-            self._adapter.program.variables.find_changes()
         self._has_run_hooks = self._has_just_skipped = False
         self._run.questions.rank_read_at = self._run.questions.local_rank_read_at = ""
         self._node.optimizers.stepped.clear()
@@ -135,9 +138,10 @@ class Skipping:
         self._last = record
         program, is_within_step = self._adapter.program, bool(self._accumulated)
         forbidding, values = self._adapter.changes.look(bool(self._node.roster.skipping), is_within_step)
-        names = (program.public_path(program.whole_of(path)).removeprefix("self.") for path in forbidding)
-        reasons = [*self._reasons_in_batch(), *(Reason(f"they change {name}", _DECLARE) for name in names)]
-        reasons += [Reason(f"they change {name}", _MAKE_ATTRIBUTE) for name in program.variables.find_changes()]
+        reasons = [*self._reasons_in_batch()]
+        for path in map(program.whole_of, forbidding):
+            advice = _DECLARE_VARIABLE if is_variable(path) else _DECLARE
+            reasons.append(Reason(f"they change {name_of(program.public_path(path))}", advice))
         self._reasons |= dict.fromkeys(reasons)
         if not is_within_step:
             of_epoch = [_EPOCH] if record.is_last and self._has_epoch_results() else []

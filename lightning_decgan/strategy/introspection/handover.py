@@ -22,6 +22,7 @@ from lightning_decgan.gossip.model.declarations import Declared
 from lightning_decgan.strategy.introspection.attributes import Attribute, has_state, is_number
 from lightning_decgan.strategy.introspection.program import DATA_PATHS, ProgramState
 from lightning_decgan.strategy.introspection.snapshots import NotCopied, Snapshots
+from lightning_decgan.strategy.introspection.variables import is_variable
 
 # The room for undeclared attributes: in the copy of the training, and in the message at the first batch.
 COPY_BYTES, WELCOME_BYTES = 32_000_000, 2_000_000
@@ -57,7 +58,7 @@ class Handover:
         deleted: list[str] = []
         for path in sorted({*program.changed, *program.weight_copies, *program.shared_paths()}):
             attribute = program.attribute(path)
-            if attribute is None or _is_in_checkpoint(attribute) or _is_below(path, values):
+            if attribute is None or is_variable(path) or _is_in_checkpoint(attribute) or _is_below(path, values):
                 continue
             value = attribute.value
             if program.refers_to_model(value) or program.refers_to_model([value]):
@@ -126,8 +127,9 @@ class Handover:
             say("differs", detail)
         if self._variables:
             detail = (
-                f"the training has changed {', '.join(self._variables)}, but global variables and those of classes are"
-                " not copied. If this worker needs the run's value, make it an attribute of the module"
+                f"the training has changed {', '.join(self._variables)}, but global variables and those of classes and"
+                " closures are not copied. If this worker needs the run's value, make it an attribute of the module;"
+                " if not, say --own-attribute NAME"
             )
             say("differs", detail)
         self.copied, self.missing = set(), set()

@@ -1,4 +1,4 @@
-"""Watches the state that the user's code (the program) keeps in its module, its callbacks, its data and its settings.
+"""Watches the state that the user's code (the program) keeps in its module, callbacks, data, settings and variables.
 
 `step_changes.py` decides from the changes whether a step may be skipped, and `handover.py` what a joining worker gets.
 """
@@ -23,7 +23,7 @@ from lightning_decgan.lightning_api import ProgressBar
 from lightning_decgan.strategy.introspection import snapshots
 from lightning_decgan.strategy.introspection.attributes import Attribute, Attributes, Version, has_state, some_items
 from lightning_decgan.strategy.introspection.questions import is_library
-from lightning_decgan.strategy.introspection.variables import Variables
+from lightning_decgan.strategy.introspection.variables import Variables, is_variable, name_of
 
 DATA_PATHS = ("trainer.datamodule", "trainer.train_dataloader.dataset")
 """The paths of the data, whose attributes are sent only if they are declared shared."""
@@ -68,7 +68,6 @@ class ProgramState:
         changed_in_place: those that have remained the same object in a change.
         weight_copies: the paths of copies of a network that are no part of the module, such as a moving average. Their
             updates cannot always be seen, so they count as changing in every step.
-        variables: the program's global variables and class attributes.
     """
 
     def __init__(self, trainer: Any, border: Border | None = None) -> None:
@@ -80,7 +79,7 @@ class ProgramState:
         self.changed: set[str] = set()
         self.changed_in_place: set[str] = set()
         self.weight_copies: set[str] = set()
-        self.variables = Variables([*module.modules(), *trainer.callbacks])
+        self._variables = Variables([*module.modules(), *trainer.callbacks])
         trained = ([p for p in part.parameters() if p.requires_grad] for part in (module, *module.children()))
         self._shapes_of_networks = [*filter(None, map(_shapes, trained))]
         self._most_tensors = len([*module.named_parameters(remove_duplicate=False), *module.buffers()])
@@ -88,7 +87,12 @@ class ProgramState:
         for name, thing in ({"self": module} | users_objects(trainer)).items():
             self._attributes.watch(name, thing, skipped=_kept_by_libraries(thing))
             self.find_changes()
+        for path, holder in self._variables.holders.items():
+            self._attributes.watch(path, holder)
+        self.find_changes()
         self.changed.clear()
+        # A variable's dictionary of weights is usually a checkpoint that the script has loaded, and so stays as it is.
+        self.weight_copies -= {path for path in filter(is_variable, self.weight_copies) if self._is_in_dictionary(path)}
 
     def find_changes(self) -> dict[str, Version | None]:
         """Return the paths that have changed since the last call, each with its version before."""
@@ -104,6 +108,7 @@ class ProgramState:
         for path, data in zip(DATA_PATHS, sources, strict=True):
             if hasattr(data, "__dict__") and not is_library(type(data).__module__):
                 watch(path, data)
+        self._variables.refresh()
         changes = self._attributes.changes()
         for path, before in [*changes.items()]:  # what happens to a parameter is reported under its own name
             if _is_group_list(path) and before is not None and before.length == len(self.value(path)):
@@ -119,6 +124,9 @@ class ProgramState:
             if not is_known and self._is_weight_copy(value):
                 self.weight_copies.add(path)
         return changes
+
+    def _is_in_dictionary(self, path: str) -> bool:
+        return isinstance(self.value(self.whole_of(path)), dict) and not isinstance(self.value(path), Module)
 
     def _is_weight_copy(self, value: Any) -> bool:
         if isinstance(value, Module):
@@ -177,7 +185,7 @@ class ProgramState:
 
     def declared(self, path: str) -> Declared | None:
         """Return what is declared for a path. An optimizer's settings are shared, as schedulers change them."""
-        return Declared.SHARED if _is_of_group(path) else self._declared(path.removeprefix("self."))
+        return Declared.SHARED if _is_of_group(path) else self._declared(name_of(path))
 
     def shared_paths(self) -> list[str]:
         """Return the attributes that the user has declared shared."""
@@ -188,6 +196,8 @@ class ProgramState:
         """Whether an attribute with this value may be sent whole to other workers, or be taken from them."""
         if self._is_setting(path):
             return True
+        if is_variable(path):
+            return False
         if path.startswith(DATA_PATHS):
             return self.declared(path) is Declared.SHARED
         keys = value if isinstance(value, dict) and has_state(value) else ()
@@ -201,13 +211,14 @@ class ProgramState:
         self._border.name_in_log(path.removeprefix("self.") for path in staying)
 
     def changed_variables(self) -> list[str]:
-        """Return the `variables` that have changed, as other workers may be told them."""
-        names = sorted(self.variables.changed)
+        """Return the undeclared variables that have changed, as other workers may be told them."""
+        paths = filter(is_variable, self.changed | self.weight_copies)
+        names = sorted({name_of(self.whole_of(path)) for path in paths if self.declared(path) is not Declared.OWN})
         return ["a variable at another site"] if names and self._border.is_private() else names
 
     def public_path(self, path: str) -> str:
         """Return a path as other workers may be told it, with `*` in place of a part that may come from data."""
-        if self._is_setting(path) or not self._border.is_private():
+        if self._is_setting(path) or is_variable(path) or not self._border.is_private():
             return path
         root, _, rest = path.partition(".")
         known = f"self.{self._border.known_part(rest)}" if root == "self" else self._border.known_part(path) or root
