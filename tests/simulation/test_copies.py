@@ -108,15 +108,22 @@ def first_state(lab, tuner):
     return tuner.notes()["first"]
 
 
+def assert_is_rounded(got, state, initial, *names):
+    """Six bits are 63 levels, from the largest difference from the initial weights to its negative."""
+    for name in names:
+        largest = (state[name] - initial.bfloat16()).abs().max()
+        assert (got[name] - state[name]).abs().max() < min(1.01 * largest / 62, RATE)
+
+
 @pytest.mark.parametrize("program", [{}, {"optimizer": OptimisticAdam}, {"has_trainer": True}], ids=str)
 @simulated
-def test_a_slow_line_carries_one_byte_for_each_number_that_training_changes(lab, program):
+def test_a_slow_line_carries_six_bits_for_each_number_that_training_changes(lab, program):
     first, copied, sent = begin(lab, **program)
     friend = Tuner(lab, first, **program)
     got, (state,) = first_state(lab, friend), copied
-    assert 2 < sent[first.machine] / NUMBERS < 2.2
+    assert 1.6 < sent[first.machine] / NUMBERS < 1.8
     assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table", "step"))
-    assert all((got[name] - state[name]).abs().max() < RATE / 10 for name in ("weight", "average"))
+    assert_is_rounded(got, state, first.initial, "weight", "average")
     assert torch.allclose(got["exp_avg_sq"], state["exp_avg_sq"], rtol=1e-3, atol=0)
     assert friend.node.freshness.is_stale
     assert friend.node.clock.furthest.steps >= first.node.steps - 1
@@ -128,7 +135,7 @@ def test_a_copy_is_small_right_after_a_mean_too(lab):
     Tuner.on_train_batch_end = lambda self, *_: self.trainer.world_size == 1 and self.node.take_average()
     first, _, sent = begin(lab, has_trainer=True)
     first_state(lab, Tuner(lab, first, has_trainer=True))
-    assert sent[first.machine] < 2.2 * NUMBERS
+    assert sent[first.machine] < 1.8 * NUMBERS
 
 
 @simulated
@@ -164,9 +171,9 @@ def test_a_newcomer_gets_the_initial_weights_and_the_frozen_tensors_that_it_lack
     friend = Tuner(lab, first, seed=1)
     got, (state,) = first_state(lab, friend), copied
     assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table"))
-    assert (got["weight"] - state["weight"]).abs().max() < RATE / 5
+    assert_is_rounded(got, state, first.initial, "weight")
     assert friend.node._origin.digest() == first.node._origin.digest()
-    assert sent[first.machine] < (2 + 2 + 4.2 + 1 / 8) * NUMBERS
+    assert sent[first.machine] < (1.6 + 2 + 4.2 + 1 / 8) * NUMBERS
 
 
 @pytest.mark.parametrize("seconds", [0, pytest.param(25, marks=pytest.mark.slow)])

@@ -4,9 +4,9 @@ A large tensor is sent as it is, or a short description takes its place:
 
     known       the joining worker has a tensor with the same bytes
     own         the worker was only briefly away. It keeps its own weight, which gossip will replace
-    difference  the difference from an initial weight, in 8 bits a number. The error is at most 0.4 % of the largest
-                difference in a block of 256 numbers, so it is small in a fine-tuning too. A moving average gets
-                7 bits, as it forgets its error and the next mean replaces it
+    difference  the difference from an initial weight, in 6 bits a number. The error is at most 1.6 % of the largest
+                difference in a block of 256 numbers, so it is small in a fine-tuning too. It does not last: gossip
+                replaces a weight, and the next mean a moving average
     zeros       Adam's first moment, which some ten steps rebuild
     factors     Adam's second moment, as a factor for its column times one of two for its row, in 1 bit a number
 """
@@ -33,7 +33,7 @@ Form = Literal["exact", "small", "without weights"]
 PACKED = "<packed tensor>"
 """The only key of a dictionary that stands for a tensor. Its value is a list: the kind, and then the details."""
 
-_WEIGHT_BITS, _AVERAGE_BITS = 8, 7
+_DIFFERENCE_BITS = 6
 _SLICE_NUMBERS = 1 << 18  # numbers that are rounded at a time
 
 
@@ -87,8 +87,7 @@ def _pack_part(part: Part, form: Form, origin: Mapping[str, Tensor]) -> Any:
     details: list[Any] = []
     if rounding == "difference":
         slices = zip(_slices(tensor), _slices(origin[base]), strict=True)
-        bits = _WEIGHT_BITS if name == base else _AVERAGE_BITS
-        details = [base, bits, *(round_blocks(now.cpu() - initial, bits) for now, initial in slices)]
+        details = [base, *(round_blocks(now.cpu() - initial, _DIFFERENCE_BITS) for now, initial in slices)]
     elif rounding == "factors":
         matrix = _as_matrix(tensor)
         columns = matrix.mean(0).cpu().clamp_(min=torch.finfo(torch.float32).tiny)
@@ -124,10 +123,10 @@ def restore(state: Any, own: Mapping[str, Tensor], origin: Mapping[str, Tensor],
                 rows.copy_(torch.from_numpy(np.unpackbits(bits.numpy(), count=rows.numel())).view_as(rows))
                 rows.mul_(high - low).add_(low).mul_(columns)
             return moment.view(-1)[:count].view(shape)
-        base, bits, *slices = details
+        base, *slices = details
         weight = origin[base].view(shape).to(torch.float32, copy=True)
         for target, content in zip(_slices(weight), slices, strict=True):
-            target.add_(restore_blocks(content, len(target), bits))
+            target.add_(restore_blocks(content, len(target), _DIFFERENCE_BITS))
         return weight
 
     return _replaced(state, replace, {})
