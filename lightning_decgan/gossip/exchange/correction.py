@@ -13,6 +13,10 @@ R_i is how far one unit of H_i moves the worker's weights until the next swap of
 A message carries R for each of its blocks; `model/response.py` has the response. So thin lines, late answers and high
 learning rates all make the correction learn more slowly, which keeps it stable.
 
+The response assumes a flat loss. But where sites differ much, each site's own loss holds its weights back, so they
+move less, and the correction would lag behind the bias. With optimizers like Adam, R is therefore up to two times
+smaller in blocks whose correction is large beside the gradients' noise.
+
 Both ends add opposite amounts, so the H of all workers add up to zero; `ledger.py` keeps that true when workers leave.
 Training can then rest only where all workers agree and the sum of w_i gradient_i is zero: at the pooled optimum.
 The correction is never sent and never saved. A worker that joins or resumes starts at zero.
@@ -233,13 +237,26 @@ class Correction:
         steps = interval_steps / part + _DELAY_WEIGHT * self._delay_steps.get(neighbor, 1)
         device = self._vector.device
         responses = torch.full((span.blocks, 1), math.inf, dtype=torch.bfloat16, device=device)
-        for index, elements, target in self._blocks.pieces(span, responses):
+        biases = self._biases(span)
+        pieces = zip(self._blocks.pieces(span, responses), self._blocks.pieces(span, biases), strict=True)
+        for (index, elements, target), (_, _, bias) in pieces:
             if self._learns(tensor := self._tensors[index]):
                 response = self._responses[tensor]
                 factor = (steps + _MOMENTUM_WEIGHT * response.lag_steps) / (self.share * stake)
-                target[:] = response.of_blocks(elements) * factor
+                target[:] = response.of_blocks(elements, bias) * factor
         offer.responses = responses if has_streams(device) else responses.to(CPU)
         return offer
+
+    def _biases(self, span: Span) -> Tensor:
+        """Return the mean magnitude of what is subtracted from the gradients in each block, `(blocks, 1)`."""
+        if self.values is None:
+            return torch.zeros(span.blocks, 1, device=self._vector.device)
+        parts = self.values[span.first :][: span.blocks], self.values[: self._blocks_after_wrap(span)]
+        sums = torch.cat([torch.linalg.vector_norm(part, 1, dim=1, keepdim=True) for part in parts])
+        return sums.float().div_(BLOCK * self.share)
+
+    def _blocks_after_wrap(self, span: Span) -> int:
+        return max(span.first + span.blocks - self._blocks.count, 0)
 
     def see_answer(self, offer: Offer, stamp: Stamp, appendix: Tensor, increments: Buffer, weight: float) -> None:
         """Keep what `learn` needs of an accepted swap, whose `increments` are `weight * (x_j - x_i)`."""
@@ -273,7 +290,7 @@ class Correction:
                 self.values = torch.zeros(self._blocks.count, BLOCK, dtype=self._blocks.dtype, device=device)
                 self._make_views()
         values, factors = values.to(device), factors.to(device)
-        before_wrap = min(span.blocks, self._blocks.count - span.first)
+        before_wrap = span.blocks - self._blocks_after_wrap(span)
         self.values[span.first : span.first + before_wrap].addcmul_(values[:before_wrap], factors[:before_wrap])
         if before_wrap < span.blocks:
             self.values[: span.blocks - before_wrap].addcmul_(values[before_wrap:], factors[before_wrap:])

@@ -24,6 +24,9 @@ _DIVISORS = {"exp_avg_sq": 0.5, "square_avg": 0.5, "sum": 0.5, "exp_inf": 1.0}
 _RATE_DECAY, _LEAST_RATE = 0.98, 0.05
 _SIZE_STEPS, _SIZE_DECAY = 8, 0.9  # the gradient's size is measured this rarely, and falls by at most this factor
 _MOST_DIVISOR = 2.0  # as a multiple of that size
+# A site's bias adds to the divisor with this weight, and raises it by at most this factor. With a larger weight, sites
+# that do not differ would amplify the noise in their corrections. With a larger factor, a flat loss would be unstable.
+_BIAS_WEIGHT, _MOST_RISE = 2.0, 2.0
 
 
 class Response:
@@ -77,8 +80,11 @@ class Response:
         """Whether a known optimizer has moved the parameter."""
         return self._rate > 0
 
-    def of_blocks(self, elements: slice) -> Tensor | float:
-        """Return the response of each block of these elements, or one number for all of them."""
+    def of_blocks(self, elements: slice, biases: Tensor) -> Tensor | float:
+        """Return the response of each block of these elements, or one number for all of them.
+
+        `biases` has the size of the correction in each block. Where it is large, the response counts as smaller.
+        """
         if self._divisor is None or self._size is None:
             return self._rate
         if self._divisor not in self._state:  # the program has cleared the state
@@ -93,7 +99,8 @@ class Response:
             step = float(step)
         divisors /= (1 - self._beta**step) ** 0.5  # Adam's bias correction
         # A correction that swings raises the second moment. Without the limit that would make it swing ever more.
-        return self._rate / divisors.clamp_(max=_MOST_DIVISOR * self._size).add_(self._eps)
+        divisors.clamp_(max=_MOST_DIVISOR * self._size).add_(self._eps)
+        return self._rate / torch.hypot(divisors, _BIAS_WEIGHT * biases).clamp_(max=_MOST_RISE * divisors)
 
 
 def _is_like(value: object, parameter: Tensor) -> bool:
