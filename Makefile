@@ -15,7 +15,7 @@ OLD_LIGHTNINGS := lightning-2.1.0 pytorch_lightning-2.2.5
 # One thread a worker: four workers on two cores would otherwise fight for them.
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: demo test test-all test-old coverage lint format docs wheel generator clean help
+.PHONY: demo test test-all test-slow test-fidelity test-old coverage lint format docs wheel generator clean help
 
 help:  ## what can be made
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -46,8 +46,12 @@ generator: $(READY)  ## train the small generator that comes with the package an
 test: $(READY)  ## the tests, in about seven minutes on two cores
 	$(BIN)/python -m pytest -n 2 --dist loadfile -m "not slow"
 
-test-all: $(READY) $(FIDELITY_READY) test-old  ## what `make test` leaves out because it takes long: faults, launchers, recipes, the wheel, torch-fidelity
+test-all: test-old test-slow test-fidelity  ## all that `make test` leaves out
+
+test-slow: $(READY)  ## what takes long: faults, launchers, recipes, the wheel; a part of `make test-all`
 	$(BIN)/python -m pytest -n 3 --dist loadfile -m slow
+
+test-fidelity: $(FIDELITY_READY)  ## what needs torch-fidelity and torchvision; a part of `make test-all`
 	$(FIDELITY_VENV)/bin/python -m pytest -p tests.torchvision_shim tests/fidelity tests/unit/test_torchvision_files.py
 
 test-old: $(OLD_LIGHTNINGS:%=.venv-old/%/.ready)  ## whole runs under older Lightnings; a part of `make test-all`
