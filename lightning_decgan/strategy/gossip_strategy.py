@@ -350,6 +350,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def setup(self, trainer: Trainer) -> None:
+        with busy_with("setting up the model", self.is_open):
+            self._set_up(trainer)
+
+    def _set_up(self, trainer: Trainer) -> None:
         if self.is_fitting:
             start.check_trainer(trainer, self.is_open)
             # After a resume, a worker with non-finite weights leaves the run by itself.

@@ -19,6 +19,8 @@ from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrateg
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.protocols import results
 from lightning_decgan.strategy import autoload
+from lightning_decgan.strategy.checkpoints.saving import Checkpoints
+from lightning_decgan.strategy.evaluation.setup import Evaluations
 from tests.distributed.models import make_trainer
 from tests.simulation.climbers import together
 from tests.simulation.runners import simulated
@@ -248,3 +250,21 @@ def test_only_a_worker_that_stays_slower_says_that_the_others_wait_for_it(lab, f
 
     on_two_machines(lab, script)
     assert [bool(worker.said("this slower one")) for worker in lab.workers] == [False, factor > 1]
+
+
+@simulated
+def test_a_machine_is_not_silent_while_it_sets_up_or_ends_in_many_short_waits(lab):
+    class Large(Counter):
+        def configure_optimizers(self):
+            time.sleep(10)
+            return super().configure_optimizers()
+
+    def slowly(method):
+        return lambda *arguments: time.sleep(3) or method(*arguments)
+
+    Checkpoints.bring_to_first = slowly(Checkpoints.bring_to_first)
+    Evaluations.apply_mean = slowly(Evaluations.apply_mean)
+    worker = start(lab, lambda _: make_trainer("auto", 1, max_epochs=1).fit(Large(), DataLoader(ROWS, 2)))
+    finish(lab)
+    assert len(worker.said("setting up the model: ")) >= 2
+    assert worker.said("ending the training: ")

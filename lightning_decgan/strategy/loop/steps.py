@@ -19,6 +19,7 @@ from typing import Any
 from lightning_decgan.gossip.model.edits import Edits
 from lightning_decgan.lightning_api import SIGTERMException
 from lightning_decgan.node import Node
+from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.stop import Stop
 from lightning_decgan.strategy import internals, rerouting
@@ -261,17 +262,18 @@ class Steps:
     def before_last_hooks(self) -> None:
         """End the gossip and give the model the average, before the `on_train_end` hooks run."""
         run, node = self._run, self._node
-        is_end = run.stage is Stage.TRAINING  # otherwise this is the end of a Tuner's search
-        if is_end:
+        if run.stage is not Stage.TRAINING:  # this is the end of a Tuner's search
+            self._evaluations.apply_mean()
+            return
+        with busy_with("ending the training", run.settings.mode.is_open):
             node.end()
             self._checkpoints.wait_for_all()  # the training is not over while other workers still train
             self._finish_training()
-        self._evaluations.apply_mean()
-        if is_end:
+            self._evaluations.apply_mean()
             if not run.settings.mode.has_rounds:
                 self._checkpoints.bring_to_first()
-            run.stage = Stage.OVER
-            node.drift.see_end(node.steps)
+        run.stage = Stage.OVER
+        node.drift.see_end(node.steps)
 
     def after_last_hooks(self) -> None:
         """Average again if the `on_train_end` hooks have changed the weights, for example to a moving average."""
