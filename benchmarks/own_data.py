@@ -6,64 +6,75 @@ Fashion-MNIST is cut into four parts, either sorted by class or mixed. "Pooled" 
 times the batch, which is what DDP computes. `site_tasks.py` has the models, and `simulated_sites.py` plays the sites on
 a line of so many bits for each weight and step. In the rows "real", four processes train with `Node(data="own")`
 and its defaults, as under `decgan run` on a fast line.
-A GAN's score is the mean of four from the last quarter of its run. A "favoured" discriminator gets four fifths of
-the line; the package has no such setting.
+
+A message costs far more time than such a model's step. So a simulation trains three seeds side by side, each with its
+own initial weights and batches, and the package takes them for one model of three times the size.
+
+A GAN's score is the mean of four from the last quarter of its run. The table also has that of the quarter before, which
+shows whether the score has levelled off.
 """
 
 from __future__ import annotations
 
+import multiprocessing
 import statistics
 from collections.abc import Sequence
-from contextlib import ExitStack
+from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
 import torch
-from harness import Result, group, make_parser, markdown_table, measure_all, own_number, run_workers, write_report
+from harness import Result, make_parser, markdown_table, measure_all, own_number, run_workers, write_report
 from simulated_sites import gossiping
 from site_tasks import SITES, TASKS
 from torch import Tensor, nn
 
 from lightning_decgan import Node
 
-SCORES = 16
+SEEDS, SCORES = 3, 16
 WIDE, THIN = 1.2, 0.15  # bits for each weight and step; the first carries the whole model in one bit a number
 KEYS = "task", "data", "line", "correction", "lr_scale"
 
 
 class Training:
-    """The data, the moving average and the scores of one case."""
+    """The data, the moving averages and the scores of one case.
 
-    def __init__(self, case: Result) -> None:
+    Attributes:
+        initial: for each network, the flat initial weights of each seed, `(seeds, weights)`.
+        like: for each network, tensors with the shapes of its weights.
+        parts: the indices of each site's pictures, `(sites, seeds, pictures)`.
+        curves: each seed's scores so far.
+    """
+
+    def __init__(self, case: Result, seeds: int) -> None:
+        torch.set_num_threads(1)
         torch.set_flush_denormal(True)
-        torch.manual_seed(case["seed"])
+        torch.manual_seed(0)
         self.task = TASKS[case["task"]]
-        self.initial = self.task.initial_weights()
+        drawn = [self.task.initial_weights() for _ in range(seeds)]
+        self.initial, self.like = [torch.stack([*map(flat, same)]) for same in zip(*drawn, strict=True)], drawn[0]
         self._pictures, self._labels = self.task.data()
-        order = (torch.arange if case["data"] == "sorted" else torch.randperm)(len(self._labels))
-        self.parts = order.view(1 if case["data"] == "pooled" else SITES, -1)
-        self._batch_size = self.task.batch_size * SITES // len(self.parts)
-        self._average = flat(self.initial[-1])[None]
-        self._curve: list[float] = []
+        order = torch.arange if case["data"] == "sorted" else torch.randperm
+        sites = 1 if case["data"] == "pooled" else SITES
+        self.parts = torch.stack([order(len(self._labels)).view(sites, -1) for _ in range(seeds)], 1)
+        self._batch_size = self.task.batch_size * SITES // sites
+        self._averages = self.initial[-1].clone()
+        self.curves: list[list[float]] = [[] for _ in range(seeds)]
 
     def optimizer(self, parameters: Any) -> torch.optim.Optimizer:
         """Return the optimizer of one network."""
         return torch.optim.Adam(parameters, self.task.rate, self.task.betas, fused=True)
 
     def batch(self, parts: Tensor) -> tuple[Tensor, Tensor]:
-        """Draw pictures and labels for each of these parts."""
+        """Draw pictures and labels for each row of indices."""
         chosen = parts.gather(1, torch.randint(parts.shape[1], (len(parts), self._batch_size)))
         return self._pictures[chosen], self._labels[chosen]
 
     def follow(self, steps: int, weights: Tensor) -> None:
-        """Average the flat weights of the last network, and now and then score them."""
-        self._average.lerp_(weights, 1 - self.task.average_decay)
-        if steps * SCORES >= self.task.steps * (len(self._curve) + 1):
-            self._curve.append(round(self.task.score(shaped(self._average, self.initial[-1])), 2))
-
-    def result(self) -> Result:
-        """Return the final score, and those on the way."""
-        last = self._curve[-SCORES // 4 if self.task.average_decay else -1 :]
-        return {"score": statistics.fmean(last), "curve": self._curve}
+        """Average each seed's flat weights of the last network, and now and then score them."""
+        self._averages.lerp_(weights, 1 - self.task.average_decay)
+        if steps * SCORES >= self.task.steps * (len(self.curves[0]) + 1):
+            for curve, average in zip(self.curves, self._averages, strict=True):
+                curve.append(round(self.task.score(shaped(average[None], self.like[-1])), 2))
 
 
 def flat(tensors: Any) -> Tensor:
@@ -72,48 +83,41 @@ def flat(tensors: Any) -> Tensor:
 
 
 def shaped(rows: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
-    """View each site's flat weights as the tensors of a network."""
+    """View each row of flat weights as the tensors of a network."""
     parts = rows.split([tensor.numel() for tensor in like], 1)
     return [part.unflatten(1, tensor.shape) for part, tensor in zip(parts, like, strict=True)]
 
 
-def simulate(case: Result) -> Result:
-    """Train all sites in this thread. To save time, the package sees each network as one flat parameter."""
-    training = Training(case)
-    task, sites = training.task, len(training.parts)
-    rows = [flat(tensors).repeat(sites, 1) for tensors in training.initial]
-    networks = [[part.data.requires_grad_() for part in parts] for parts in map(shaped, rows, training.initial)]
-    modules = [nn.ParameterList(network[site] for network in rows) for site in range(sites)]
+def simulate(case: Result, seeds: int = SEEDS) -> Result:
+    """Train all sites and seeds in this thread. The package sees the seeds of a network as one parameter."""
+    training = Training(case, seeds)
+    task, sites, parts = training.task, len(training.parts), training.parts.flatten(0, 1)
+    weights = [initial.repeat(sites, 1, 1) for initial in training.initial]
+    networks = [
+        [tensor.data.requires_grad_() for tensor in shaped(rows.flatten(0, 1), like)]
+        for rows, like in zip(weights, training.like, strict=True)
+    ]
+    modules = [nn.ParameterList(rows[site] for rows in weights) for site in range(sites)]
     optimizers = [[training.optimizer([parameter]) for parameter in module] for module in modules]
-    bits, sizes = case["line"] or 1, [network.shape[1] for network in rows]
-    lines = [
-        (
-            [each[i : i + 1] for each in modules],
-            [own[i : i + 1] for own in optimizers],
-            bits * share * sum(sizes) / sizes[i],
-        )
-        for i, share in enumerate(task.line_shares)
-    ] or [(modules, optimizers, bits)]
-    with ExitStack() as stack:
-        gossips = [stack.enter_context(gossiping(*line, case["correction"], case["lr_scale"])) for line in lines]
+    with gossiping(modules, optimizers, case["line"] or 1, case["correction"], case["lr_scale"]) as gossip:
         for step in range(task.steps):
-            for index, loss in enumerate(task.losses(networks, *training.batch(training.parts))):
-                gradients = [each.flatten(1) for each in torch.autograd.grad(sites * loss, networks[index])]
-                for own, gradient in zip(optimizers, torch.cat(gradients, 1), strict=True):
+            for index, loss in enumerate(task.losses(networks, *training.batch(parts))):
+                gradients = [each.flatten(1) for each in torch.autograd.grad(len(parts) * loss, networks[index])]
+                for own, gradient in zip(optimizers, torch.cat(gradients, 1).split(seeds), strict=True):
                     (settings,) = own[index].param_groups
                     settings["params"][0].grad, settings["lr"] = gradient, task.rate_at(step)
                     own[index].step()
-            for gossip in gossips:
-                gossip()
-            training.follow(step + 1, rows[-1].mean(0))
-    return training.result()
+            gossip()
+            training.follow(step + 1, weights[-1].mean(0))
+    return {"curves": training.curves}
 
 
 def train_site(case: Result) -> Result:
-    """Train one site in a process of its own, and score its own weights."""
-    training = Training(case)
-    task, part = training.task, training.parts[own_number()][None]
-    networks = [[nn.Parameter(tensor[None]) for tensor in tensors] for tensors in training.initial]
+    """Train one site with one seed in a process of its own. The first site scores its own weights."""
+    training = Training(case, seeds=1)
+    task, part = training.task, training.parts[own_number()]
+    torch.manual_seed(own_number())
+    networks = [[nn.Parameter(tensor[None]) for tensor in tensors] for tensors in training.like]
     module, optimizers = nn.ModuleList(map(nn.ParameterList, networks)), [*map(training.optimizer, networks)]
     with Node(module, optimizers, data="own", min_workers=SITES, site_correction=case["correction"]) as node:
         while node.progress < task.steps:
@@ -125,53 +129,62 @@ def train_site(case: Result) -> Result:
             node.step()
             if not own_number():
                 training.follow(node.progress, flat(networks[-1]))
-        restarts = node.correction.ledger.generation
-    return {} if own_number() else training.result() | {"restarts": restarts}
-
-
-def measure(case: Result) -> Result:
-    """Run one case."""
-    return run_workers(SITES, train_site, case, is_open=True)[0] if case["line"] == "real" else simulate(case)
+    return {"curves": training.curves}
 
 
 def all_cases() -> list[Result]:
-    """Return the cases of the table."""
-    plain = "GAN", "DCGAN", "classifier"
-    forms = [  # the values of `KEYS` without the task, the number of seeds, and the tasks
-        (("pooled", None, False, None), 3, [*plain, "GAN, twice as long"]),
-        (("pooled", None, False, None), 1, ["DCGAN, twice as long", "GAN, site as class"]),
-        *((("sorted", line, True, None), 3, plain) for line in (WIDE, THIN)),
-        *((("sorted", line, False, None), 1, plain) for line in (WIDE, THIN)),
-        (("sorted", THIN, True, None), 1, ["GAN, discriminator favoured", "DCGAN, discriminator favoured"]),
-        (("sorted", THIN, True, None), 1, ["GAN, site as class", "classifier, momentum 0.5"]),
-        (("sorted", THIN, True, 0.5), 1, plain),
-        (("sorted", WIDE, True, 1), 3, ["DCGAN"]),
-        (("sorted", "real", True, None), 1, ["GAN", "classifier"]),
-        (("mixed", "real", True, None), 1, ["classifier"]),
-        *((("mixed", WIDE, is_on, None), 3, ["classifier"]) for is_on in (True, False)),
-        *((("mixed", THIN, is_on, None), 3, ["GAN", "classifier"]) for is_on in (True, False)),
+    """Return the cases of the table, the most important first."""
+    plain, alike = ("GAN", "DCGAN", "classifier"), ("GAN", "classifier")
+    forms = [  # the values of `KEYS` without the task, and the tasks
+        (("pooled", None, False, None), plain),
+        *((("sorted", line, True, None), plain) for line in (THIN, WIDE)),
+        *((("mixed", line, is_on, None), alike) for line in (THIN, WIDE) for is_on in (True, False)),
+        (("sorted", "real", True, None), alike),
+        (("mixed", "real", True, None), ["classifier"]),
+        (("sorted", THIN, True, 0.5), ["DCGAN"]),
+        (("sorted", THIN, True, None), ["GAN, site as class"]),
+        (("sorted", THIN, False, None), plain),
     ]
-    return [
-        dict(zip(KEYS, (task, *form), strict=True), seed=seed)
-        for form, seeds, tasks in forms
-        for task in tasks
-        for seed in range(seeds)
-    ]
+    return [dict(zip(KEYS, (task, *form), strict=True)) for form, tasks in forms for task in tasks]
+
+
+def quarter_scores(result: Result, quarter: int = 4) -> list[float]:
+    """Return each seed's score at the end of a quarter of the run; for a GAN, the mean over that quarter."""
+    end = quarter * SCORES // 4
+    count = SCORES // 4 if TASKS[result["task"]].average_decay else 1
+    return [statistics.fmean(curve[end - count : end]) for curve in result["curves"]]
+
+
+def table(results: Sequence[Result]) -> str:
+    """A row for each case."""
+    rows = []
+    for result in sorted(results, key=lambda result: [str(result[key]) for key in KEYS]):
+        task, data, line, correction, lr_scale = map(result.get, KEYS)
+        scores, earlier = quarter_scores(result), quarter_scores(result, 3)
+        rows.append(
+            [task, data, str(line or ""), "yes" if correction else "no", str(lr_scale or ""),
+             f"{statistics.fmean(scores):.1f}", ", ".join(f"{score:.1f}" for score in scores),
+             f"{statistics.fmean(earlier):.1f}"]
+        )  # fmt: skip
+    return markdown_table([*KEYS, "score", "by seed", "a quarter earlier"], rows)
 
 
 def main() -> None:
     """Measure, and write the table."""
     parser = make_parser(__doc__, "own_data")
     parser.add_argument("--tasks", nargs="+", default=[*TASKS], choices=TASKS)
+    parser.add_argument("--together", type=int, default=2, help="cases at a time")
     options = parser.parse_args()
-    torch.set_num_threads(1)
-    results = measure_all([case for case in all_cases() if case["task"] in options.tasks], measure, options)
-    rows = []
-    for (task, data, line, correction, lr_scale), runs in sorted(group(results, *KEYS).items(), key=str):
-        scores = [run["score"] for run in runs]
-        how = [str(line or ""), "yes" if correction else "no", str(lr_scale or "")]
-        rows.append([task, data, *how, f"{statistics.fmean(scores):.1f}", ", ".join(f"{s:.1f}" for s in scores)])
-    write_report(markdown_table([*KEYS, "score", "by seed"], rows), options)
+    cases = [case for case in all_cases() if case["task"] in options.tasks]
+    with ProcessPoolExecutor(options.together, multiprocessing.get_context("forkserver")) as pool:
+
+        def measure(case: Result) -> Result:
+            if case["line"] == "real":
+                return run_workers(SITES, train_site, case, is_open=True)[0]
+            return pool.submit(simulate, case).result()
+
+        results = measure_all(cases, measure, options, together=options.together)
+    write_report(table(results), options)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,6 @@ import statistics
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from contextlib import closing
-from functools import cache
 from typing import Any
 
 import quality_tasks
@@ -15,7 +14,6 @@ import torch
 from simulated_sites import Site
 from site_tasks import LATENT, Weights
 from torch import Tensor, nn
-from torch.nn import functional
 from torch.optim import Optimizer
 
 from lightning_decgan.gossip.compression import auto
@@ -51,10 +49,7 @@ class Transformer:
 
 
 class DCGAN(site_tasks.DCGAN):
-    """A DCGAN without classes, whose players take turns with Adam at a constant rate.
-
-    Its convolutions are computed as products with matrices, which is faster for pictures this small.
-    """
+    """A DCGAN without classes, whose players take turns with Adam at a constant rate."""
 
     rates, batch_size = {"best": 2e-3, "usual": 2e-4}, 8
 
@@ -63,19 +58,6 @@ class DCGAN(site_tasks.DCGAN):
 
     def schedule(self, step: int, steps: int) -> float:
         return 1.0
-
-    def generate(self, weights: Weights, latents: Tensor) -> Tensor:
-        maps = latents.bmm(weights[0])
-        for kernels, side in zip(weights[1:], (4, 8), strict=True):
-            channels = maps.transpose(0, 1).reshape(maps.shape[1], -1, side**2 // 4)
-            channels = functional.batch_norm(channels, None, None, training=True).relu_()
-            maps = channels.view(len(channels), len(maps), -1).transpose(0, 1).bmm(_as_matrix(kernels, side))
-        return maps.tanh()
-
-    def discriminate(self, weights: Weights, pictures: Tensor) -> Tensor:
-        for kernels, side in zip(weights[:2], (8, 4), strict=True):
-            pictures = functional.leaky_relu(pictures.bmm(_as_matrix(kernels, side).mT), 0.2)
-        return pictures.bmm(weights[2])
 
     def gradients(self, networks: Sequence[Weights], workers: int, size: int) -> Iterable[Weights]:
         for network, loss in zip(networks, self.losses(networks, *_draw_clothes(workers, size)), strict=True):
@@ -105,20 +87,6 @@ class OptimisticGAN(site_tasks.GAN):
 
 
 TASKS = {"transformer": Transformer(), "DCGAN": DCGAN(), "optimistic GAN": OptimisticGAN()}
-
-
-@cache
-def _taps(side: int) -> Tensor:
-    """Return a one where a kernel's tap joins an output pixel to an input pixel, `(16, outputs * inputs)`."""
-    pixels = torch.eye(side**2).view(-1, 1, side, side)
-    return functional.unfold(pixels, 4, stride=2, padding=1).permute(1, 2, 0).flatten(1)
-
-
-def _as_matrix(kernels: Tensor, side: int) -> Tensor:
-    """Return each worker's strided convolution of maps with this side, `(workers, outputs, inputs)`."""
-    workers, outputs, inputs = kernels.shape[:3]
-    entries = kernels.reshape(-1, 16).mm(_taps(side)).view(workers, outputs, inputs, -1, side**2)
-    return entries.transpose(2, 3).reshape(workers, -1, inputs * side**2)
 
 
 def _draw_clothes(workers: int, size: int) -> tuple[Tensor, Tensor]:

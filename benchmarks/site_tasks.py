@@ -6,9 +6,9 @@ The networks are functions of weights whose first dimension is the site, so one 
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterator, Sequence
 from functools import cache
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -48,11 +48,7 @@ def dense(weights: Weights, values: Tensor) -> Tensor:
 class Classifier:
     """A perceptron whose learning rate falls to zero. Its score is the accuracy in percent."""
 
-    batch_size, rate, betas, steps, average_decay = 32, 2e-3, (0.9, 0.999), 4000, 0.0
-    line_shares: tuple[float, ...] = ()  # for each network; without them all weights are sent equally often
-
-    def __init__(self, **settings: Any) -> None:
-        vars(self).update(settings)
+    batch_size, rate, betas, steps, average_decay = 32, 2e-3, (0.9, 0.999), 6000, 0.0
 
     def data(self) -> tuple[Tensor, Tensor]:
         """Return the training pictures and their labels, sorted by class."""
@@ -92,6 +88,8 @@ def _feature_weights(size: int) -> Weights:
 
 def frechet_distance(*both: Tensor) -> float:
     """Return the Frechet distance between two sets of flat pictures, on the features of a classifier of clothes."""
+    if not all(pictures.isfinite().all() for pictures in both):  # `eigvals` would crash
+        return math.inf
     weights = _feature_weights(round(both[0].shape[1] ** 0.5))
     one, other = (dense(weights, pictures[None])[0].relu().double().T for pictures in both)
     shared = torch.linalg.eigvals(one.cov() @ other.cov()).sqrt().real.sum()
@@ -101,7 +99,7 @@ def frechet_distance(*both: Tensor) -> float:
 class GAN(Classifier):
     """Two perceptrons that take turns at a constant rate. The score is the averaged generator's Frechet distance."""
 
-    batch_size, rate, betas, steps, average_decay = 16, 1e-3, (0.5, 0.999), 4000, 0.995
+    batch_size, rate, betas, steps, average_decay = 16, 1e-3, (0.5, 0.999), 6000, 0.995
 
     def initial_weights(self) -> list[list[Tensor]]:
         return [dense_weights(64, 64, 32, 1), dense_weights(LATENT, 48, 64)]
@@ -130,7 +128,10 @@ class GAN(Classifier):
 
 
 class DCGAN(GAN):
-    """The same with strided convolutions, and batch normalization in the generator."""
+    """The same with strided convolutions, and batch normalization in the generator.
+
+    Its convolutions are computed as products with matrices, which is faster for pictures this small.
+    """
 
     def initial_weights(self) -> list[list[Tensor]]:
         kernels = [(16, 1, 4, 4), (16, 16, 4, 4)]
@@ -138,20 +139,31 @@ class DCGAN(GAN):
         return [[torch.randn(shape) / 20 for shape in shapes] for shapes in networks]
 
     def generate(self, weights: Weights, latents: Tensor) -> Tensor:
-        sites, batch_size, _ = latents.shape
-        maps = latents.bmm(weights[0]).transpose(0, 1).reshape(batch_size, -1, 2, 2)
-        for kernels in weights[1:]:
-            maps = functional.batch_norm(maps, None, None, training=True).relu()
-            maps = functional.conv_transpose2d(maps, kernels.flatten(0, 1), stride=2, padding=1, groups=sites)
-        return maps.flatten(2).transpose(0, 1).tanh()
+        maps = latents.bmm(weights[0])
+        for kernels, side in zip(weights[1:], (4, 8), strict=True):
+            channels = maps.transpose(0, 1).reshape(maps.shape[1], -1, side**2 // 4)
+            channels = functional.batch_norm(channels, None, None, training=True).relu_()
+            maps = channels.view(len(channels), len(maps), -1).transpose(0, 1).bmm(_as_matrix(kernels, side))
+        return maps.tanh()
 
     def discriminate(self, weights: Weights, pictures: Tensor) -> Tensor:
-        sites, batch_size, _ = pictures.shape
-        maps = pictures.transpose(0, 1).reshape(batch_size, sites, 8, 8).contiguous()
-        for kernels in weights[:2]:
-            maps = functional.conv2d(maps, kernels.flatten(0, 1), stride=2, padding=1, groups=sites)
-            maps = functional.leaky_relu(maps, 0.2)
-        return maps.reshape(batch_size, sites, -1).transpose(0, 1).bmm(weights[2])
+        for kernels, side in zip(weights[:2], (8, 4), strict=True):
+            pictures = functional.leaky_relu(pictures.bmm(_as_matrix(kernels, side).mT), 0.2)
+        return pictures.bmm(weights[2])
+
+
+@cache
+def _taps(side: int) -> Tensor:
+    """Return a one where a kernel's tap joins an output pixel to an input pixel, `(16, outputs * inputs)`."""
+    pixels = torch.eye(side**2).view(-1, 1, side, side)
+    return functional.unfold(pixels, 4, stride=2, padding=1).permute(1, 2, 0).flatten(1)
+
+
+def _as_matrix(kernels: Tensor, side: int) -> Tensor:
+    """Return each worker's strided convolution of maps with this side, `(workers, outputs, inputs)`."""
+    workers, outputs, inputs = kernels.shape[:3]
+    entries = kernels.reshape(-1, 16).mm(_taps(side)).view(workers, outputs, inputs, -1, side**2)
+    return entries.transpose(2, 3).reshape(workers, -1, inputs * side**2)
 
 
 class SiteGAN(GAN):
@@ -183,14 +195,4 @@ class SiteGAN(GAN):
         yield functional.softplus(-self._judge([each.detach() for each in discriminator], fakes, drawn)).mean()
 
 
-TASKS = {
-    "GAN": GAN(),
-    "DCGAN": DCGAN(),
-    "classifier": Classifier(),
-    "GAN, twice as long": GAN(steps=8000),
-    "DCGAN, twice as long": DCGAN(steps=8000),
-    "GAN, site as class": SiteGAN(),
-    "GAN, discriminator favoured": GAN(line_shares=(0.8, 0.2)),
-    "DCGAN, discriminator favoured": DCGAN(line_shares=(0.8, 0.2)),
-    "classifier, momentum 0.5": Classifier(betas=(0.5, 0.999)),
-}
+TASKS = {"GAN": GAN(), "DCGAN": DCGAN(), "classifier": Classifier(), "GAN, site as class": SiteGAN()}

@@ -11,6 +11,7 @@ import site_tasks
 import torch
 from quality_simulation import ALONE, DDP, GOSSIP, TASKS
 from torch import nn
+from torch.nn import functional
 
 from lightning_decgan.payoff.worth import gain
 
@@ -24,9 +25,27 @@ def stored_results():
     return json.loads((harness.RESULTS / "quality.json").read_text())["results"]
 
 
+class WithConvolutions:
+    def generate(self, weights, latents):
+        sites, batch_size, _ = latents.shape
+        maps = latents.bmm(weights[0]).transpose(0, 1).reshape(batch_size, -1, 2, 2)
+        for kernels in weights[1:]:
+            maps = functional.batch_norm(maps, None, None, training=True).relu()
+            maps = functional.conv_transpose2d(maps, kernels.flatten(0, 1), stride=2, padding=1, groups=sites)
+        return maps.flatten(2).transpose(0, 1).tanh()
+
+    def discriminate(self, weights, pictures):
+        sites, batch_size, _ = pictures.shape
+        maps = pictures.transpose(0, 1).reshape(batch_size, sites, 8, 8).contiguous()
+        for kernels in weights[:2]:
+            maps = functional.conv2d(maps, kernels.flatten(0, 1), stride=2, padding=1, groups=sites)
+            maps = functional.leaky_relu(maps, 0.2)
+        return maps.reshape(batch_size, sites, -1).transpose(0, 1).bmm(weights[2])
+
+
 def test_the_matrices_of_the_dcgan_are_its_convolutions():
     (critic, generator), latents = two_workers(TASKS["DCGAN"]), torch.randn(2, 5, site_tasks.LATENT)
-    both = TASKS["DCGAN"], site_tasks.DCGAN()
+    both = TASKS["DCGAN"], WithConvolutions()
     torch.testing.assert_close(*(gan.discriminate(critic, gan.generate(generator, latents)) for gan in both))
 
 
