@@ -35,7 +35,7 @@ def test_weights_and_second_moments_of_any_shape_come_back(shape):
     moment, zeros, weight = packing.restore(packing.pack(parts, "small", origin), {}, origin, int)
     assert (moment - values).std() < 0.6 * values.std()
     assert not zeros.any()
-    assert (weight - values).abs().max() < 2**-8 / 250
+    assert (weight - values).abs().max() < 1.01 * 2**-8 / 62  # 63 levels for what bfloat16 has left over
 
 
 def test_bytes_of_another_length_are_refused():

@@ -95,9 +95,8 @@ class Declarations:
         roots = [self.module, dict(self.callbacks), *(self.module.children() if self._is_wrapper else ())]
         owners = [*self.module.modules(), *self.callbacks.values()]
         files = [sys.modules.get(name) for name in {"__main__", *(type(owner).__module__ for owner in owners)}]
-        sources = [("", roots, {Declared.SHARED: self.given.get(Declared.SHARED, ())})]
-        # A global variable can be each worker's own too.
-        sources += [("", [*roots, *files], {Declared.OWN: self.given.get(Declared.OWN, ())})]
+        roots_of = {Declared.SHARED: roots, Declared.OWN: [*roots, *files]}  # a global variable can only be own
+        sources = [("", roots_of[kind], {kind: [*names]}) for kind, names in self.given.items()]
         sources += [(f"{type(owner).__name__}.", [owner], _declared_in(owner)) for owner in owners]
         for prefix, starts, declared in sources:
             for kind, names in declared.items():

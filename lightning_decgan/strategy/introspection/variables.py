@@ -67,7 +67,8 @@ class Variables:
             entries = vars(self.holders[path])
             entries.clear()
             for name, value in [*namespace.items()]:  # another thread may add one
-                if _may_hold_state(type(value)) and not name.startswith("__"):  # `isinstance` would wake a lazy object
+                cls: type = type(value)  # `isinstance` would wake a lazy object
+                if _may_hold_state(cls) and not name.startswith("__"):
                     entries[name] = value
 
 
