@@ -6,7 +6,6 @@ import statistics
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from contextlib import closing
-from typing import Any
 
 import quality_tasks
 import site_tasks
@@ -19,6 +18,7 @@ from torch.optim import Optimizer
 from lightning_decgan.gossip.compression import auto
 from lightning_decgan.gossip.compression.line import Size
 from lightning_decgan.gossip.model.lr_scale import LearningRateScale
+from lightning_decgan.gossip.model.momentum import Momentum
 from lightning_decgan.gossip.model.optimizers import Optimizers
 from lightning_decgan.optim import OptimisticAdam
 from lightning_decgan.temporary import changed
@@ -112,8 +112,7 @@ class Line:
     """Lets each worker send at most `bits` for each weight and step. A message takes effect a step later.
 
     Encoding a tiny message costs more than training these models. So if `is_bundled`, the messages of several steps
-    go as one, which holds about half of the model. Each weight is still swapped as often, and as late. A weight in
-    a message has `precision` bits.
+    go as one, which holds about half of the model. Each weight is still swapped as often, and as late.
     """
 
     def __init__(
@@ -122,13 +121,16 @@ class Line:
         optimizers: Sequence[Optimizer],
         bits: float,
         is_bundled: bool = True,
-        precision: int = 1,
+        momentum: Momentum | None = None,
     ) -> None:
         boxes = defaultdict(deque)
-        self._sites = [Site(worker, len(modules), module, optimizers, boxes) for worker, module in enumerate(modules)]
+        self._sites = [
+            Site(worker, len(modules), module, optimizers, boxes, momentum or Momentum())
+            for worker, module in enumerate(modules)
+        ]
         self._every = max(round(_MESSAGE_BITS / bits), 1) if is_bundled else 1
         room_bytes = self._every * bits * sum(map(Tensor.numel, modules[0].parameters())) / 8
-        self.size = Size(int(room_bytes / Size(blocks=1, bits=precision).bytes), precision)
+        self.size = Size(int(room_bytes / Size(blocks=1, bits=1).bytes), bits=1)
 
     @torch.no_grad()
     def end_step(self, step: int) -> None:
@@ -149,7 +151,8 @@ def train(
     steps: int,
     seed: int,
     lr_scale: float | None = None,
-    **messages: Any,
+    is_bundled: bool = True,
+    has_forecast: bool = True,
 ) -> list[tuple[int, float]]:
     """Return pairs of a run's length in steps and the score of the workers' mean, the whole run's last.
 
@@ -164,7 +167,6 @@ def train(
     networks = [[*map(Tensor.requires_grad_, views)] for views in map(_views, rows, initial)]
     modules = nn.ModuleList(nn.ParameterList(network[model] for network in rows) for model in range(models))
     optimizers = [script.optimizer(copies, rate) for copies in zip(*modules, strict=True)]
-    line = Line(modules, optimizers, bits, **messages) if form == GOSSIP else None
 
     has_shorter_runs = script.average_decay and form == ALONE
     lengths = [steps * eighths // 8 for eighths in (1, 2, 4, 6, 8)] if has_shorter_runs else [steps]
@@ -172,6 +174,8 @@ def train(
     scores = {length * tenth // 10: 0.0 for length in lengths for tenth in tenths}
     average = rows[-1][:1].clone()
     with closing(Optimizers(modules, optimizers.copy, LearningRateScale(lr_scale))) as hooks:
+        momentum = hooks.momentum if has_forecast else None
+        line = Line(modules, optimizers, bits, is_bundled, momentum) if form == GOSSIP else None
         hooks.is_training, hooks.scale.workers = form == GOSSIP, models
         for step in range(1, steps + 1):
             hooks.scale.steps = step - 1
@@ -180,6 +184,7 @@ def train(
                 _step(optimizer, parts, rate * script.schedule(step - 1, steps))
             if line:
                 line.end_step(step)
+                hooks.momentum.end_batch()
             if step % _AVERAGE_EVERY == 0:
                 average.lerp_(rows[-1].mean(0), 1 - script.average_decay**_AVERAGE_EVERY)
             if step in scores:

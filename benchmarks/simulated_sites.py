@@ -22,6 +22,7 @@ from lightning_decgan.gossip.exchange.corrected import CorrectedExchange
 from lightning_decgan.gossip.exchange.correction import Correction
 from lightning_decgan.gossip.model.fragments import BLOCK, Blocks
 from lightning_decgan.gossip.model.lr_scale import LearningRateScale, Setting
+from lightning_decgan.gossip.model.momentum import Momentum
 from lightning_decgan.gossip.model.optimizers import Optimizers
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.run.pace import Weighting
@@ -65,7 +66,9 @@ class _Mail:
 class Site:
     """The parts of a `Node` that do arithmetic."""
 
-    def __init__(self, worker: int, sites: int, module: Module, optimizers: Sequence[Optimizer], boxes: Any) -> None:
+    def __init__(
+        self, worker: int, sites: int, module: Module, optimizers: Sequence[Optimizer], boxes: Any, momentum: Momentum
+    ) -> None:
         def offset(parameter: Tensor) -> Tensor | None:
             offsets = (each.anchor_offset(parameter) for each in optimizers if hasattr(each, "anchor_offset"))
             return next((each for each in offsets if each is not None), None)
@@ -75,7 +78,7 @@ class Site:
         origin.take(self.vector)
         around = Neighborhood(worker, build_topology("one_peer_exponential", sites))
         settings = self.vector, around, self._mail, 1, Auto(), None, 0, None, origin
-        self._exchange = CorrectedExchange(self.correction, Weighting, around, *settings)
+        self._exchange = CorrectedExchange(self.correction, Weighting, around, *settings, momentum=momentum)
 
     def exchange(self, is_sending: bool) -> None:
         """Send the next message, or add the answer to the last one."""
@@ -95,22 +98,26 @@ def gossiping(
     count, boxes = len(modules), defaultdict[Any, Any](deque)
     scale = LearningRateScale(lr_scale)
     scale.steps = 0
-    sites = [Site(worker, count, modules[worker], optimizers[worker], boxes) for worker in range(count)]
+    all_hooks = [Optimizers(module, own.copy, scale) for module, own in zip(modules, optimizers, strict=True)]
+    sites = [
+        Site(worker, count, modules[worker], hooks.given, boxes, hooks.momentum)
+        for worker, hooks in enumerate(all_hooks)
+    ]
 
     @changed(auto, choose=lambda *_, **__: Size(blocks, 1))
     def gossip() -> None:
         for site in sites:
             site.correction.end_batch(is_corrected / count, range(count))
             site.exchange(is_sending=False)
-        for site in sites:
+        for site, hooks in zip(sites, all_hooks, strict=True):
             site.exchange(is_sending=True)
+            hooks.momentum.end_batch()
         scale.steps += 1
 
     vector = sites[0].vector
     blocks = min(int(bits * sum(map(Tensor.numel, vector.tensors)) / BLOCK_BITS), Blocks(vector).count)
     with ExitStack() as stack:
-        for site, module, own in zip(sites, modules, optimizers, strict=True):
-            hooks = Optimizers(module, own.copy, scale)
+        for site, hooks in zip(sites, all_hooks, strict=True):
             stack.callback(hooks.close)
             hooks.is_training, hooks.scale.workers, hooks.correct = True, count, site.correction.apply
         yield gossip if count > 1 else lambda: None

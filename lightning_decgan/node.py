@@ -220,7 +220,7 @@ class Node:
         everybody = Neighborhood(worker, topology, roster.everybody)
         count_swap = partial(self.recorder.count_swap, weights=sum(tensor.numel() for tensor in vector.tensors))
         encoding = self._compression, settings.outer, settings.seed
-        options = self.peers.swaps, rounds, *encoding, self.drift, self._origin, count_swap
+        options = self.peers.swaps, rounds, *encoding, self.drift, self._origin, count_swap, self.optimizers.momentum
         if settings.mode.has_rounds:
             return Exchange(vector, everybody, *options)
         fast_workers = Neighborhood(worker, topology, roster.fast)
@@ -440,6 +440,7 @@ class Node:
         self.correction.end_batch(self._corrected_share, self.peers.mesh.view.workers)
         self.freshness.count_step(self.optimizers.pace_factor)
         self.gossiper.step()
+        self.optimizers.momentum.end_batch()
         self._freshness_watch.follow(self.steps)
         self._isolation.see_batch(self.steps, self.gossiper.totals.swaps)
         # A failure of any worker must stop all, and a wait checks only the workers that it waits for.

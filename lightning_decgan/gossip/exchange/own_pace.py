@@ -59,14 +59,19 @@ class OwnPaceExchange(Exchange):
     Args:
         weighting: returns the current weights of all workers.
         fast: the neighbourhood of the workers that are not slow.
-        *settings: the arguments of `Exchange`.
+        *settings, **more: the arguments of `Exchange`.
         freshness: how much training this worker's weights hold. Swaps average it, and may find that it is too little.
     """
 
     def __init__(
-        self, weighting: Callable[[], Weighting], fast: Neighborhood, *settings: Any, freshness: Freshness | None = None
+        self,
+        weighting: Callable[[], Weighting],
+        fast: Neighborhood,
+        *settings: Any,
+        freshness: Freshness | None = None,
+        **more: Any,
     ) -> None:
-        super().__init__(*settings)
+        super().__init__(*settings, **more)
         self._weighting, self._fast = weighting, fast
         # Even exact messages need a codec here: it copies the snapshot, so that a swap can stay open.
         self._compression = self._compression or Exact()

@@ -28,12 +28,14 @@ from lightning_decgan.gossip.compression.exact import Exact
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.budget import Budget
 from lightning_decgan.gossip.exchange.drift import Drift
+from lightning_decgan.gossip.exchange.forecast import Forecast
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
 from lightning_decgan.gossip.model.device import has_streams
 from lightning_decgan.gossip.model.fragments import Buffer, Fragments
 from lightning_decgan.gossip.model.memory import most_fragment_bytes, most_points
+from lightning_decgan.gossip.model.momentum import Momentum
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
 from lightning_decgan.gossip.outer import OuterNesterov, OuterState
@@ -111,6 +113,7 @@ class Exchange:
         drift: records the distance to each neighbour, and warns if it stays large. It also holds the event log.
         origin: the weights that all workers began with, for the links of `Auto`.
         count_swap: is called for each swap with the neighbour, the fraction of the model, and the bytes sent.
+        momentum: predicts the next updates, which fragments include (`forecast.py`).
 
     Attributes:
         budget: limits the time and the bytes that `Auto` uses.
@@ -129,8 +132,10 @@ class Exchange:
         drift: Drift | None = None,
         origin: Origin | None = None,
         count_swap: Callable[[int, float, int], None] = lambda *_: None,
+        momentum: Momentum | None = None,
     ) -> None:
         self._count_swap = count_swap
+        self._forecast = Forecast(momentum or Momentum())
         self.neighborhood, self.rounds, self.tag = neighborhood, rounds, vector.tag
         self._vector, self._seed, self._origin = vector, seed, origin
         # Exact messages need no codec: the snapshot's buffer is sent as it is, without a copy.
@@ -192,7 +197,7 @@ class Exchange:
         if has_snapshot:
             self._write_codebooks()
         if isinstance(self.snapshot, Fragments):
-            self.snapshot.take(link.next_span for link in partners if link.auto)
+            self._forecast.take(self.snapshot, (link for link in partners if link.auto))
             self._beside_training = self._vector.beside_training()
         elif has_snapshot:
             self._vector.write(self.snapshot)

@@ -8,6 +8,7 @@ behaviour.py, stand_in.py          what an optimizer does, found out on a tiny p
 weight_copies.py, unsharded.py     optimizers that keep copies of the weights, or that shard their step
 optimizer_state.py                 loads an optimizer's state from another kind of machine
 response.py                        how far an optimizer moves a parameter for a unit of gradient
+momentum.py                        how far Adam's momentum will move it in the next steps
 sameness.py, origin.py, edits.py   all workers begin with the same weights, and get the changes that hooks make
 consensus.py, short_mean.py        the average of all workers; how a slow line carries it
 rounding.py                        rounds tensors for a transfer that happens once

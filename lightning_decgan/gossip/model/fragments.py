@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import bisect
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -19,6 +19,9 @@ from lightning_decgan.gossip.model.device import CPU, empty_rows, has_streams, m
 from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
 
 BLOCK = 256
+
+Change = Callable[[Tensor, slice, Tensor], None]
+"""A function that gets a tensor, a slice of its elements and a flat copy of them, and changes that copy in place."""
 
 
 class Span(NamedTuple):
@@ -57,8 +60,10 @@ class Blocks:
         return (max(before_wrap, 0) + max(after_wrap, 0)) / span.blocks if span.blocks else 1.0
 
     @torch.no_grad()
-    def read(self, tensors: Sequence[Tensor], span: Span, offsets: Sequence[Tensor | None] = ()) -> Tensor:
-        """Copy a span to a (blocks, 256) tensor on the same device, adding each tensor's offset if it has one."""
+    def read(
+        self, tensors: Sequence[Tensor], span: Span, offsets: Sequence[Tensor | None] = (), change: Change | None = None
+    ) -> Tensor:
+        """Copy a span to a (blocks, 256) tensor on the same device, with the tensors' offsets and `change` applied."""
         values = empty_rows(span.blocks, BLOCK, self.dtype, tensors[0].device if tensors else CPU)
         for index, elements, target in self.pieces(span, values):
             source = read_elements(tensors[index], elements)
@@ -67,6 +72,8 @@ class Blocks:
                 target[: len(source)] = source
             else:
                 torch.add(source, read_elements(offset, elements), out=target[: len(source)])
+            if change is not None:
+                change(tensors[index], elements, target[: len(source)])
             if tail := len(source) % BLOCK:  # pad the last block by repeating its elements
                 target[-BLOCK:] = target[-BLOCK:][:tail].repeat(_divide_up(BLOCK, tail))[:BLOCK]
         return values
@@ -118,12 +125,13 @@ class Fragments:
         """The values of each part, as flat tensors."""
         return tuple(values.view(-1) for _, values in self.parts)
 
-    def take(self, spans: Iterable[Span]) -> None:
-        """Replace the parts with copies of these spans of the vector."""
+    def take(self, spans: Iterable[Span], changes: Mapping[Span, Change] | None = None) -> None:
+        """Replace the parts with copies of these spans of the vector, each with its change if it has one."""
         offsets = self._vector.offsets()
         self.parts = []
         for span in {*spans}:
-            self.parts.append((span, self.blocks.read(self._vector.tensors, span, offsets).to(self.device)))
+            values = self.blocks.read(self._vector.tensors, span, offsets, changes.get(span) if changes else None)
+            self.parts.append((span, values.to(self.device)))
 
     def add_to_vector(self) -> None:
         """Add all parts to the vector's tensors and to their master weights, then release the parts."""

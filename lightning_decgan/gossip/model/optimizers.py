@@ -21,6 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from lightning_decgan.gossip.model.behaviour import behaviours
 from lightning_decgan.gossip.model.lr_scale import LearningRateScale
+from lightning_decgan.gossip.model.momentum import Momentum
 from lightning_decgan.gossip.model.stand_in import DECAY_NAMES, is_dense, is_third_party, with_inner
 from lightning_decgan.gossip.model.unsharded import GroupOfOne, default_group, sharding_error
 from lightning_decgan.gossip.model.weight_copies import CopyFinder, OverwriteDetector
@@ -69,6 +70,7 @@ class Optimizers:
         pace_factor: scales the whole step of every optimizer, so that a slow worker makes up for taking fewer steps.
         scale: provides a second factor, which applies to learning rates but not to weight decay.
         correct: corrects an optimizer's gradients for a site's data, and returns the callbacks that undo that.
+        momentum: sees each step, and predicts the next ones.
         is_training: whether a batch is in progress; optimizer steps outside a batch are ignored.
         steps: the number of batches so far.
         stepped: the optimizers that have stepped since the caller last cleared this set.
@@ -82,6 +84,7 @@ class Optimizers:
         self.copies: list[dict[Tensor, Tensor]] = []
         self.pace_factor = 1.0
         self.correct: Callable[[Optimizer], list[Callable[[], None]]] = lambda optimizer: []
+        self.momentum = Momentum()
         self.is_training = False
         self.steps = 0
         self.stepped: set[Optimizer] = set()
@@ -200,6 +203,7 @@ class Optimizers:
             for name in DECAY_NAMES:
                 if behaviour.has_decoupled_decay and group.get(name):
                     step.set(group, name, group[name] / divisor)
+        self.momentum.see_step(optimizer)
         step.undo += self.correct(optimizer)
         if self.steps == _WATCHED_STEP and optimizer in self._finders:
             self._watch_for_overwriting(step)
