@@ -12,7 +12,9 @@ with all workers' batches. A run is "worth" 2 if one machine, at the same rate, 
 
 from __future__ import annotations
 
+import multiprocessing
 from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
 import torch
@@ -36,27 +38,30 @@ def cases(task: str, seed: int, steps: int) -> Iterator[Result]:
         return case | {"steps": steps, "seed": seed} | other
 
     for rate in (best, usual):
-        yield from (run(ALONE, rate=rate, steps=length * steps) for length in ([2] if is_gan else [1, 2, 4]))
-        yield from (run(DDP, 4, rate=rate), run(GOSSIP, 4, HOME_BITS, rate=rate))
+        yield from (run(ALONE, rate=rate, steps=length * steps) for length in ([4] if is_gan else [1, 2, 4]))
+        for workers in [4] if is_gan else [4, 16]:
+            yield from (run(DDP, workers, rate=rate), run(GOSSIP, workers, HOME_BITS, rate=rate))
+    yield from (run(DDP, 2), run(GOSSIP, 2, HOME_BITS))
     if not is_gan:
         yield from (run(GOSSIP, 4, bits) for bits in (0.05, 1))
-        for workers in (2, 16):
-            yield from (run(DDP, workers), run(GOSSIP, workers, HOME_BITS))
+        yield run(GOSSIP, 4, HOME_BITS, part="changes", has_forecast=False)
+    yield from (run(GOSSIP, *setup, part="plan", seed=100 + seed) for name, *setup in NOT_FITTED if name == task)
     if seed:
         return
-    yield from (run(GOSSIP, *setup, part="plan", seed=100) for name, *setup in NOT_FITTED if name == task)
     for rate in sorted({round(best / 3, 4), round(best * 3, 4)} - {usual}):
         yield run(ALONE, part="rates", rate=rate)
     if not is_gan:
-        yield run(ALONE, steps=10 * steps)
-        for change in ({"lr_scale": 1}, {"lr_scale": 1.4}, {"precision": 2}, {"is_bundled": False}):
+        for change in ({"lr_scale": 1.4}, {"is_bundled": False}):
             yield run(GOSSIP, 4, HOME_BITS, part="changes", **change)
-        yield run(GOSSIP, 16, HOME_BITS, part="changes", lr_scale=2)
-        yield run(GOSSIP, 16, HOME_BITS, part="changes", precision=2)
+        for rate in (best, usual):
+            yield run(ALONE, rate=rate, steps=10 * steps)
+            yield run(GOSSIP, 16, HOME_BITS, part="changes", rate=rate, lr_scale=2)
 
 
 def measure(case: Result) -> Result:
     """Return the scores of a run."""
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
     return {"scores": train(**{name: value for name, value in case.items() if name != "part"})}
 
 
@@ -65,11 +70,11 @@ def main() -> None:
     parser = make_parser(__doc__, "quality")
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=[*TASKS])
     parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--together", type=int, default=2, help="runs at a time")
     options = parser.parse_args()
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
     runs = [case for seed in range(options.seeds) for task in options.tasks for case in cases(task, seed, STEPS)]
-    results = measure_all(runs, measure, options)
+    with ProcessPoolExecutor(options.together, multiprocessing.get_context("forkserver")) as pool:
+        results = measure_all(runs, lambda run: pool.submit(measure, run).result(), options, together=options.together)
     write_report(tables(results), options)
     draw(results, options.output / f"{options.name}.png")
 

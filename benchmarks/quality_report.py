@@ -17,7 +17,7 @@ from lightning_decgan.cli.commands import plan
 from lightning_decgan.peers.transport.speed import Speed
 
 _PLAN_WEIGHTS, _PLAN_STEP_SECONDS = 80e6, 0.3  # the model for which `decgan plan` is asked
-_CHANGES = {"lr_scale": "`lr_scale={}`", "precision": "{} bits a weight", "is_bundled": "a message in every step"}
+_CHANGES = {"lr_scale": "`lr_scale={}`", "has_forecast": "no forecast", "is_bundled": "a message in every step"}
 
 
 def worth(score: float, alone: Mapping[float, float]) -> float:
@@ -90,15 +90,17 @@ def tables(results: Sequence[Result]) -> str:
     for cell in main_cells(results):
         task, rate, form, workers, bits = map(cell.case.get, ("task", "rate", "form", "workers", "bits"))
         main.append([task, f"{cell.rate}, {rate}", form, str(workers), str(bits or ""), *cell.columns()])
-    for run in results:
-        if run["part"] == "changes":
-            (change,) = (text.format(run[name]) for name, text in _CHANGES.items() if name in run)
-            changes.append([change, str(run["workers"]), *Cell([run], results).columns()[1:]])
-        elif run["part"] == "plan":
-            speed = Speed(run["bits"] * _PLAN_WEIGHTS / 8 / _PLAN_STEP_SECONDS, 0.0)
-            least, most = plan.worth(4 * _PLAN_WEIGHTS, speed, [_PLAN_STEP_SECONDS] * run["workers"])
-            setup = [run["task"], str(run["workers"]), f"{8e-6 * speed.bytes_a_second:.0f}", str(run["bits"])]
-            plans.append([*setup, f"{least:.1f} to {most:.1f}", Cell([run], results).columns()[-1]])
+    for name, text in _CHANGES.items():
+        changed = group([run for run in results if name in run], name, "rate", "workers")
+        for (value, _, workers), runs in changed.items():
+            cell = Cell(runs, results)
+            changes.append([text.format(value), cell.rate, str(workers), *cell.columns()])
+    not_fitted = group([run for run in results if run["part"] == "plan"], "task", "workers", "bits")
+    for (task, workers, bits), runs in not_fitted.items():
+        speed = Speed(bits * _PLAN_WEIGHTS / 8 / _PLAN_STEP_SECONDS, 0.0)
+        least, most = plan.worth(4 * _PLAN_WEIGHTS, speed, [_PLAN_STEP_SECONDS] * workers)
+        setup = [task, str(workers), f"{8e-6 * speed.bytes_a_second:.0f}", str(bits)]
+        plans.append([*setup, f"{least:.1f} to {most:.1f}", Cell(runs, results).columns()[-1]])
     for (task, rate), runs in sorted(group([run for run in results if run["form"] == ALONE], "task", "rate").items()):
         points = [{"steps": steps, "score": score} for run in runs for steps, score in run["scores"] if steps >= STEPS]
         for steps, same in sorted(group(points, "steps").items()):
@@ -107,8 +109,8 @@ def tables(results: Sequence[Result]) -> str:
         [
             f"After {STEPS:,} steps; lower scores are better. In brackets is the range of the seeds.",
             markdown_table(["task", "rate", "form", "workers", "bits", "seeds", "score", "worth"], main),
-            "Other settings, for the transformer at 0.15 bit and the best rate (the first seed):",
-            markdown_table(["setting", "workers", "score", "worth"], changes),
+            "Other settings, for the transformer at 0.15 bit:",
+            markdown_table(["setting", "rate", "workers", "seeds", "score", "worth"], changes),
             f"`decgan plan --megabytes {4e-6 * _PLAN_WEIGHTS:g} --step-ms {1e3 * _PLAN_STEP_SECONDS:g}`, beside runs"
             " at the best rate that it was not fitted to:",
             markdown_table(["task", "--workers", "--mbit", "bits", "plan says", "worth"], plans),
@@ -140,7 +142,7 @@ def draw(results: Sequence[Result], path: Path) -> None:
         axis.text(high + 0.08, place, cell.worth_texts()[0], verticalalignment="center", fontsize=8)
     axis.axvline(1, color="grey", linestyle=":")
     axis.set(yticks=range(len(rows)), yticklabels=[*rows], xmargin=0.12, ymargin=0.02)
-    axis.set_xlabel("speed-up in steps (black: range, if several seeds)", fontsize=9)
+    axis.set_xlabel("speed-up in steps (black: range of the seeds)", fontsize=9)
     axis.invert_yaxis()
     axis.tick_params(axis="y", length=0, labelsize=9)
     axis.spines[["top", "right"]].set_visible(False)
