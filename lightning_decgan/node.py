@@ -677,6 +677,14 @@ class Node:
         self.roster.report(self.steps)
         self.sites.log_changes()
 
+    def _see_line(self, bytes_a_second: float) -> None:
+        """Let all machines judge this joining worker's line, unless its data is reason enough to take part."""
+        self._publish_status()  # this also reads the others' speeds
+        weights = sum(tensor.numel() for tensor in self.gossiper.vector.tensors)
+        if weights and self.roster.step_seconds and not self.sites.is_private:
+            bits = 8 * bytes_a_second * self.roster.step_seconds / weights
+            self.recorder.publish_line(bits, mbit=8e-6 * bytes_a_second)
+
     @waiting(Wait.JOINING)
     def _serve_and_pause(self) -> None:
         """Send the training state to joining workers, and pause without a timeout while there are too few workers."""

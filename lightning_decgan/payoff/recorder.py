@@ -8,7 +8,7 @@ from collections import defaultdict
 from dataclasses import astuple, dataclass, replace
 
 from lightning_decgan.payoff.figures import Figures, Machine, by_machine, figures_of
-from lightning_decgan.payoff.summary import describe, estimate
+from lightning_decgan.payoff.summary import describe, describe_thin_line, estimate
 from lightning_decgan.peers.membership.members import Row
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.peers.transport.mesh import Mesh
@@ -52,6 +52,7 @@ class Recorder:
         self._seconds_with = defaultdict[int, float](float)
         self._partners: list[int] = []  # the other workers at the last update, if any was on another machine
         self._elsewhere: set[int] = set()  # the numbers of the workers on other machines
+        self._judged_lines: set[str] = set()  # the machines whose line was judged while they joined
         self._verdict, self._verdict_seconds = "", _VERDICT_SECONDS
         self._is_speaker = self._is_closed = False
 
@@ -84,6 +85,11 @@ class Recorder:
                 self._verdict_seconds = 2 * self._shared.seconds
                 self._log_new_verdict()
 
+    def publish_line(self, bits: float, mbit: float) -> None:
+        """Tell all machines what this joining worker's line carries. On a thin line, joining takes many minutes."""
+        self._mesh.note(line=[bits, mbit])
+        self._judge_line(self._mesh.members.own)
+
     def flush(self) -> None:
         """Send the figures now, as the training may end before the next heartbeat."""
         self._update()
@@ -104,6 +110,13 @@ class Recorder:
             level = logging.INFO if found.pays else logging.WARNING
             _log.log(level, "%s", "\n".join(describe(machines, is_running=True)))
 
+    def _judge_line(self, row: Row) -> None:
+        """Warn once if a worker that has yet to train has found its line too thin."""
+        if "line" in row.status and "figures" not in row.status and row.endpoint.machine not in self._judged_lines:
+            self._judged_lines.add(row.endpoint.machine)
+            if lines := describe_thin_line(row.endpoint.host, *row.status["line"]):
+                _log.warning("%s", "\n".join(lines))
+
     def _update(self, is_training: bool = False) -> None:
         if not self._batches or self._is_closed:
             return
@@ -121,6 +134,7 @@ class Recorder:
     def _follow_members(self) -> None:
         with self._mesh.changed:
             own, view, rows = self._mesh.members.own, self._mesh.view, [*self._mesh.members.rows.values()]
+            living = [*self._mesh.members.living]
         for row in rows:
             if row.run == own.run and "figures" in row.status and figures_of(row).session == self._session:
                 self._keep(row)
@@ -134,6 +148,8 @@ class Recorder:
             self._when_met.setdefault(name, figures_of(self._rows[name]))
         if own.status.get("over") != self._session:  # after that, workers exit in any order
             self._is_speaker = is_first_of_machine(own, active)
+        for row in living if self._is_speaker else ():
+            self._judge_line(row)
 
     def _keep(self, row: Row) -> None:
         self._rows[row.name] = replace(row, status={"figures": row.status["figures"], "site": row.status.get("site")})

@@ -17,7 +17,7 @@ _LEAST_SECONDS = 10.0  # figures travel once a second, so a shorter time gives n
 _NOTICEABLE = 0.05  # a loss of speed that gets advice, as a fraction of the fastest machine's
 _LESS_WAITING = {
     Wait.WORKERS: "fewer places where all workers meet, such as short epochs, collectives or steps at equal pace",
-    Wait.GOSSIP: "compression='auto' with pace='own', or longer steps",
+    Wait.GOSSIP: "longer steps, a free processor core for gossip, or the defaults of `decgan run` if you use others",
     Wait.MEANS: "a longer run, fewer validations and checkpoints, or a faster line",
     Wait.JOINING: "a longer run, or a steadier line",
 }
@@ -56,6 +56,15 @@ def describe(machines: Sequence[Machine], is_running: bool = False) -> list[str]
     if sentences := estimated(machines):
         lines += ["Estimated:", *_indented(sentences)]
     return lines
+
+
+def describe_thin_line(host: str, bits: float, mbit: float) -> list[str]:
+    """Return a warning if a joining machine's line is too thin even for a machine as fast as the fastest."""
+    least, most = gain(others=1.0, bits=bits)
+    if (found := Estimate(1 + least, 1 + most, [_explain_thin_line(host, bits, mbit)])).pays:
+        return []
+    verdict = f"Training together with {host} {found.verdict}."
+    return [f"Estimated from the speed at which {host} downloads the model:", *_indented([verdict, *found.advice])]
 
 
 def table(machines: Sequence[Machine]) -> list[tuple[str, ...]]:
@@ -110,7 +119,7 @@ def estimate(machines: Sequence[Machine]) -> Estimate | None:
     advice = []
     thinnest = min(rest, key=lambda machine: machine.bits)
     if gain(others, ENOUGH_BITS)[0] - gain(others, thinnest.bits)[0] > _NOTICEABLE:
-        advice.append(_explain_thin_line(thinnest))
+        advice.append(_explain_thin_line(thinnest.host, thinnest.bits, thinnest.mbit))
     if fastest.waiting > _NOTICEABLE:
         reason = max(Wait, key=lambda wait: fastest.waits[wait.value])
         advice.append(
@@ -121,13 +130,13 @@ def estimate(machines: Sequence[Machine]) -> Estimate | None:
     return Estimate(least, most, advice or [too_slow])
 
 
-def _explain_thin_line(machine: Machine) -> str:
-    if not machine.bits:
-        return f"No gossip of {machine.host} has reached another machine."
-    factor = ENOUGH_BITS / machine.bits
+def _explain_thin_line(host: str, bits: float, mbit: float) -> str:
+    if not bits:
+        return f"No gossip of {host} has reached another machine."
+    factor = ENOUGH_BITS / bits
     return (
-        f"The line is too thin for this model: at {_number(machine.mbit)} Mbit/s of gossip, little of what"
-        f" {machine.host} learns reaches the others. What would help: {_number(factor * machine.mbit)} Mbit/s each way"
+        f"The line is too thin for this model: at {_number(mbit)} Mbit/s of gossip, little of what"
+        f" {host} learns reaches the others. What would help: {_number(factor * mbit)} Mbit/s each way"
         f" (check max_mbit and gossip_every), a model {_number(factor)} times smaller, or steps that much longer"
         " (larger batches, or accumulated gradients)."
     )

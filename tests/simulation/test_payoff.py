@@ -71,6 +71,24 @@ def test_a_thin_line_is_named_within_two_minutes_on_both_machines(lab):
         assert max(map(len, climber.worker.said("Measured")[0].splitlines())) <= 100
 
 
+@pytest.mark.parametrize(
+    ("step_seconds", "data", "warnings"), [(0.25, "shared", 1), (0.25, "own", 0), (4, "shared", 0)]
+)
+@simulated
+def test_a_thin_line_is_named_while_the_model_is_still_downloading(lab, step_seconds, data, warnings):
+    program = {"steps": 10_000, "seconds": step_seconds, "size": 2_000_000, "settings": {"data": data}}
+    first = Climber(lab, **program).start(mbit=0.08)
+    lab.wait(3 * step_seconds)
+    second = Climber(lab, **program).start(first, mbit=0.08)
+    lab.wait(40)
+    assert second.worker.said("min left")
+    assert not second.batches
+    for climber in (first, second):
+        said = [" ".join(each.split()) for each in climber.worker.said("downloads the model")]
+        assert len(said) == warnings
+        assert all("not pay" in each and "What would help: 1.2 Mbit/s" in each for each in said)
+
+
 @simulated
 def test_gossip_within_a_machine_is_no_exchange_and_a_machine_that_left_is_listed(lab):
     first = Climber(lab, 60, SECONDS).start()

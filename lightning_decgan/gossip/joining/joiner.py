@@ -57,6 +57,8 @@ class Worker(Protocol):
 
     def _publish_status(self) -> None: ...
 
+    def _see_line(self, bytes_a_second: float) -> None: ...
+
     def _watch_updates(self) -> None: ...
 
     def _renew_exchange(self) -> None: ...
@@ -151,7 +153,7 @@ class Joiner:
         if members.own.run and away_seconds <= members.timeout / 2 + 3 * own_step_seconds:
             return None
         is_recent = bool(members.own.run) and not is_new and away_seconds <= _RECENT_SECONDS
-        fetcher = Fetcher(self._mesh, self._training, self._origin, worker.border, worker.interrupt)
+        fetcher = Fetcher(self._mesh, self._training, self._origin, worker.border, worker.interrupt, worker._see_line)
         if (taken := fetcher.take(is_new, is_recent)) is None:
             return None
         age, form = taken

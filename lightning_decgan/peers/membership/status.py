@@ -62,6 +62,8 @@ class Status(TypedDict, total=False):
     # ---- for the user: payoff/recorder.py ----
     #: The fields of `Figures`: what it has trained and sent, and how long it has waited.
     figures: Sequence[Any]
+    #: What its line carried while it joined, in bits for each weight and step, and in Mbit/s.
+    line: Sequence[float]
 
     # ---- its progress: clock.py, slack.py and entry.py in gossip/run/; ends.py and equal_pace.py in strategy/ ----
     #: The session, and the furthest batch record (`BatchRecord`) that the worker knows of.

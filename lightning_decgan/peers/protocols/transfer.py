@@ -178,7 +178,14 @@ class Offer:
         return is_wanted and members.own.state is not State.LEFT
 
 
-def download(mesh: Mesh, ticket: Ticket, content: Content, what: str, check: Callable[[], None] = lambda: None) -> None:
+def download(
+    mesh: Mesh,
+    ticket: Ticket,
+    content: Content,
+    what: str,
+    check: Callable[[], None] = lambda: None,
+    report: Callable[[], None] = lambda: None,
+) -> None:
     """Append to `content` what it lacks of an offered file.
 
     Args:
@@ -187,6 +194,7 @@ def download(mesh: Mesh, ticket: Ticket, content: Content, what: str, check: Cal
         content: the bytes that have arrived so far, also from another sender of the same file.
         what: the file's name in the log.
         check: called at least twice a second, with the mesh's lock held. It may raise an error to give up.
+        report: called as often, without that lock, so it may log.
 
     Raises:
         WorkerLost: the sender is gone, has ended its offer, or has sent nothing for too long.
@@ -229,6 +237,7 @@ def download(mesh: Mesh, ticket: Ticket, content: Content, what: str, check: Cal
                     with content.at(content.size_bytes) as file:
                         file.write(piece.body[content.size_bytes - offset : ticket.size_bytes - offset].data)
             meter.show(content.size_bytes)
+            report()
     finally:
         mesh.on(f"piece:{ticket.number}", decline)
         decline(_to(ticket.sender))
