@@ -90,9 +90,10 @@ def test_a_moving_average_in_a_global_network_forbids_skipping(run):
     assert run(step, "average = copy.deepcopy(model.net)")[0] == ["average"]
 
 
-def test_a_dictionary_of_weights_forbids_skipping_only_if_it_changes(run):
+def test_a_dictionary_of_weights_forbids_skipping_until_it_is_declared(run):
     loaded = "loaded = {'state_dict': copy.deepcopy(model.state_dict())}"
-    assert run("", loaded)[0] == []
+    assert run("", f"{loaded}; model.own_attributes = ['loaded']")[0] == []
+    assert run("loaded['state_dict']['net.bias'].data.add_(1)", loaded)[0] == ["loaded"]
     assert run("loaded['state_dict']['net.bias'].add_(1)", loaded)[0] == ["loaded"]
 
 

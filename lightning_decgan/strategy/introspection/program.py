@@ -91,8 +91,6 @@ class ProgramState:
             self._attributes.watch(path, holder)
         self.find_changes()
         self.changed.clear()
-        # A variable's dictionary of weights is usually a checkpoint that the script has loaded, and so stays as it is.
-        self.weight_copies -= {path for path in filter(is_variable, self.weight_copies) if self._is_in_dictionary(path)}
 
     def find_changes(self) -> dict[str, Version | None]:
         """Return the paths that have changed since the last call, each with its version before."""
@@ -124,9 +122,6 @@ class ProgramState:
             if not is_known and self._is_weight_copy(value):
                 self.weight_copies.add(path)
         return changes
-
-    def _is_in_dictionary(self, path: str) -> bool:
-        return isinstance(self.value(self.whole_of(path)), dict) and not isinstance(self.value(path), Module)
 
     def _is_weight_copy(self, value: Any) -> bool:
         if isinstance(value, Module):
