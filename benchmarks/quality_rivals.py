@@ -193,7 +193,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=task.STEPS)
     parser.add_argument("--step-seconds", type=float, default=0.1)
-    parser.add_argument("--together", type=int, default=4, help="runs at a time, each on a network of its own")
+    parser.add_argument("--together", type=int, default=2, help="runs at a time, each on a network of its own")
     parser.add_argument("--set", type=json.loads, default={}, help="""other settings, such as '{"every": 60}'""")
     options = parser.parse_args()
     forms = {name: FORMS[name] for name in options.forms}
