@@ -17,12 +17,14 @@ WORTHWHILE = 1.1
 ENOUGH_BITS = 0.15
 """The bits for each weight and step that advice aims at."""
 
-# The range of the waste for two and four workers on the transformer of benchmarks/results/quality.md, widened by a
-# quarter. At 1 bit the high end is DDP's at the usual rate. Nothing was measured below 0.05 bit.
+# From the first table of benchmarks/results/quality.md. The least waste is four fifths of the transformer's least. The
+# most is the DCGAN's at 0.15 bit; at other bits, 1 - waste changes by the same factor as the transformer's does.
+# Nothing was measured below 0.05 bit.
 _BITS = (0.0, 0.05, 0.15, 1.0)
-_MOST_WASTE = (1.0, 0.57, 0.35, 0.25)
-_LEAST_WASTE = (1.0, 0.34, 0.14, 0.05)
-_FEW_OTHERS = 3.0  # sixteen workers were worth no more than four, so the low end counts only this many others
+_MOST_WASTE = (1.0, 0.60, 0.45, 0.39)
+_LEAST_WASTE = (1.0, 0.31, 0.11, 0.055)
+# Sixteen workers were worth little more than four, so the low and the high end count at most this many others.
+_FEW_OTHERS, _MANY_OTHERS = 3.0, 8.0
 
 
 def gain(others: float, bits: float) -> tuple[float, float]:
@@ -34,10 +36,10 @@ def gain(others: float, bits: float) -> tuple[float, float]:
 
     Example:
         >>> [round(end, 2) for end in gain(others=1.0, bits=0.15)]
-        [0.48, 0.75]
+        [0.38, 0.8]
     """
 
     def added(count: float, wastes: tuple[float, ...]) -> float:
         return (1 + count) / (1 + float(np.interp(bits, _BITS, wastes)) * count) - 1
 
-    return added(min(others, _FEW_OTHERS), _MOST_WASTE), added(others, _LEAST_WASTE)
+    return added(min(others, _FEW_OTHERS), _MOST_WASTE), added(min(others, _MANY_OTHERS), _LEAST_WASTE)

@@ -20,7 +20,7 @@ from tests.distributed.workers import free_port
         ("--mbit 100 --max-mbit 10", ": 9.6 Mbit/s each way"),
         ("--mbit 100 --max-mbit 10", "decgan run --max-mbit 10"),
         ("--mbit 100 --step-ms 100 5000", "Train on the fastest machine alone"),
-        ("--mbit 20 --megabytes 320 --step-ms 300 --workers 4", "may be worth 1.6 to 2.1 times"),
+        ("--mbit 20 --megabytes 320 --step-ms 300 --workers 4", "may be worth 1.5 to 2.2 times"),
         ("--mbit 1 --megabytes 600", "Train on the fastest machine alone"),
     ],
 )

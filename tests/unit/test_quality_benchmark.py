@@ -84,5 +84,12 @@ def test_the_estimate_covers_the_stored_runs_of_the_transformer():
         assert least < cell.worths[0] - 1 < most, cell.case
 
 
+def test_no_task_has_gained_less_than_the_estimate_promises():
+    cells = [cell for cell in quality_report.main_cells(stored_results()) if cell.case["form"] == GOSSIP]
+    assert {cell.case["task"] for cell in cells} == {*TASKS}
+    for cell in cells:
+        assert gain(cell.case["workers"] - 1, cell.case["bits"])[0] < cell.worths[0] - 1, cell.case
+
+
 def test_the_stored_tables_are_those_of_the_stored_runs_and_of_todays_plan():
     assert quality_report.tables(stored_results()) in (harness.RESULTS / "quality.md").read_text()
