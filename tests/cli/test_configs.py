@@ -86,6 +86,7 @@ def test_a_resumed_run_takes_another_strategy_and_trainer_in_either_order(had, t
 
 
 @pytest.mark.parametrize("option", options("trainer"))
+@pytest.mark.slow
 def test_every_trainer_validates_and_ends_alike(option):
     ours, usual = compose([f"trainer={option}"]).trainer, compose(["trainer=cpu"]).trainer
     assert set(usual) <= set(ours)
@@ -93,12 +94,14 @@ def test_every_trainer_validates_and_ends_alike(option):
 
 
 @pytest.mark.parametrize("option", options("model"))
+@pytest.mark.slow
 def test_every_model_takes_a_learning_rate_for_each_player(option):
     config = compose([f"model={option}", "generator.lr=0.3", "discriminator.lr=0.4"])
     assert (config.model.generator_lr, config.model.discriminator_lr) == (0.3, 0.4)
 
 
 @pytest.mark.parametrize("option", [each for each in options("model") if each != "projected"])  # which downloads
+@pytest.mark.slow
 def test_every_model_draws_images_of_the_data_and_has_a_class_conditional_form(option):
     size = 16 if option.startswith("dcgan") else 32  # the residual ones are made for a few sizes only
     config = compose([f"model={option}", "num_classes=10", f"image_size={size}", *NARROW])
@@ -109,6 +112,7 @@ def test_every_model_draws_images_of_the_data_and_has_a_class_conditional_form(o
 
 
 @pytest.mark.parametrize("option", options("loss"))
+@pytest.mark.slow
 def test_every_loss_is_one_of_the_modules(option):
     config = compose([f"loss={option}", *NARROW])
     assert make(config, "model").hparams.loss == config.model.loss

@@ -19,6 +19,8 @@ from lightning_decgan.gan.networks.layers import ResizeConv2d
 from lightning_decgan.metrics.cache import network_digest
 from tests.cli.conftest import GOSSIP
 
+pytestmark = pytest.mark.slow
+
 
 def paint(folder, count, size=(20, 16), mode="RGB"):
     folder.mkdir(parents=True, exist_ok=True)
@@ -129,7 +131,6 @@ def test_a_folder_of_classes_trains_a_gan_that_knows_their_names(classes, decgan
     assert "class rare has another number than when" in ended.err
 
 
-@pytest.mark.slow
 def test_a_broken_image_is_named_once(tmp_path):
     paint(tmp_path / "photos" / "a", 160)
     (paint(tmp_path / "photos" / "b", 170) / "7.png").write_text("broken")

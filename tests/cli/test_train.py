@@ -24,6 +24,8 @@ from lightning_decgan.cli.options.config import command_line, compose
 from lightning_decgan.cli.run_folder.runs import claim_folder
 from tests.cli.conftest import GOSSIP
 
+pytestmark = pytest.mark.slow
+
 ALONE = ("debug=default", "strategy=single", "logger=csv", "~callbacks.fidelity", "~callbacks.progress_bar")
 """Four batches in this process."""
 
@@ -101,7 +103,6 @@ def test_ddp_trains_the_same_networks_parametrized_ones_too_and_tells_who_has_wh
     assert [bool(one) + bool(other) for one, other in zip(first, second, strict=True)] == [1] * 10
 
 
-@pytest.mark.slow
 def test_own_classes_are_found_in_the_current_folder(decgan, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     (tmp_path / "my_own_networks.py").write_text(
@@ -252,7 +253,6 @@ def test_a_sweep_is_one_folder_with_a_folder_for_each_run(decgan, tmp_path):
     assert [summary_of(sweep / name)["steps"] for name in "01"] == [1, 1]
 
 
-@pytest.mark.slow
 def test_a_sweep_that_was_interrupted_goes_on_in_its_folder(decgan, tmp_path):
     words = ("train", "-m", *ALONE, "callbacks=default", "steps=2", "validate_every_steps=1", "hydra.sweep.dir=sweep")
     assert decgan(*words, "lr=1e-3,1e-4", cwd=tmp_path).code == 0
@@ -266,7 +266,6 @@ def test_a_sweep_that_was_interrupted_goes_on_in_its_folder(decgan, tmp_path):
     assert "found another run in" in decgan(*words, "lr=1e-3,1e-5", cwd=tmp_path).err
 
 
-@pytest.mark.slow
 def test_a_sweep_with_two_runs_at_a_time_keeps_them_apart(decgan, tmp_path):
     pytest.importorskip("hydra_plugins.hydra_joblib_launcher")
     words = ("seed=1,2", "steps=2", "~callbacks.fidelity", "hydra/launcher=joblib", "hydra.launcher.n_jobs=2")
@@ -417,7 +416,6 @@ def ended_by(tmp_path, monkeypatch):
 ENDS = [(signal.SIGTERM, 143, "ended by SIGTERM"), (signal.SIGINT, 130, "interrupted")]
 
 
-@pytest.mark.slow
 def test_a_run_that_is_ended_in_a_long_validation_has_saved_all_its_steps(ended_by, decgan, tmp_path, monkeypatch):
     monkeypatch.setattr("lightning_decgan.cli.callbacks.stopping.SAVE_SECONDS", 5)
     assert ended_by(signal.SIGTERM, "callbacks.long._target_=tests.cli.test_train.LongValidation") == 143
@@ -447,7 +445,6 @@ def test_a_run_in_one_process_is_ended_alike(decgan, tmp_path, number, code):
 
 
 @pytest.mark.parametrize(("number", "code", "reason"), ENDS)
-@pytest.mark.slow
 def test_a_run_that_is_ended_saves_a_checkpoint_to_go_on_from(ended_by, decgan, tmp_path, number, code, reason):
     words = ("callbacks.long._target_=tests.cli.test_train.LongTraining", "steps=100000", "validate_every_steps=100000")
     assert ended_by(number, *words) == code

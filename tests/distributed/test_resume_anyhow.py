@@ -20,7 +20,7 @@ from tests.distributed.models import make_trainer
 from tests.distributed.test_joining import Lab, lab  # noqa: F401
 from tests.distributed.workers import run_cases, run_workers
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 FORMS = {
     "plain": {},

@@ -3,11 +3,14 @@
 `python -m tests.peers.simulated_members --replay SEED` shows what happened with a seed that fails.
 """
 
+import pytest
+
 from tests.peers.simulated_members import simulate
 
 
-def test_nobody_hangs_and_all_agree_after_any_storm():
-    assert {seed: problem for seed in range(200) if (problem := simulate(seed)[0])} == {}
+@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 200), marks=pytest.mark.slow)], ids=str)
+def test_nobody_hangs_and_all_agree_after_any_storm(seeds):
+    assert {seed: problem for seed in seeds if (problem := simulate(seed)[0])} == {}
 
 
 def test_a_seed_replays_exactly():

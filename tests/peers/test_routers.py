@@ -15,7 +15,7 @@ from tests.peers.simulated_members import Events
 from tests.peers.simulated_routers import Network
 
 
-@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 100), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 100), marks=pytest.mark.slow)], ids=str)
 def test_all_gossip_and_nobody_is_given_up_whoever_can_dial_whom(seeds):
     assert {seed: problem for seed in seeds if (problem := Network(seed).run())} == {}
 

@@ -190,6 +190,7 @@ def test_the_gradient_of_a_penalty_is_its_change(name):
         (lambda: SAGANDiscriminator(image_size=128, num_classes=1000), 39_463_618),
     ],
 )
+@pytest.mark.slow
 def test_networks_in_their_published_sizes(make, parameters, monkeypatch):
     """On the meta device, which knows shapes and has no memory."""
     monkeypatch.setattr(SpectralNorm, "_power_method", lambda *_: None)  # takes seconds there and finds nothing
