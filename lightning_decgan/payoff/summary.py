@@ -121,13 +121,20 @@ def estimate(machines: Sequence[Machine]) -> Estimate | None:
     if gain(others, ENOUGH_BITS)[0] - gain(others, thinnest.bits)[0] > _NOTICEABLE:
         advice.append(_explain_thin_line(thinnest.host, thinnest.bits, thinnest.mbit))
     if fastest.waiting > _NOTICEABLE:
-        reason = max(Wait, key=lambda wait: fastest.waits[wait.value])
+        reason = _longest_shared_wait(fastest)
         advice.append(
             f"{fastest.host} waits {100 * fastest.waiting:.0f} % of the time, mostly for {reason.value}. What would"
             f" help: {_LESS_WAITING[reason]}."
         )
     too_slow = f"The other machines are too slow: they add {100 * others:.0f} % to the {_unit(machines)}."
     return Estimate(least, most, advice or [too_slow])
+
+
+def _longest_shared_wait(machine: Machine) -> Wait:
+    """Return what a machine has waited for most while it trained with others. Its first download came before that."""
+    seconds = {wait: machine.waits[wait.value] for wait in Wait if wait is not Wait.JOINING}
+    seconds[Wait.JOINING] = machine.waiting * machine.shared_seconds - sum(seconds.values())
+    return max(seconds, key=lambda wait: seconds[wait])
 
 
 def _explain_thin_line(host: str, bits: float, mbit: float) -> str:

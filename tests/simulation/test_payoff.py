@@ -1,10 +1,13 @@
 """What a run says about each machine, and about whether training together pays."""
 
 import logging
+from dataclasses import replace
 
 import pytest
 
 from lightning_decgan.cli.commands import status
+from lightning_decgan.payoff.figures import Machine
+from lightning_decgan.payoff.summary import estimate
 from tests.simulation.climbers import Climber
 from tests.simulation.runners import simulated
 
@@ -87,6 +90,13 @@ def test_a_thin_line_is_named_while_the_model_is_still_downloading(lab, step_sec
         said = [" ".join(each.split()) for each in climber.worker.said("downloads the model")]
         assert len(said) == warnings
         assert all("not pay" in each and "What would help: 1.2 Mbit/s" in each for each in said)
+
+
+@pytest.mark.parametrize(("waiting", "reason"), [(0.15, "other workers"), (0.5, "joining")])
+def test_a_download_before_the_first_batch_is_not_blamed_for_later_waits(waiting, reason):
+    waits = {"joining": 80.0, "other workers": 7.0, "gossip": 2.0, "averaging": 0.0}
+    ben = Machine(600, 4800, 140.0, 12.0, 80.0, 60.0, 100.0, waiting, 0.15, 20.0, "ben", waits, False)
+    assert f"mostly for {reason}." in estimate([ben, replace(ben, host="anna", own_rate=70.0)]).advice[-1]
 
 
 @simulated
