@@ -214,7 +214,7 @@ def losses_on_digits(lab, rate, steps_before):
     start = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 256), nn.ReLU(), nn.Linear(256, 10))
 
     def loss(model, rows=slice(1500, None)):
-        return nn.functional.cross_entropy(model(images[rows].float() / 16), labels[rows])
+        return nn.functional.cross_entropy(model(images[rows].float() / 16).double(), labels[rows])
 
     def step(model, optimizer):
         optimizer.zero_grad()
@@ -249,7 +249,7 @@ def losses_on_digits(lab, rate, steps_before):
 @pytest.mark.parametrize(("rate", "steps_before"), [(1e-3, 0), (1e-5, 40)], ids=["training", "fine-tuning"])
 def test_a_short_mean_keeps_what_the_workers_have_learned(rate, steps_before, seed):
     first, exact, short = simulate(losses_on_digits, rate, steps_before, seed=seed)
-    print(f"loss at the start {first:.4f}, with the exact mean {exact:.4f}, with the short one {short:.4f}")
+    print(f"loss at the start {first:.4f}, with the exact mean {exact:.9f}, with the short one {short:.9f}")
     assert 0 < abs(short - exact) < 0.01 * (first - exact)
 
 
