@@ -123,8 +123,8 @@ def estimate(machines: Sequence[Machine]) -> Estimate | None:
     if fastest.waiting > _NOTICEABLE:
         reason = _longest_shared_wait(fastest)
         advice.append(
-            f"{fastest.host} waits {100 * fastest.waiting:.0f} % of the time, mostly for {reason.value}. What would"
-            f" help: {_LESS_WAITING[reason]}."
+            f"{fastest.host} waits {100 * fastest.waiting:.0f} % of the time together, mostly for {reason.value}."
+            f" What would help: {_LESS_WAITING[reason]}."
         )
     too_slow = f"The other machines are too slow: they add {100 * others:.0f} % to the {_unit(machines)}."
     return Estimate(least, most, advice or [too_slow])
@@ -132,7 +132,7 @@ def estimate(machines: Sequence[Machine]) -> Estimate | None:
 
 def _longest_shared_wait(machine: Machine) -> Wait:
     """Return what a machine has waited for most while it trained with others. Its first download came before that."""
-    seconds = {wait: machine.waits[wait.value] for wait in Wait if wait is not Wait.JOINING}
+    seconds: dict[Wait, float] = {wait: machine.waits[wait.value] for wait in Wait if wait is not Wait.JOINING}
     seconds[Wait.JOINING] = machine.waiting * machine.shared_seconds - sum(seconds.values())
     return max(seconds, key=lambda wait: seconds[wait])
 
