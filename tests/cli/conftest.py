@@ -7,7 +7,7 @@ from collections import namedtuple
 
 import pytest
 
-from lightning_decgan.cli.commands.run import _reserved
+from lightning_decgan.cli.launch.inviting import _reserved
 from lightning_decgan.cli.main import main
 
 GOSSIP = ("debug=default", "image_size=8", "strategy.start_method=fork", "~callbacks.progress_bar")

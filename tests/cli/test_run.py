@@ -11,8 +11,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from lightning_decgan.cli.commands.run import _AddressWatch, _reserve
+from lightning_decgan.cli.commands.run import _AddressWatch
 from lightning_decgan.cli.drawing.charts import read_metrics
+from lightning_decgan.cli.launch.inviting import reserve
 from lightning_decgan.cli.options.config import trained_steps
 from lightning_decgan.invitation import Invitation, is_here
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
@@ -307,7 +308,7 @@ def test_a_signal_reaches_the_worker_that_is_just_being_started(decgan, tmp_path
 
 
 def test_a_joiner_leaves_the_port_to_the_command_that_has_reserved_it(decgan, tmp_path, monkeypatch):
-    port = _reserve(free_port())  # nobody listens there, as when the port passes from a command to its worker
+    port = reserve(free_port())  # nobody listens there, as when the port passes from a command to its worker
     (tmp_path / "script.py").write_text("import json, os; json.dump({**os.environ}, open('variables', 'w'))")
     decgan("run", "--join", f"127.0.0.1:{port}/key", "--wait", 1, "script.py", cwd=tmp_path)
     for name, value in json.loads((tmp_path / "variables").read_text()).items():

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from lightning_decgan.cli.arguments import Parser, UsageError, number, one_line
-from lightning_decgan.cli.commands.run import hide_key, invite, printed
+from lightning_decgan.cli.launch.inviting import hide_key, invite, printed
 from lightning_decgan.invitation import Invitation
 
 if TYPE_CHECKING:

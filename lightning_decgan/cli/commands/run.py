@@ -7,22 +7,21 @@ import ipaddress
 import json
 import math
 import os
-import secrets
 import shlex
 import signal
 import socket
-import struct
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer, number, usable_cores
 from lightning_decgan.cli.launch.command import worker_command
+from lightning_decgan.cli.launch.inviting import hide_key, invite, own_address, printed, reserve
 from lightning_decgan.cli.launch.lobby import Lobby, NotFound, Ranks, ask_for_ranks
 from lightning_decgan.cli.launch.misplaced import check_flags
 from lightning_decgan.files import remove_unfinished
@@ -51,7 +50,6 @@ from lightning_decgan.invitation import (
 from lightning_decgan.journal import Journal
 
 _LOOK_SECONDS = 0.2
-_SIOCGIFADDR = 0x8915  # Linux: what is this interface's address?
 _SIBLING_SECONDS = 600  # that the other workers of this machine wait for the first
 _GRACE_SECONDS = 30
 _RETURN_SECONDS = 60  # that a worker that is started again looks for the others
@@ -146,7 +144,7 @@ def main(argv: Sequence[str]) -> int:
     variables |= {"MASTER_ADDR": run.address, "MASTER_PORT": str(run.port)} if "MASTER_ADDR" not in os.environ else {}
     if not arguments.workers:  # a script that lists its GPUs may need fewer
         variables["DECGAN_WORKER_PER_GPU"] = "1"
-    has_port = not arguments.join or _reserve(run.port) is not None  # else another `decgan run` was here first
+    has_port = not arguments.join or reserve(run.port) is not None  # else another `decgan run` was here first
     if not has_port:
         variables["DECGAN_PORT_IS_TAKEN"] = "1"
     # A sweep of `decgan train` may find all its runs done.
@@ -229,68 +227,6 @@ class _AddressWatch:
             f" machine that has lost the run, press Ctrl-C and type:\n  decgan run --join {invitation} {self._line}"
         )
         self._address = address
-
-
-def hide_key(run: Invitation) -> None:
-    """Start this program anew without the key in its command line, which all users of a machine can read."""
-    port, key = f":{run.port}", f"/{run.key}"
-    words = [word.removesuffix(key) if word.endswith(port + key) else word for word in sys.orig_argv]
-    if words != sys.orig_argv and sys.platform != "win32":  # Windows cannot replace a process
-        os.execve(sys.executable, words, {**os.environ, "DECGAN_KEY": run.key})  # noqa: S606  # this program itself
-
-
-def printed(run: Invitation) -> str:
-    """An invitation as users see it, without a key that they have set: others may read the log."""
-    return str(run).removesuffix(f"/{run.key}") if os.environ.get("DECGAN_KEY") else str(run)
-
-
-def invite(address: str | None, port: int) -> Invitation:
-    """Where others can reach this machine, and a key for them."""
-    key = os.environ.get("DECGAN_KEY") or secrets.token_urlsafe(12)
-    if not key.isprintable() or " " in key:
-        raise UsageError("DECGAN_KEY must be a word without spaces, because it becomes a part of the line to join by")
-    if (found := _reserve(port) or _reserve(0) or port) != port:
-        why = "is taken" if port > 1023 else "is taken, or only root may use it"
-        print(f"port {port} {why}: port {found} is used, and must be open to the others", file=sys.stderr, flush=True)
-    return Invitation(address or own_address(), found, key)
-
-
-def own_address() -> str:
-    """The address at which other machines most likely reach this one; nothing is sent."""
-    for family, somewhere in ((socket.AF_INET, "203.0.113.1"), (socket.AF_INET6, "2001:db8::1")):
-        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as stream:
-            stream.connect((somewhere, 9))
-            return str(stream.getsockname()[0])
-    if sys.platform == "linux":  # a network without a way out
-        import fcntl
-
-        for _, interface in socket.if_nameindex():
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stream, suppress(OSError):
-                answer = fcntl.ioctl(stream, _SIOCGIFADDR, struct.pack("256s", interface.encode()))
-                if not (address := socket.inet_ntoa(answer[20:24])).startswith("127."):
-                    return address
-    return "127.0.0.1"
-
-
-def _reserve(port: int) -> int | None:
-    """Reserve a port, or any port for 0, for this command's first worker. Return it, or None if somebody has it."""
-    with suppress(OSError), ExitStack() as undo:
-        if not port:
-            with listen_to_all(0) as stream:
-                port = stream.getsockname()[1]
-        # On Linux a name keeps other commands away while no worker listens. It is taken before the port is tried,
-        # because even that brief try could take the port from the worker of the command that has reserved it.
-        names = [undo.enter_context(socket.socket(socket.AF_UNIX))] if sys.platform == "linux" else []
-        for name in names:
-            name.bind(f"\0decgan port {port}")
-        listen_to_all(port).close()
-        _reserved.extend(names)
-        undo.pop_all()
-        return port
-    return None
-
-
-_reserved: list[socket.socket] = []  # until this process ends
 
 
 def _count_gpus() -> int:

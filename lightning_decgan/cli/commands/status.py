@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from lightning_decgan.cli.arguments import Parser, UsageError, invitation
-from lightning_decgan.cli.commands.run import hide_key
+from lightning_decgan.cli.launch.inviting import hide_key
 from lightning_decgan.cli.launch.lobby import call
 from lightning_decgan.invitation import Invitation, explain_failed_call
 from lightning_decgan.payoff import summary

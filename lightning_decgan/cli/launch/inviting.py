@@ -1,0 +1,77 @@
+"""Chooses the address, port and key by which other machines reach a command, and keeps the key out of sight."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+import struct
+import sys
+from contextlib import ExitStack, suppress
+
+from lightning_decgan.cli.arguments import UsageError
+from lightning_decgan.invitation import Invitation, listen_to_all
+
+_SIOCGIFADDR = 0x8915  # Linux: what is this interface's address?
+
+
+def hide_key(run: Invitation) -> None:
+    """Start this program anew without the key in its command line, which all users of a machine can read."""
+    port, key = f":{run.port}", f"/{run.key}"
+    words = [word.removesuffix(key) if word.endswith(port + key) else word for word in sys.orig_argv]
+    if words != sys.orig_argv and sys.platform != "win32":  # Windows cannot replace a process
+        os.execve(sys.executable, words, {**os.environ, "DECGAN_KEY": run.key})  # noqa: S606  # this program itself
+
+
+def printed(run: Invitation) -> str:
+    """An invitation as users see it, without a key that they have set: others may read the log."""
+    return str(run).removesuffix(f"/{run.key}") if os.environ.get("DECGAN_KEY") else str(run)
+
+
+def invite(address: str | None, port: int) -> Invitation:
+    """Where others can reach this machine, and a key for them."""
+    key = os.environ.get("DECGAN_KEY") or secrets.token_urlsafe(12)
+    if not key.isprintable() or " " in key:
+        raise UsageError("DECGAN_KEY must be a word without spaces, because it becomes a part of the line to join by")
+    if (found := reserve(port) or reserve(0) or port) != port:
+        why = "is taken" if port > 1023 else "is taken, or only root may use it"
+        print(f"port {port} {why}: port {found} is used, and must be open to the others", file=sys.stderr, flush=True)
+    return Invitation(address or own_address(), found, key)
+
+
+def own_address() -> str:
+    """The address at which other machines most likely reach this one; nothing is sent."""
+    for family, somewhere in ((socket.AF_INET, "203.0.113.1"), (socket.AF_INET6, "2001:db8::1")):
+        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as stream:
+            stream.connect((somewhere, 9))
+            return str(stream.getsockname()[0])
+    if sys.platform == "linux":  # a network without a way out
+        import fcntl
+
+        for _, interface in socket.if_nameindex():
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stream, suppress(OSError):
+                answer = fcntl.ioctl(stream, _SIOCGIFADDR, struct.pack("256s", interface.encode()))
+                if not (address := socket.inet_ntoa(answer[20:24])).startswith("127."):
+                    return address
+    return "127.0.0.1"
+
+
+def reserve(port: int) -> int | None:
+    """Reserve a port, or any port for 0, for this command's first worker. Return it, or None if somebody has it."""
+    with suppress(OSError), ExitStack() as undo:
+        if not port:
+            with listen_to_all(0) as stream:
+                port = stream.getsockname()[1]
+        # On Linux a name keeps other commands away while no worker listens. It is taken before the port is tried,
+        # because even that brief try could take the port from the worker of the command that has reserved it.
+        names = [undo.enter_context(socket.socket(socket.AF_UNIX))] if sys.platform == "linux" else []
+        for name in names:
+            name.bind(f"\0decgan port {port}")
+        listen_to_all(port).close()
+        _reserved.extend(names)
+        undo.pop_all()
+        return port
+    return None
+
+
+_reserved: list[socket.socket] = []  # until this process ends
