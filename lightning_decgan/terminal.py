@@ -6,12 +6,14 @@ import logging
 import os
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 
 from typing_extensions import override
 
 COLUMNS = 100
 
 _log = logging.getLogger("lightning_decgan")
+_LIGHTNINGS = "lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric"
 _STDERR = 2  # the file descriptor: scripts and progress bars replace sys.stderr
 
 
@@ -21,6 +23,8 @@ def show_log() -> None:
         _log.setLevel(logging.INFO)
     if not any(isinstance(handler, _Terminal) for handler in _log.handlers):
         _log.handlers.insert(0, _Terminal())  # it must run before the program's handlers
+    for package in _LIGHTNINGS:  # it logs "`Trainer.fit` stopped" while its bar is still open
+        logging.getLogger(f"{package}.utilities.rank_zero").addFilter(_pass_on_empty_line)
 
 
 def fitting(parts: Iterable[str], columns: int = COLUMNS) -> list[str]:
@@ -48,6 +52,13 @@ class _Terminal(logging.Handler):
                 print(f"{self.format(record)}\n", end="", file=sys.stderr, flush=True)  # one write, as workers share it
         except Exception:  # as in every handler: a closed terminal must not end the training
             self.handleError(record)
+
+
+def _pass_on_empty_line(_: logging.LogRecord) -> bool:
+    """A filter that lets every record pass. Unlike a handler, it does not change who prints the record."""
+    with suppress(OSError, ValueError):  # the terminal may be closed
+        _leave_bar()
+    return True
 
 
 def _leave_bar() -> None:

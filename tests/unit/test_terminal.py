@@ -1,10 +1,15 @@
 """The log on a terminal: each record appears once, on a line of its own."""
 
+import contextlib
+import logging
 import os
 import subprocess
 import sys
 
 import pytest
+from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import TQDMProgressBar
+from lightning.pytorch.demos.boring_classes import BoringModel
 
 PROGRAM = """
 import logging, sys, tqdm
@@ -42,3 +47,12 @@ def test_progress_is_shown_once_and_clear_of_the_bar(setup, open_ends, separator
 )
 def test_a_level_that_the_program_has_chosen_stays(setup):
     assert "news" not in output_of(setup, os.pipe)
+
+
+def test_lightnings_last_line_is_clear_of_the_bar(capsys, caplog, monkeypatch):
+    caplog.set_level(logging.INFO, "lightning.pytorch")
+    monkeypatch.setattr(logging.getLogger("lightning.pytorch"), "handlers", [logging.StreamHandler(sys.stdout)])
+    quiet = {"logger": False, "enable_checkpointing": False, "accelerator": "cpu", "devices": 1}
+    with contextlib.redirect_stderr(sys.stdout):
+        Trainer(strategy="decentralized_gossip", max_steps=2, callbacks=TQDMProgressBar(), **quiet).fit(BoringModel())
+    assert "]\n`Trainer.fit` stopped" in capsys.readouterr().out
