@@ -1,6 +1,7 @@
 """`decgan plan`: what it advises from numbers, and from a network that it measures."""
 
 import re
+import socket
 import subprocess
 import sys
 
@@ -48,6 +49,20 @@ def test_bad_input_is_one_line(capsys, words, message):
 def test_it_looks_for_the_other_machine_for_as_long_as_it_is_told(capsys):
     assert main(["plan", "--join", f"127.0.0.1:{free_port()}/key", "--wait", "1"]) == 2
     assert " 1 s" in capsys.readouterr().err
+
+
+def test_no_other_program_can_take_the_port_once_it_is_printed(decgan, tmp_path, monkeypatch):
+    port, lines = free_port(), []
+
+    def print_and_take_the_port(*words, **_):
+        lines.extend(words)
+        with pytest.raises(OSError, match="in use"):
+            socket.create_server(("", port)).close()
+
+    monkeypatch.setattr("lightning_decgan.cli.commands.plan.print", print_and_take_the_port, raising=False)
+    ended = decgan("plan", "--address", "127.0.0.1", "--port", port, "--wait", 1, cwd=tmp_path)
+    assert f"--join 127.0.0.1:{port}/" in lines[1]
+    assert "waits for workers [1]" in ended.err
 
 
 @pytest.mark.processes

@@ -308,7 +308,8 @@ def test_a_signal_reaches_the_worker_that_is_just_being_started(decgan, tmp_path
 
 
 def test_a_joiner_leaves_the_port_to_the_command_that_has_reserved_it(decgan, tmp_path, monkeypatch):
-    port = reserve(free_port())  # nobody listens there, as when the port passes from a command to its worker
+    port = free_port()
+    reserve(port).close()  # nobody listens there, as when the port passes from a command to its worker
     (tmp_path / "script.py").write_text("import json, os; json.dump({**os.environ}, open('variables', 'w'))")
     decgan("run", "--join", f"127.0.0.1:{port}/key", "--wait", 1, "script.py", cwd=tmp_path)
     for name, value in json.loads((tmp_path / "variables").read_text()).items():

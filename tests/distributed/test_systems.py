@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.distributed.workers import free_port
+
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SCRIPT = """
@@ -39,6 +41,7 @@ Path(f"end-{trainer.global_rank}").write_text(f"{trainer.world_size} {model.laye
 def test_the_package_is_imported_and_two_workers_train(tmp_path, platform, is_open):
     (tmp_path / "script.py").write_text(SCRIPT)
     run = f"-m tests.systems {platform} lightning_decgan.cli.main run --address 127.0.0.1 --restarts 0 --workers 2"
+    run += f" --port {free_port()}"  # it does not see which ports the commands of other tests have reserved on Linux
     command = [sys.executable, *run.split() * is_open, "script.py", platform]
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
     ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=600)

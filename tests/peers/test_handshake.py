@@ -142,8 +142,7 @@ def test_a_call_without_a_key_is_refused_if_the_run_begins_during_its_handshake(
     monkeypatch.setenv("HOME", str(tmp_path))
     address = "127.0.0.1", free_port()
     place = Place.on_machines(0, 2, address, 0, needs_key=False)
-    listener = place.listen()  # so that the port is open, however late the thread of worker 0 starts
-    monkeypatch.setattr(place, "listen", lambda: listener)
+    place.listener = place.listen()  # so that the port is open, however late the thread of worker 0 starts
 
     async def call_slowly(pool):
         first = pool.submit(meet, place)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import socket
 import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -66,14 +67,14 @@ def main(argv: Sequence[str]) -> int:
     if arguments.mbit is not None:
         speed = Speed(arguments.mbit * 1e6 / 8, arguments.latency_ms / 1e3)
     elif arguments.join is not None:
-        speed = _measure(arguments.join, 1, arguments.wait)
+        speed = _measure(arguments.join, arguments.wait)
     else:
-        here = invite(arguments.address, arguments.port)
+        here, listener = invite(arguments.address, arguments.port)
         same = (
             f"--step-ms {' '.join(f'{ms:g}' for ms in steps)} --workers {workers} --megabytes {arguments.megabytes:g}"
         )
         print("On the other machine:", f"  decgan plan --join {printed(here)} {same}", "", sep="\n", flush=True)
-        speed = _measure(here, 0, arguments.wait)
+        speed = _measure(here, arguments.wait, listener)
     seconds = [ms / 1e3 for ms in steps] * (workers // len(steps))
     print("\n".join(report(arguments.megabytes * 1e6, speed, seconds, arguments.max_mbit or math.inf)))
     return 0
@@ -127,8 +128,8 @@ def _traffic(size_bytes: float, speed: Speed, step_seconds: float, max_mbit: flo
     return size, blocks, 8 * size.bytes / line.steps / weights
 
 
-def _measure(place: Invitation, worker: int, seconds: float) -> Speed:
-    """How fast the connection of two machines is in its slower direction."""
+def _measure(place: Invitation, seconds: float, listener: socket.socket | None = None) -> Speed:
+    """How fast the connection of two machines is in its slower direction. The first machine has a `listener`."""
     from lightning_decgan.peers import PeerError
     from lightning_decgan.peers.rendezvous.meeting import meet
     from lightning_decgan.peers.transport.place import Place
@@ -137,9 +138,12 @@ def _measure(place: Invitation, worker: int, seconds: float) -> Speed:
 
     first, keys = (place.address, place.port), {Key.SECRET: place.key}
     try:
-        own = Place(1, 2, [first], keys) if worker else Place(0, 2, [], keys, place.port, place.address)
+        if listener is None:
+            own = Place(1, 2, [first], keys)
+        else:
+            own = Place(0, 2, [], keys, place.port, place.address, listener=listener)
         mesh, _, collectives, _ = meet(own, patience=seconds)
-        began, other = time.perf_counter(), 1 - worker
+        began, other = time.perf_counter(), 1 - own.worker
         while (
             speed := mesh.measure(other, _BETWEEN_SECONDS)
         ) is None or time.perf_counter() - began < _MEASURE_SECONDS:

@@ -45,7 +45,6 @@ from lightning_decgan.invitation import (
     explain_private_address,
     explain_short_key,
     is_here,
-    listen_to_all,
 )
 from lightning_decgan.journal import Journal
 
@@ -126,7 +125,10 @@ def main(argv: Sequence[str]) -> int:
     line = shlex.join([*(["-m"] if arguments.module else []), arguments.script, *words])
     command = worker_command(arguments.script, arguments.arguments, arguments.module)
     check_flags(arguments)
-    run = arguments.join or invite(arguments.address, arguments.port)
+    if arguments.join:
+        run, listener = arguments.join, reserve(arguments.join.port)
+    else:
+        run, listener = invite(arguments.address, arguments.port)
     if advice := explain_short_key(run.key):
         print(f"decgan run: {advice}", file=sys.stderr, flush=True)
     workers = arguments.workers or _count_gpus() or 1
@@ -144,8 +146,7 @@ def main(argv: Sequence[str]) -> int:
     variables |= {"MASTER_ADDR": run.address, "MASTER_PORT": str(run.port)} if "MASTER_ADDR" not in os.environ else {}
     if not arguments.workers:  # a script that lists its GPUs may need fewer
         variables["DECGAN_WORKER_PER_GPU"] = "1"
-    has_port = not arguments.join or reserve(run.port) is not None  # else another `decgan run` was here first
-    if not has_port:
+    if listener is None:  # another `decgan run` was here first
         variables["DECGAN_PORT_IS_TAKEN"] = "1"
     # A sweep of `decgan train` may find all its runs done.
     must_connect = arguments.script != "train" and not {"-h", "--help"} & {*arguments.arguments}
@@ -164,10 +165,12 @@ def main(argv: Sequence[str]) -> int:
         if begins_here:  # the first batch waits for all of them: a short run would end before they are there
             file.with_name(TOGETHER).write_bytes(bytes(workers))
         is_own_address = begins_here or address == run.address
-        if is_own_address and has_port:
+        if is_own_address and listener is not None:
             crew.watch_address = _AddressWatch(run, line).look
-            crew.host(run, arguments.min_workers or 1)
-        elif arguments.join:
+            crew.host(listener, run.key, arguments.min_workers or 1)
+        else:
+            if listener is not None:
+                listener.close()  # this machine's first worker will listen there
             crew.look_for(local[0] if local else run, arguments.wait, must_find=not is_own_address)
         if arguments.join and not file.with_name(STARTING).exists():
             file.with_name(JOINS).touch()
@@ -267,12 +270,11 @@ class _Crew:
             if each != _HANGUP or signal.getsignal(each) != signal.SIG_IGN:  # as `nohup` leaves it
                 signal.signal(each, self._note_signal)
 
-    def host(self, run: Invitation, min_workers: int) -> None:
+    def host(self, listener: socket.socket, key: str, min_workers: int) -> None:
         """Listen at the run's port until a worker can, and wait for the machines that begin with this one."""
-        with suppress(OSError):  # the worker will say why it cannot listen there
-            self._lobby = Lobby(listen_to_all(run.port), run.key, self._workers, min_workers)
-            self._file.with_name(STARTING).touch()
-            self._ranks = self._lobby.wait(_say, lambda: bool(self._signals))
+        self._lobby = Lobby(listener, key, self._workers, min_workers)
+        self._file.with_name(STARTING).touch()
+        self._ranks = self._lobby.wait(_say, lambda: bool(self._signals))
 
     def look_for(self, run: Invitation, seconds: float, must_find: bool) -> None:
         """Ask the run for this machine's ranks. Unless `must_find`, the workers look on if it does not answer."""

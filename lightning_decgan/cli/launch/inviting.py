@@ -28,15 +28,18 @@ def printed(run: Invitation) -> str:
     return str(run).removesuffix(f"/{run.key}") if os.environ.get("DECGAN_KEY") else str(run)
 
 
-def invite(address: str | None, port: int) -> Invitation:
-    """Where others can reach this machine, and a key for them."""
+def invite(address: str | None, port: int) -> tuple[Invitation, socket.socket]:
+    """Return an invitation to this machine, and a socket that already listens there, so no other program can."""
     key = os.environ.get("DECGAN_KEY") or secrets.token_urlsafe(12)
     if not key.isprintable() or " " in key:
         raise UsageError("DECGAN_KEY must be a word without spaces, because it becomes a part of the line to join by")
-    if (found := reserve(port) or reserve(0) or port) != port:
+    listener = reserve(port) or reserve(0)
+    if listener is None:
+        raise UsageError(f"--port must be a port at which this machine can listen, found {port}")
+    if (found := listener.getsockname()[1]) != port:
         why = "is taken" if port > 1023 else "is taken, or only root may use it"
         print(f"port {port} {why}: port {found} is used, and must be open to the others", file=sys.stderr, flush=True)
-    return Invitation(address or own_address(), found, key)
+    return Invitation(address or own_address(), found, key), listener
 
 
 def own_address() -> str:
@@ -56,21 +59,22 @@ def own_address() -> str:
     return "127.0.0.1"
 
 
-def reserve(port: int) -> int | None:
-    """Reserve a port, or any port for 0, for this command's first worker. Return it, or None if somebody has it."""
+def reserve(port: int) -> socket.socket | None:
+    """Reserve a port, or any port for 0. Return a socket that listens there, or None if somebody else has the port."""
     with suppress(OSError), ExitStack() as undo:
+        listener = None
         if not port:
-            with listen_to_all(0) as stream:
-                port = stream.getsockname()[1]
-        # On Linux a name keeps other commands away while no worker listens. It is taken before the port is tried,
-        # because even that brief try could take the port from the worker of the command that has reserved it.
+            listener = undo.enter_context(listen_to_all(0))
+            port = listener.getsockname()[1]
+        # On Linux a name keeps other commands away while the port passes to a worker. It is taken before the port is
+        # tried, because even a brief try could take the port from the worker of the command that has reserved it.
         names = [undo.enter_context(socket.socket(socket.AF_UNIX))] if sys.platform == "linux" else []
         for name in names:
             name.bind(f"\0decgan port {port}")
-        listen_to_all(port).close()
-        _reserved.extend(names)
+        listener = listener or listen_to_all(port)
+        _reserved.extend([*names, listener])
         undo.pop_all()
-        return port
+        return listener
     return None
 
 

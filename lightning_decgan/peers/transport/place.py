@@ -37,6 +37,7 @@ class Place:
         port: the port to listen on, if it is free.
         address: the address at which others reach this worker. If it is empty, they use the one that it connects from.
         file: in a run on one machine, the file to which worker 0 writes its port and a random key.
+        listener: a socket that already listens at `port`, if there is one.
     """
 
     worker: int = 0
@@ -46,6 +47,7 @@ class Place:
     port: int = 0
     address: str = ""
     file: Path | None = None
+    listener: socket.socket | None = None
 
     @classmethod
     def on_this_machine(cls, worker: int, workers: int, run: str) -> Place:
@@ -88,7 +90,7 @@ class Place:
                 unfinished.replace(self.file)
             return listener
         try:
-            return listen_to_all(self.port)
+            return self.listener or listen_to_all(self.port)
         except OSError as error:
             # Any port will do, since the others learn it from this worker's row.
             if self.worker and error.errno in (errno.EADDRINUSE, errno.EACCES):
