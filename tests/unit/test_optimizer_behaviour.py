@@ -195,3 +195,17 @@ def test_a_sharded_optimizer_trains_all_rows_on_the_data_of_all_workers_or_is_re
     distance = sum(RATE * (1 + (2**0.5 - 1) * step / 100) for step in range(1, 11))
     assert run_workers(2, train_sharded, False, into_one_tensor) == [pytest.approx([distance / 2] * 2)] * 2
     assert all("Sharded shards its step" in text for text in run_workers(2, train_sharded, True, into_one_tensor))
+
+
+def test_equal_optimizers_with_a_scheduler_each_are_tried_once():
+    steps = []
+
+    class Counted(Signs):
+        def step(self, closure=None):
+            steps[-1] += 1
+            super().step(closure)
+
+    for layer in (nn.Linear(2, 2) for _ in range(3)):
+        steps.append(0)
+        behaviours(optim.lr_scheduler.StepLR(Counted(layer.parameters()), 1).optimizer)
+    assert [count > 0 for count in steps] == [True, False, False]

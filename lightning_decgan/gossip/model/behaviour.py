@@ -33,6 +33,7 @@ from lightning_decgan.gossip.model.stand_in import (
     SIZE,
     Keeps,
     StandIn,
+    is_step_wrapper,
     is_third_party,
     resembles,
     with_inner,
@@ -123,7 +124,11 @@ def _settings(values: Mapping[str, Any]) -> tuple[Any, ...]:
     """Return the values that may change what a trial finds."""
     ignored = ("lr", "initial_lr", "lr_scale", "name", *DECAY_NAMES)
     kinds = (int, float, str, Enum, FunctionType)
-    return tuple((name, value) for name, value in values.items() if isinstance(value, kinds) and name not in ignored)
+    return tuple(
+        (name, value)
+        for name, value in values.items()
+        if isinstance(value, kinds) and name not in ignored and not is_step_wrapper(name, value)
+    )
 
 
 @contextmanager

@@ -50,6 +50,11 @@ def with_inner(optimizer: Optimizer) -> list[Optimizer]:
     return found
 
 
+def is_step_wrapper(name: str, value: Any) -> bool:
+    """Whether an attribute is a scheduler's wrapper of `step`. It steps the original, so no stand-in gets it."""
+    return name == "step" and callable(value)
+
+
 def is_dense(thing: Any) -> bool:
     """Whether something is an ordinary floating-point tensor; quantized states are of subclasses."""
     return type(thing) in (Tensor, nn.Parameter) and thing.is_floating_point() and thing.layout == torch.strided
@@ -172,7 +177,7 @@ class StandIn:
         for name, value in vars(thing).items():
             if name.startswith("_optimizer_") and name.endswith("_hooks"):
                 vars(copy)[name] = {}
-            elif not (name == "step" and callable(value)):  # a scheduler's wrapper, which steps the original
+            elif not is_step_wrapper(name, value):
                 vars(copy)[name] = self._copy(value)
         return copy
 
