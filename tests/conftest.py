@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import multiprocessing
 import os
 from collections.abc import Iterator
 
@@ -10,7 +11,7 @@ import pytest
 
 logging.getLogger("lightning_decgan").setLevel(logging.INFO)  # as in a worker, whichever test comes first
 
-collect_ignore = ["distributed/behaviours.py"]  # a script with arguments, not a module with doctests
+collect_ignore = ["distributed/behaviours.py", "preloaded.py"]  # these act when they are imported
 
 # What Lightning and pytest set in the process that makes a Trainer, and never take back.
 _SET_BY_OTHERS = {
@@ -60,3 +61,9 @@ def cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def fork_server() -> None:
+    """A process has one fork server, for which the benchmarks set a shorter list of modules when they are collected."""
+    multiprocessing.set_forkserver_preload(["tests.preloaded"])

@@ -19,9 +19,7 @@ from typing import Any
 import torch
 
 CONTEXT = multiprocessing.get_context("forkserver")
-# Imported once in the fork server, so that a worker starts in milliseconds and not in the seconds that torch takes.
-PRELOADED = ["lightning.pytorch", "lightning_decgan.strategy.gossip_strategy", "lightning_decgan.gan"]
-CONTEXT.set_forkserver_preload(PRELOADED)
+CONTEXT.set_forkserver_preload(["tests.preloaded"])
 _held_ports: collections.deque[socket.socket] = collections.deque()
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import multiprocessing
 import os
 import queue
 import signal
@@ -22,12 +21,9 @@ from lightning_decgan.peers.transport import dial
 from lightning_decgan.peers.transport import mesh as mesh_module
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.peers.transport.security import Key
-from tests.distributed.workers import PRELOADED, free_port
+from tests.distributed.workers import CONTEXT, free_port
 
 KEY = "the key of this test"
-_CONTEXT = multiprocessing.get_context("forkserver")
-# As in tests/distributed/workers.py: a process has one fork server, and the last list counts.
-_CONTEXT.set_forkserver_preload(PRELOADED)
 _runs = itertools.count()
 
 
@@ -44,7 +40,7 @@ def run(
 
     No connection can be made between the two workers in `apart`.
     """
-    answers: Any = _CONTEXT.Queue()
+    answers: Any = CONTEXT.Queue()
     ports, name = [free_port() for _ in range(workers)], f"test {os.getpid()} {next(_runs)}"
     places = [
         Place(worker, workers, [("127.0.0.1", ports[0])] * bool(worker), {Key.SECRET: KEY}, ports[worker], "127.0.0.1")
@@ -54,7 +50,7 @@ def run(
     ]
     closed = [{ports[other] for other in apart} if worker in apart else set() for worker in range(workers)]
     processes = [
-        _CONTEXT.Process(target=_work, args=(answers, list(sys.path), its, place, timeout, function, args))
+        CONTEXT.Process(target=_work, args=(answers, list(sys.path), its, place, timeout, function, args))
         for place, its in zip(places, closed, strict=True)
     ]
     for process in processes:
