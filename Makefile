@@ -43,7 +43,7 @@ generator: $(READY)  ## train the small generator that comes with the package an
 	$(BIN)/decgan train experiment=fashion_mnist_conditional callbacks=no_scores hydra.run.dir=outputs/clothes
 	$(BIN)/decgan export outputs/clothes -o lightning_decgan/cli/clothes.ckpt
 
-test: $(READY)  ## the tests, in about ten minutes on two slow cores
+test: $(READY)  ## the tests, in about eight minutes on two slow cores
 	$(BIN)/python -m pytest -n 2 --dist loadfile -m "not slow"
 
 test-all: test-old test-slow test-fidelity  ## all that `make test` leaves out
