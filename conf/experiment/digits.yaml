@@ -1,7 +1,7 @@
 # @package _global_
 # The demonstration: four workers on a ring learn digits in a few minutes on two cores.
-# Reached here in three minutes: Frechet distance 8.8 (359 validation images, features of a classifier of the data;
-# untrained 665), workers 2.4 % from their consensus.
+# Reached here in four minutes: Frechet distance 6.8 (359 validation images, features of a classifier of the data;
+# untrained 493), workers 2.4 % from their consensus.
 defaults:
   - override /data: digits
   - override /strategy: gossip
