@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
+from omegaconf import ListConfig
 from torch import nn, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -209,3 +210,16 @@ def test_equal_optimizers_with_a_scheduler_each_are_tried_once():
         steps.append(0)
         behaviours(optim.lr_scheduler.StepLR(Counted(layer.parameters()), 1).optimizer)
     assert [count > 0 for count in steps] == [True, False, False]
+
+
+@pytest.mark.parametrize("pair", [tuple, list, ListConfig])
+def test_optimizers_that_differ_only_in_a_pair_of_numbers_are_each_tried(pair):
+    class Blended(Signs):
+        """As with QHAdam, the second of `nus` decides whether the steps are normalized."""
+
+        def step(self, closure=None):
+            self.param_groups[0]["by_sign"] = self.param_groups[0]["nus"][1] > 0
+            super().step(closure)
+
+    optimizers = [Blended(nn.Linear(2, 2).parameters(), nus=pair([1.0, nu])) for nu in (1.0, 0.0)]
+    assert [behaviours(each)[0].step for each in optimizers] == ["normalized", "proportional"]

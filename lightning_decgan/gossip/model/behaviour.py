@@ -13,7 +13,7 @@ import random
 import sys
 import threading
 import warnings
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, replace
 from enum import Enum
@@ -123,12 +123,15 @@ def _look_up(optimizer: Optimizer, group: Mapping[str, Any]) -> Behaviour:
 def _settings(values: Mapping[str, Any]) -> tuple[Any, ...]:
     """Return the values that may change what a trial finds."""
     ignored = ("lr", "initial_lr", "lr_scale", "name", *DECAY_NAMES)
-    kinds = (int, float, str, Enum, FunctionType)
-    return tuple(
-        (name, value)
-        for name, value in values.items()
-        if isinstance(value, kinds) and name not in ignored and not is_step_wrapper(name, value)
-    )
+    settings: dict[str, Any] = {}
+    for name, value in values.items():
+        if name in ignored or is_step_wrapper(name, value):
+            continue
+        if isinstance(value, int | float | str | Enum | FunctionType):
+            settings[name] = value
+        elif isinstance(value, Sequence) and all(isinstance(each, int | float) for each in value):  # such as betas
+            settings[name] = tuple(value)
+    return tuple(settings.items())
 
 
 @contextmanager
