@@ -23,8 +23,8 @@ def show_log() -> None:
         _log.setLevel(logging.INFO)
     if not any(isinstance(handler, _Terminal) for handler in _log.handlers):
         _log.handlers.insert(0, _Terminal())  # it must run before the program's handlers
-    for package in _LIGHTNINGS:  # it logs "`Trainer.fit` stopped" while its bar is still open
-        logging.getLogger(f"{package}.utilities.rank_zero").addFilter(_pass_on_empty_line)
+    for package in _LIGHTNINGS:  # Lightning logs "`Trainer.fit` stopped" while its bar is still open
+        logging.getLogger(f"{package}.utilities.rank_zero").addFilter(_leave_bar_before)
 
 
 def fitting(parts: Iterable[str], columns: int = COLUMNS) -> list[str]:
@@ -54,8 +54,8 @@ class _Terminal(logging.Handler):
             self.handleError(record)
 
 
-def _pass_on_empty_line(_: logging.LogRecord) -> bool:
-    """A filter that lets every record pass. Unlike a handler, it does not change who prints the record."""
+def _leave_bar_before(_: logging.LogRecord) -> bool:
+    """Move off the bar's line before a record is printed. This is a logging filter that lets every record pass."""
     with suppress(OSError, ValueError):  # the terminal may be closed
         _leave_bar()
     return True
