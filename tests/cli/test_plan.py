@@ -4,6 +4,7 @@ import re
 import socket
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
 
@@ -63,6 +64,11 @@ def test_no_other_program_can_take_the_port_once_it_is_printed(decgan, tmp_path,
     ended = decgan("plan", "--address", "127.0.0.1", "--port", port, "--wait", 1, cwd=tmp_path)
     assert f"--join 127.0.0.1:{port}/" in lines[1]
     assert "waits for workers [1]" in ended.err
+
+
+def test_a_machine_that_forbids_listening_prints_no_line_to_join_by(refused, monkeypatch):
+    monkeypatch.setattr(socket, "create_server", Mock(side_effect=PermissionError))
+    assert "nor at any other port" in refused("plan", "--address", "127.0.0.1", "--port", free_port())
 
 
 @pytest.mark.processes

@@ -35,7 +35,7 @@ def invite(address: str | None, port: int) -> tuple[Invitation, socket.socket]:
         raise UsageError("DECGAN_KEY must be a word without spaces, because it becomes a part of the line to join by")
     listener = reserve(port) or reserve(0)
     if listener is None:
-        raise UsageError(f"--port must be a port at which this machine can listen, found {port}")
+        raise UsageError(f"this program is not able to listen at port {port}, nor at any other port")
     if (found := listener.getsockname()[1]) != port:
         why = "is taken" if port > 1023 else "is taken, or only root may use it"
         print(f"port {port} {why}: port {found} is used, and must be open to the others", file=sys.stderr, flush=True)
