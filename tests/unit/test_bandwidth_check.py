@@ -6,6 +6,7 @@ import pytest
 
 from lightning_decgan.gossip.exchange import bandwidth_check
 from lightning_decgan.gossip.exchange.bandwidth_check import BandwidthCheck
+from lightning_decgan.peers.membership.members import Row, View
 from lightning_decgan.peers.transport.speed import Speed
 
 MODEL_BYTES, STEP_SECONDS = 1_000_000, 0.1
@@ -14,7 +15,8 @@ MODEL_BYTES, STEP_SECONDS = 1_000_000, 0.1
 class Line:
     """Stands in for the mesh and the clock. The ping with the number `paused` takes half a second longer."""
 
-    session, members = 1, SimpleNamespace(timeout=30)
+    session, members = 1, SimpleNamespace(timeout=30, own=Row(name=2))
+    view = View((1,), {1: Row(name=1)})
 
     def __init__(self, bytes_a_second, paused=None):
         self.bytes_a_second, self.paused = bytes_a_second, paused

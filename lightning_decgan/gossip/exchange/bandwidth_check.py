@@ -20,8 +20,13 @@ from lightning_decgan.peers.transport.mesh import Mesh
 _log = logging.getLogger("lightning_decgan")
 
 _SHORTEST_SECONDS = 0.05  # an exchange that is done within this time always fits: a busy processor may take as long
-_FIRST_BYTES, _MOST_BYTES, _GROWTH = 1 << 13, 1 << 26, 4  # the sizes of the probe messages before the first exchange
+_FIRST_BYTES, _MOST_BYTES, _GROWTH = (
+    1 << 13,
+    1 << 26,
+    4,
+)  # the sizes of the probes before the first message to a machine
 _LONGEST_PROBE_SECONDS = 0.2  # probing stops after a probe that takes longer than this
+_HOPELESS_FACTOR = 10  # if a message would take this many steps, a shorter and less precise probe is enough
 _NOISE_SECONDS = _SHORTEST_SECONDS / 5  # a probe that is no slower than this is too short to show the bandwidth
 
 
@@ -31,7 +36,7 @@ class BandwidthCheck:
     def __init__(self, mesh: Mesh) -> None:
         self._mesh, self._session = mesh, mesh.session
         self._finding = ""  # why exact messages are too slow, once any worker has found that they are
-        self._has_probed = False
+        self._probed_machines: set[str] = set()
         mesh.on("too thin", self._hear)
 
     def is_too_slow(self, neighbors: Collection[int], size_bytes: int, step_seconds: float) -> bool:
@@ -39,18 +44,24 @@ class BandwidthCheck:
         if self._finding:
             return True
         allowed_seconds = max(step_seconds, _SHORTEST_SECONDS)
-        for neighbor in neighbors:
-            if self._has_probed:
+        rows = self._mesh.view.rows
+        if not self._probed_machines:  # the first neighbour is often on this machine, but the uplink decides
+            neighbors = [*self._workers_elsewhere()[:1], *neighbors]
+        for neighbor in filter(rows.__contains__, neighbors):
+            machine = rows[neighbor].endpoint.machine
+            if machine in self._probed_machines:
                 seconds = self._estimate_from_speed(neighbor, size_bytes)
             else:  # the first exact message would measure the bandwidth too, but on a slow link it takes minutes
                 seconds = self._estimate_by_probes(neighbor, size_bytes, allowed_seconds)
-            self._has_probed = True
+            self._probed_machines.add(machine)
             if seconds > allowed_seconds and not self._finding:
                 self._finding = (
                     f"sending the parameters uncompressed would take {seconds:.2g} s, and a training step takes"
                     f" {step_seconds:.2g} s"
                 )
                 self._mesh.send_all("too thin", [self._session, self._finding])
+            if self._finding:
+                break
         return bool(self._finding)
 
     def tell_user(self) -> None:
@@ -60,6 +71,12 @@ class BandwidthCheck:
             " To prevent that at the cost of speed, set compression='exact'",
             self._finding,
         )
+
+    def _workers_elsewhere(self) -> list[int]:
+        """Return the workers of other machines, beginning after this one, so that not all machines probe the same."""
+        own, rows = self._mesh.members.own, self._mesh.view.rows
+        elsewhere = (worker for worker, row in rows.items() if row.endpoint.machine != own.endpoint.machine)
+        return sorted(elsewhere, key=lambda worker: (worker < own.number, worker))
 
     def _hear(self, message: Message) -> None:
         session, finding = message.head
@@ -83,16 +100,20 @@ class BandwidthCheck:
         def time_probe() -> float:
             return max(self._time_ping(neighbor, probe_bytes) - round_trip_seconds, 0.0)
 
+        def decides(probe_seconds: float) -> bool:
+            is_hopeless = probe_seconds * size_bytes > _HOPELESS_FACTOR * allowed_seconds * probe_bytes
+            longest_seconds = _SHORTEST_SECONDS if is_hopeless else _LONGEST_PROBE_SECONDS
+            return probe_seconds > longest_seconds or probe_bytes == largest_bytes
+
         while seconds > allowed_seconds and not self._finding:
             probe_bytes = min(probe_bytes * _GROWTH, largest_bytes)
-            is_largest = probe_bytes == largest_bytes
             probe_seconds = time_probe()
-            if probe_seconds > _LONGEST_PROBE_SECONDS or is_largest:
+            if decides(probe_seconds):
                 # This probe decides for the whole run, so a pause of either process must not pass for a slow link.
                 probe_seconds = min(probe_seconds, time_probe())
-            if probe_seconds > _NOISE_SECONDS or is_largest:
+            if probe_seconds > _NOISE_SECONDS or decides(probe_seconds):
                 seconds = probe_seconds * size_bytes / max(probe_bytes, 1) + round_trip_seconds / 2
-            if probe_seconds > _LONGEST_PROBE_SECONDS or is_largest:
+            if decides(probe_seconds):
                 break
         return seconds
 
