@@ -52,6 +52,7 @@ class Switchboard:
         self._answered: dict[Address, int] = {}  # the name of the worker that answered at each contact address
         self._due: dict[int | Address, float] = {}  # when to connect next; infinite during an attempt
         self._accepted: dict[Key, str] = {}  # the door reads this very dict, so it is changed in place
+        self._broken: set[int] = set()  # the workers whose link has ended, but that are not suspected yet
         self._tasks: set[asyncio.Task[None]] = set()
         self.door = dial.Door(self._accepted, self._answer, place.workers)
 
@@ -141,6 +142,8 @@ class Switchboard:
                 if reason == ENDED or not members.grace_seconds:  # otherwise a tunnel may be back in time
                     self._mesh.dispatch(members.evict(row.name, reason))
             else:
+                if isinstance(problem, ConnectionRefusedError) and row.name in self._broken:
+                    members.suspect(row.name, ENDED)  # if a firewall has refused the call, the worker will call soon
                 self.note_unreachable(row.name)
 
     def _why_closed(self, is_local: bool) -> str:
@@ -306,6 +309,7 @@ class Switchboard:
         members = self._members
         replaces_one = link.name in self.links
         self.links[link.name] = link
+        self._broken.discard(link.name)
         if self._due.get(link.name, math.inf) < math.inf:
             del self._due[link.name]
         link.on_sent = self._mesh.notify
@@ -326,7 +330,10 @@ class Switchboard:
         self._mesh.note_break(link.name)
         if link.name in members.lost or members.own.state is State.LEFT:
             return False
-        members.suspect(link.name, reason)
+        if members.is_open or link.is_local:
+            members.suspect(link.name, reason)
+        else:  # here an eviction is final, and on a clogged line a new link takes longer than a suspect has
+            self._broken.add(link.name)
         return True
 
     async def _serve(self, link: Link) -> None:
