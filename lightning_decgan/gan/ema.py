@@ -10,6 +10,8 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
+from lightning_decgan.casting import convert
+
 
 def averaged_copy(network: nn.Module) -> nn.Module:
     """The start of an average: a copy without gradients, in single precision at least."""
@@ -21,12 +23,14 @@ def averaged_copy(network: nn.Module) -> nn.Module:
     return average.requires_grad_(False)._apply(precisely(lambda tensor: tensor))
 
 
-def precisely(convert: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
-    """``convert``, but to single precision where it would be half: a slow average moves by less than half can hold."""
+def precisely(change: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
+    """``change``, but to single precision where it would be half: a slow average moves by less than half can hold."""
 
     def converted(tensor: Tensor) -> Tensor:
-        found = convert(tensor)
-        return tensor.to(found.device, torch.float32) if found.is_floating_point() and found.itemsize < 4 else found
+        found = change(tensor)
+        return (
+            convert(tensor, found.device, torch.float32) if found.is_floating_point() and found.itemsize < 4 else found
+        )
 
     return converted
 

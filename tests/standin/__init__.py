@@ -4,7 +4,8 @@
     device = standin.load()        # for `model.to(device)`; a Trainer or Fabric takes `accelerator="standin"`
     standin.compute(0.1)           # the current stream gets 0.1 s of work, and the host goes on at once
 
-It refuses mixed devices and `.numpy()`. Its streams have a clock, and a thread that waits for one spins, as with CUDA.
+It refuses mixed devices, `.numpy()`, and copies to the CPU that change the dtype, which Apple's GPU gets wrong.
+Its streams have a clock, and a thread that waits for one spins, as with CUDA.
 It counts such waits, and its memory. It cannot show data races, pinned memory, a GPU's rounding, or code that asks for
 "cuda" by name. Its kernels are the CPU's, so they take the host's time.
 """

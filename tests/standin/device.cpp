@@ -239,6 +239,8 @@ Tensor as_strided(const Tensor& tensor, at::IntArrayRef sizes, at::IntArrayRef s
 // ---- kernels ----
 
 Tensor copy_from(const Tensor& source, const Tensor& target, bool non_blocking) {
+  TORCH_CHECK(!target.is_cpu() || source.dtype() == target.dtype(), "a copy to the CPU must keep the dtype, found ",
+              source.dtype(), " to ", target.dtype(), ": use lightning_decgan.casting.convert");
   if (source.is_cpu() != target.is_cpu() && !non_blocking) spin_until(end_of(current_stream));
   launch_kernel();
   as_cpu(target).copy_(as_cpu(source));

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
+from lightning_decgan.casting import convert
 from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Span
 from lightning_decgan.gossip.model.sameness import digest_lines
 from lightning_decgan.gossip.model.vector import FlatVector
@@ -66,4 +67,4 @@ class Origin:
 
 def _rounded(tensor: Tensor) -> Tensor:
     real = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
-    return real.to("cpu", torch.bfloat16, copy=True, memory_format=torch.contiguous_format)
+    return convert(real, "cpu", torch.bfloat16, copy=True).contiguous()

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from lightning_decgan.casting import convert
 from lightning_decgan.gossip.model.fragments import BLOCK
 
 _STEP_BYTES = 4
@@ -21,7 +22,7 @@ _STEP_BYTES = 4
 
 def in_blocks(values: Tensor) -> Tensor:
     """Return a real tensor as float32 of shape (blocks, 256) on the CPU. It is a copy, padded with zeros."""
-    flat = values.detach().to("cpu", torch.float32).reshape(-1)
+    flat = convert(values.detach(), "cpu", torch.float32).reshape(-1)
     return pad(flat, (0, -len(flat) % BLOCK)).view(-1, BLOCK)
 
 

@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 from torch.nn import Parameter
 
+from lightning_decgan.casting import convert
 from lightning_decgan.gossip.model.fragments import BLOCK
 from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks, rounded_bytes
 from lightning_decgan.peers.protocols.averages import squared_norm
@@ -275,7 +276,7 @@ class ShortMean:
         width = own.numel() // len(own)  # take whole rows first, as flattening may copy a tensor
         first_row, skipped = divmod(part.numbers.start, width)
         rows = own[first_row : math.ceil(part.numbers.stop / width)]
-        return rows.reshape(-1)[skipped : skipped + part.length].to("cpu", torch.float32)
+        return convert(rows.reshape(-1)[skipped : skipped + part.length], "cpu", torch.float32)
 
     def _rounded(self, parts: list[_Part], workers: Sequence[int]) -> Share:
         """Return this worker's differences from the references, for the parts in which it has weight."""
@@ -337,7 +338,7 @@ def _sample(tensor: Tensor, count: int = _SAMPLED_NUMBERS, length: int = 1) -> T
     """Return `count` runs of consecutive numbers from all over a tensor, as flat float32 in main memory."""
     starts = (np.arange(count) * _GOLDEN % 1 * (tensor.numel() // length)).astype(np.int64) * length
     indices = torch.from_numpy((starts[:, None] + np.arange(length)).ravel())
-    return tensor.detach().reshape(-1)[indices.to(tensor.device)].to("cpu", torch.float32)
+    return convert(tensor.detach().reshape(-1)[indices.to(tensor.device)], "cpu", torch.float32)
 
 
 def _checksum(tensor: Tensor) -> int:
