@@ -52,14 +52,14 @@ class Climber:
         return float(self.module.weight.detach().mean()) - START
 
     def train(self):
-        self.module = Slope(self)
+        module = Slope(self)
         if self.epoch_samples:
             trainer = make_trainer(DecentralizedGossipStrategy(**self.settings), 1, max_steps=self.steps)
-            trainer.fit(self.module, DataLoader(torch.zeros(self.epoch_samples)))
+            trainer.fit(module, DataLoader(torch.zeros(self.epoch_samples)))
             return
-        optimizer = self.module.configure_optimizers()
-        self.module.weight.grad = torch.full_like(self.module.weight, -self.slope)
-        with Node(self.module, [optimizer], **self.settings) as node:
+        optimizer = module.configure_optimizers()
+        module.weight.grad = torch.full_like(module.weight, -self.slope)
+        with Node(module, [optimizer], **self.settings) as node:
             while node.progress < self.steps:
                 self.compute(node)
                 optimizer.step()
@@ -79,6 +79,7 @@ class Slope(LightningModule):
         super().__init__()
         self.weight = torch.nn.Parameter(torch.full((climber.size,), START, dtype=torch.float64))
         self.climber = lambda: climber  # hidden in a function, as it is no state of the program
+        climber.module = self
 
     def training_step(self, batch, number):
         self.climber().compute(self.trainer.strategy.node)

@@ -104,14 +104,22 @@ class Lab:
 
     def run(self, program, machine=None, join=None, variables=()):
         """Start a worker as `decgan run` does, by default on a new machine. It begins a run, or joins at `join`."""
+        return self.run_several([program], machine, join, variables)[0]
+
+    def run_several(self, programs, machine=None, join=None, variables=()):
+        """Start a worker for each program, as one `decgan run --workers N` does. They share the machine's uplink."""
         machine = machine or self.network.add()
         file = Path(str(len(self.workers)), "invitations")
         file.parent.mkdir()
         file.write_text(str(invitation.Invitation((join or machine).address, PORT, "the-key-of-this-test")))
-        settings = {"INVITATIONS": str(file), "WAIT": "120", "ADDRESS": machine.address, "MAY_BEGIN": "1"}
-        environment = {f"DECGAN_{name}": value for name, value in settings.items()}
-        environment |= {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
-        return self._start(program, machine, environment | dict(variables))
+        if join in (None, machine):
+            file.with_name(invitation.TOGETHER).write_bytes(bytes(len(programs)))
+        common = {"DECGAN_INVITATIONS": str(file), "DECGAN_WAIT": "120", "DECGAN_ADDRESS": machine.address}
+        common |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(len(programs)))
+        for rank, program in enumerate(programs):
+            own = {"RANK": str(rank), "LOCAL_RANK": str(rank)} | ({} if rank else {"DECGAN_MAY_BEGIN": "1"})
+            self._start(program, machine, common | own | dict(variables))
+        return self.workers[-len(programs) :]
 
     def torchrun(self, program, machines):
         """Start a worker for each entry of `machines`, as torchrun does."""

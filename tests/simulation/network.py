@@ -41,7 +41,7 @@ class Network:
             self._cut_until[pair] = max(self._cut_until.get(pair, 0.0), self.kernel.now + seconds)
 
     def is_cut(self, one, other):
-        return self._cut_until.get(frozenset((one, other)), 0.0) > self.kernel.now
+        return one is not other and self._cut_until.get(frozenset((one, other)), 0.0) > self.kernel.now
 
     def reset(self, machine):
         """End a machine's connections to other machines, as a router does when it restarts."""

@@ -2,6 +2,7 @@
 
     python -m tests.simulation.storm 0 1000    # prints the seeds from 0 to 999 that fail
     python -m tests.simulation.storm 17        # prints the faults and all terminals of one seed
+    python -m tests.simulation.storm 0 100 --devices 2 3    # machines have two and three workers in turn, on one uplink
 
 Two to four machines of different speeds train with a plain loop, or for every fourth seed with a Trainer. Meanwhile
 machines sleep, freeze, join, fail, die, leave, stop the run and change their speed, and the network splits. Then:
@@ -39,8 +40,9 @@ LAG_STEPS = 6  # by how many steps two workers' weights may differ without a fau
 
 
 class Storm:
-    def __init__(self, lab, has_trainer):
+    def __init__(self, lab, has_trainer, devices):
         self.lab, self.draw = lab, lab.random
+        self._devices = itertools.cycle(devices)
         is_large = self.draw.random() < 0.15  # messages then carry rounded numbers, and a copy takes seconds
         self._program = {"size": 16_384 if is_large else 8, "epoch_samples": has_trainer * self.draw.choice([30, 1000])}
         self._mbit = 0.5 if is_large else 20.0
@@ -60,12 +62,16 @@ class Storm:
 
     def _join(self):
         first = self.climbers[0] if self.climbers else None
-        climber = Climber(self.lab, STEPS, STEP_SECONDS * self.draw.choice(SLOWER), **self._program)
-        climber.settings = {"timeout": TIMEOUT}
+        seconds = STEP_SECONDS * self.draw.choice(SLOWER)
         is_behind_router = first is not None and self.draw.random() < 0.3
-        climber.start(first, mbit=self._mbit, is_behind_router=is_behind_router)
-        self.climbers.append(climber)
-        self.lab.note(f"** {climber.worker.name} starts: steps of {climber.seconds} s, {climber.machine}")
+        machine = self.lab.network.add(mbit=self._mbit, is_behind_router=is_behind_router)
+        program = self._program | {"settings": {"timeout": TIMEOUT}}
+        climbers = [Climber(self.lab, STEPS, seconds, **program) for _ in range(next(self._devices))]
+        workers = self.lab.run_several([each.train for each in climbers], machine, first and first.machine)
+        for climber, worker in zip(climbers, workers, strict=True):
+            climber.machine, climber.worker = machine, worker
+            self.lab.note(f"** {worker.name} starts: steps of {seconds} s, {machine}")
+        self.climbers += climbers
 
     def _fault(self):
         lab, draw = self.lab, self.draw
@@ -95,9 +101,13 @@ class Storm:
                 self._join()
             case "speed":
                 climber.seconds = STEP_SECONDS * draw.choice(SLOWER)
-            case "kill" | "power off":
-                lab.network.cut(machines, math.inf if what == "power off" else 0.0)
+            case "kill":
                 climber.worker.kill()
+            case "power off":
+                lab.network.cut(machines, math.inf)
+                for each in living:
+                    if each.machine is climber.machine:
+                        each.worker.kill()
             case "fail" | "leave":
                 climber.error = MemoryError() if what == "fail" else SystemExit()
             case "stop":
@@ -165,9 +175,9 @@ class Storm:
                 assert one.node.steps == other.node.steps, f"{names} end at different steps"
 
 
-def storm(lab, seed):
+def storm(lab, seed, devices=(1,)):
     """Run and check one storm, and return all that the workers have recorded."""
-    run = Storm(lab, has_trainer=seed % 4 == 3)
+    run = Storm(lab, has_trainer=seed % 4 == 3, devices=devices)
     run.run()
     run.check()
     return lab.story, [climber.batches for climber in run.climbers]
@@ -177,11 +187,12 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("first", type=int, help="the first seed")
     parser.add_argument("end", type=int, nargs="?", help="the seed after the last")
-    first, end = vars(parser.parse_args()).values()
+    parser.add_argument("--devices", type=int, nargs="+", default=[1], help="the workers of each machine, in turn")
+    first, end, devices = vars(parser.parse_args()).values()
     torch.set_num_threads(1)
     seeds, failures = range(first, end or first + 1), 0
     for seed in seeds:
-        _, error, story = play(storm, seed, seed=seed)
+        _, error, story = play(storm, seed, devices, seed=seed)
         failures += bool(error)
         if end is None:
             print(story, error, sep="\n")

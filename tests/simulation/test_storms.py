@@ -14,6 +14,11 @@ def test_a_run_outlives_a_storm(seed):
     simulate(storm, seed, seed=seed)
 
 
+@pytest.mark.parametrize(("seed", "devices"), [(1, [2]), (2, [1, 3]), (3, [2, 1])], ids=str)
+def test_machines_with_several_devices_outlive_a_storm(seed, devices):
+    simulate(storm, seed, devices, seed=seed)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", HAVE_FOUND_FAULTS)
 def test_a_run_outlives_a_hard_storm(seed):
