@@ -234,6 +234,7 @@ def run_workers(
     function: Callable[..., Any],
     *args: Any,
     network: Mapping[str, float] | None = None,
+    devices: int = 1,
     is_open: bool = False,
     survivors: bool = False,
     seconds: float = 3600.0,
@@ -244,8 +245,9 @@ def run_workers(
         workers: how many.
         function: at the top level of a module; what it returns must be picklable, without tensors.
         *args: its arguments.
-        network: `mbit`, `delay_ms` and `loss` of an emulated network, on which each worker has a node of its own;
+        network: `mbit`, `delay_ms` and `loss` of an emulated network, on which each machine is a node;
             without them they meet over loopback.
+        devices: how many workers share a machine of that network, and its uplink.
         is_open: as if `decgan run` had started them instead: the first begins a run, and the others join it.
         survivors: some workers are expected to be lost or to raise; the others go on.
         seconds: the time after which they are ended.
@@ -260,7 +262,7 @@ def run_workers(
     """
     answers: dict[int, Any] = {}
     results = _CONTEXT.Queue()
-    shaped = ShapedNetwork(workers, **network) if network else nullcontext()
+    shaped = ShapedNetwork(workers // devices, **network) if network else nullcontext()
     # The socket keeps the port from everybody who does not ask to share it, as servers do.
     with shaped as nodes, socket.socket() as holder, tempfile.TemporaryDirectory() as folder:
         holder.bind(("127.0.0.1", 0))
@@ -268,8 +270,9 @@ def run_workers(
         meeting = ("127.0.0.1", holder.getsockname()[1]) if nodes is None else (nodes.address(0), 29_500)
         processes = []
         for worker in range(workers):
-            namespace = None if nodes is None else nodes.namespace(worker)
-            place = (results, worker, workers, meeting, namespace, Path(folder, str(worker)) if is_open else None)
+            namespace = None if nodes is None else nodes.namespace(worker // devices)
+            notes = Path(folder, str(worker)) if is_open else None
+            place = (results, worker, workers, devices, meeting, namespace, notes)
             processes.append(_CONTEXT.Process(target=_main, args=(place, function, args)))
             processes[-1].start()
         try:
@@ -317,12 +320,12 @@ def _begin(namespace: str, function: Callable[..., Any], args: tuple[Any, ...]) 
 
 
 def _main(place: Any, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
-    results, worker, workers, (address, port), namespace, folder = place
+    results, worker, workers, devices, (address, port), namespace, folder = place
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG: end with the benchmark
     if namespace is not None:
         ShapedNetwork.enter(namespace)
-    here = workers if namespace is None else 1  # a node of an emulated network is a machine of its own
+    here = workers if namespace is None else devices  # a node of an emulated network is a machine of its own
     os.environ.update(
         GLOO_SOCKET_IFNAME="lo" if namespace is None else ShapedNetwork.interface, OMP_NUM_THREADS="1",
         BENCHMARK_WORKER=str(worker),
@@ -360,7 +363,7 @@ def own_number() -> int:
     return int(os.environ["BENCHMARK_WORKER"])
 
 
-def make_trainer(strategy: Strategy, **settings: Any) -> Trainer:
+def make_trainer(strategy: Strategy | str, **settings: Any) -> Trainer:
     """A Trainer for workers of `run_workers` that prints and writes nothing, unless the settings say so."""
     here, workers = int(os.environ["LOCAL_WORLD_SIZE"]), int(os.environ["WORLD_SIZE"])
     usual = {
