@@ -321,7 +321,7 @@ class WorkerStrategy(DDPStrategy):
         A signal, or an error that another worker caused, is not passed on. Under `decgan run` this worker only
         disconnects, and the others continue.
         """
-        self._until_setup.close()
+        self._until_setup.__exit__(type(error), error, error.__traceback__)
         if self._peers is None:
             return
         is_own_error = isinstance(error, Exception) and not isinstance(error, PeerError)

@@ -294,13 +294,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         super().setup_environment()
         self._until_setup.enter_context(rerouting.no_group_for_preparing())
         if open_run := OpenRun.of_this_process():
-            # Among a machine's workers that start together, the first prepares the data. Joining workers have not met
-            # the others yet, so they take turns by a lock.
-            prepares = self.is_outside or open_run.is_first_of_command(self.peers)
+            prepares = self._until_setup.enter_context(open_run.preparing(self.peers))
             self._until_setup.enter_context(changed(self.cluster_environment, prepares=prepares))
-            if prepares:
-                unlock = open_run.lock()
-                self._until_setup.callback(unlock)
 
     @override
     def setup_distributed(self) -> None:

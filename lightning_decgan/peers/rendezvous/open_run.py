@@ -12,10 +12,11 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
+from lightning_decgan import locks
 from lightning_decgan.invitation import (
     BAD_INPUT,
     CONNECTED,
@@ -275,27 +276,27 @@ class OpenRun:
             self.restart.note_begin()
             self._file.with_name(OVER).unlink(missing_ok=True)
 
-    def lock(self) -> Callable[[], None]:
-        """Wait until no other worker on this machine prepares data. Returns a function that releases the lock."""
-        file = self._file.with_name("preparing").open("w")
-        with suppress(OSError, ImportError):  # some file servers have no such lock
-            import fcntl
-
-            fcntl.flock(file, fcntl.LOCK_EX)  # held until the file is closed or this process ends
-        return file.close
-
     @contextmanager
-    def try_lock(self, name: str) -> Iterator[bool]:
-        """Hold a lock within the block. If another worker of this machine holds it, yield False at once."""
-        is_free = True
-        with self._file.with_name(name).open("w") as file:
-            try:
-                import fcntl
+    def preparing(self, peers: Peers) -> Iterator[bool]:
+        """Yield whether this worker runs `prepare_data` within the block. One worker of each machine does.
 
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except (OSError, ImportError) as error:  # Windows and some file servers have no such lock
-                is_free = not isinstance(error, BlockingIOError)
-            yield is_free
+        Of workers that begin together it is the first, and the others wait for it at a barrier. Joining workers have no
+        barrier yet. Of those it is the first to arrive, and the others wait here until it has succeeded.
+        """
+        is_joining = peers.world.is_outside
+        if not is_joining and not self.is_first_of_command(peers):
+            yield False
+            return
+        prepared = self._file.with_name(f"prepared-{peers.mesh.session}")
+        waiting = "waiting for the worker of this machine that prepares the data"
+        with locks.lock(self._file.with_name("preparing"), on_wait=lambda: _log.info(waiting)):
+            # A machine's only worker prepares again after a restart, as its script may keep the data in memory.
+            yield not (is_joining and prepared.exists() and _planned("LOCAL_WORLD_SIZE") > 1)
+            prepared.touch()
+
+    def try_lock(self, name: str) -> AbstractContextManager[bool]:
+        """Hold a lock within the block. If another worker of this machine holds it, yield False at once."""
+        return locks.try_lock(self._file.with_name(name))
 
     def is_first_of_command(self, peers: Peers) -> bool:
         """Whether this worker is the oldest that takes part, among those that its `decgan run` has started."""
