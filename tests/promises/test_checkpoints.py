@@ -1,5 +1,6 @@
 """A checkpoint of an earlier release resumes as that release's own run went on, each worker with its own state."""
 
+import itertools
 import shutil
 import time
 
@@ -17,7 +18,7 @@ from tests.simulation.runners import simulated
 
 CASES = [
     ("830b7e6", "epoch_end"), ("830b7e6", "int8"), ("830b7e6", "power_gossip"),
-    ("eadcbcb", "epoch_end"), ("eadcbcb", "sparse"), ("01ea6f9", "epoch_end"), ("01ea6f9", "sparse"),
+    *itertools.product(("eadcbcb", "01ea6f9", "aad3d2e", "1afada0a"), ("epoch_end", "sparse")),
 ]  # fmt: skip
 
 
