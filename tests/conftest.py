@@ -9,7 +9,12 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests import interpreters, offline
+
 logging.getLogger("lightning_decgan").setLevel(logging.INFO)  # as in a worker, whichever test comes first
+
+interpreters.install()
+offline.install()
 
 collect_ignore = ["distributed/behaviours.py", "preloaded.py"]  # these act when they are imported
 
@@ -67,3 +72,11 @@ def cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def fork_server() -> None:
     """A process has one fork server, for which the benchmarks set a shorter list of modules when they are collected."""
     multiprocessing.set_forkserver_preload(["tests.preloaded"])
+
+
+@pytest.fixture(autouse=True)
+def new_interpreters(request: pytest.FixtureRequest, no_environment_variable_leaks: None) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.get_closest_marker("new_interpreters"):
+            patch.setenv(interpreters.TURNED_OFF, "1")
+        yield

@@ -2,9 +2,12 @@
 
 import gc
 import importlib
+import os
+
+from tests import offline
 
 MODULES = [
-    "lightning.pytorch",
+    "pytorch_lightning" if os.environ.get("LIGHTNING", "").startswith("pytorch") else "lightning.pytorch",
     "lightning_decgan.strategy.gossip_strategy",
     "lightning_decgan.gan",
     "lightning_decgan.callbacks",
@@ -15,6 +18,20 @@ MODULES = [
     "spake2",
 ]
 
-for name in MODULES:
-    importlib.import_module(name)
-gc.freeze()  # or each worker's collector would touch, and so copy, every page
+# What `decgan train` and the examples import besides.
+COMMANDS = [
+    "lightning_decgan.cli.commands.train",
+    "lightning_decgan.fabric",
+    "sklearn.datasets",
+    "torch.utils.tensorboard",
+]
+
+
+def load(names):
+    for name in names:
+        importlib.import_module(name)
+    gc.freeze()  # or each worker's collector would touch, and so copy, every page
+
+
+offline.install()
+load(MODULES)

@@ -18,6 +18,7 @@ import torch
 
 from lightning_decgan.cli.commands import status
 from lightning_decgan.invitation import Invitation
+from tests import interpreters
 from tests.distributed.workers import free_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -210,6 +211,7 @@ def test_a_worker_that_was_killed_comes_back_and_one_that_leaves_does_not(
     monkeypatch.setenv("PART", "0.2")  # of the validation data: less than a batch for each of three
     lab.begin("--workers", "2", steps=100_000)
     lab.wait_until(lambda: lab.workers_seen() == 2)
+    monkeypatch.setenv(interpreters.TURNED_OFF, "1")  # a fork would not show its command line
     guest = lab.start("--join", lab.invitation, steps=100_000)
     lab.wait_until(lambda: lab.workers_seen() == 3)
     processes = subprocess.run(["ps", "-ww", "-eo", "args"], capture_output=True, text=True).stdout

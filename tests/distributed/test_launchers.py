@@ -172,6 +172,7 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 
 
 @pytest.mark.parametrize("name", ["decentralized_gossip", "decentralized_gossip_spawn", "decentralized_gossip_fork"])
+@pytest.mark.new_interpreters
 def test_lightning_starts_the_workers(tmp_path: Path, name: str) -> None:
     run = Run(tmp_path)
     # One of them has more to do than the other; whoever has spawned them waits for both.
@@ -216,6 +217,7 @@ def test_spawned_workers_do_not_outlive_the_process_that_started_them(tmp_path: 
             os.killpg(run.processes[0].pid, 9)
 
 
+@pytest.mark.new_interpreters
 def test_a_worker_does_not_wait_for_a_first_one_that_is_gone_before_they_meet(tmp_path: Path) -> None:
     run = Run(tmp_path)
     run.start([sys.executable], {"strategy": "decentralized_gossip", "devices": 2}, SLOW="yes")
@@ -252,6 +254,7 @@ def _lives(process: int) -> bool:
         return False
 
 
+@pytest.mark.new_interpreters
 def test_torchrun_starts_the_workers(tmp_path: Path) -> None:
     run = Run(tmp_path)
     run.start([*TORCHRUN, "--standalone", "--nproc-per-node", "2"], {"strategy": "decentralized_gossip", "devices": 2})

@@ -18,7 +18,7 @@ SCRIPT = Path(__file__).with_name("behaviours.py")
 @pytest.mark.parametrize(
     ("strategy", "package"),
     [
-        ("decentralized_gossip", "pytorch_lightning"),
+        pytest.param("decentralized_gossip", "pytorch_lightning", marks=pytest.mark.new_interpreters),
         ("decentralized_gossip", "lightning.pytorch"),
         ("ddp_find_unused_parameters_true", "lightning.pytorch"),
     ],

@@ -1,0 +1,17 @@
+"""Tests use the addresses of RFC 5737 for machines that cannot be reached. Calls to them never leave this machine."""
+
+import errno
+import socket
+
+_UNREACHABLE = "192.0.2.", "198.51.100.", "203.0.113."
+
+
+def install():
+    connect = socket.socket.connect
+
+    def connect_unless_unreachable(stream, address):
+        if stream.type == socket.SOCK_STREAM and str(address[0]).startswith(_UNREACHABLE):
+            raise OSError(errno.EHOSTUNREACH, "No route to host")
+        return connect(stream, address)
+
+    socket.socket.connect = connect_unless_unreachable
