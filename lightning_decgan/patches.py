@@ -6,7 +6,9 @@ one of these targets changes, so that somebody reads it again. This module impor
 
 from __future__ import annotations
 
+import inspect
 import signal
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -72,10 +74,41 @@ PATCHES = {
 
 _NAMES = {target.replace(":", ".").rpartition(".")[2] for target in PATCHES}
 
+_NEWEST_TORCH = "2.14"
+# The functions of torch.distributed on which patches rely, each with the arguments and global names that it must have.
+_EXPECTED = {
+    "_object_to_tensor": {"_pickler"},
+    "_tensor_to_object": {"_unpickler"},
+    "init_process_group": {"backend", "timeout", "rank", "world_size", "store"},
+    "new_group": {"backend", "pg_options", "device_id"},
+    "monitored_barrier": {"group"},
+}
+
+
+def misfit(finding: str) -> RuntimeError:
+    """Return the error for a torch in which the target of a patch has changed."""
+    return RuntimeError(
+        f"lightning_decgan does not fit torch {sys.modules['torch'].__version__}: {finding}. It is tested up to torch"
+        f' {_NEWEST_TORCH}: upgrade lightning_decgan, or pip install "torch=={_NEWEST_TORCH}.*"'
+    )
+
+
+def check_torch(*functions: str) -> None:
+    """Raise a RuntimeError if one of these functions of torch.distributed lacks what a patch relies on."""
+    for name in functions:
+        function: Any = getattr(sys.modules["torch.distributed.distributed_c10d"], name, None)
+        code = getattr(inspect.unwrap(function), "__code__", None)
+        if code is None:
+            raise misfit(f"torch.distributed has no function {name}")
+        if missing := _EXPECTED[name] - {*inspect.signature(function).parameters, *code.co_names}:
+            raise misfit(f"{name} of torch.distributed no longer uses {', '.join(sorted(missing))}")
+
 
 def patch(owner: Any, /, **replacements: Any) -> None:
     """Replace attributes of a module, a class or one object for good."""
     for name, replacement in _listed(replacements).items():
+        if inspect.ismodule(owner) and owner.__name__.startswith("torch.") and not hasattr(owner, name):
+            raise misfit(f"{owner.__name__} has no {name}")
         setattr(owner, name, replacement)
 
 

@@ -23,7 +23,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import ProcessGroup, Work
 from torch.futures import Future
 
-from lightning_decgan.patches import patch
+from lightning_decgan.patches import check_torch, patch
 from lightning_decgan.peers.errors import WorkerLost
 from lightning_decgan.peers.protocols.averages import digest
 from lightning_decgan.peers.protocols.collectives import Share, as_tensor, widened
@@ -68,6 +68,7 @@ def make_default_group(peers: Peers) -> None:
     global _store
     # Replace the pickler behind `broadcast_object_list` and the like. It checks for each object whether unpickling is
     # safe, because another site may join at any time.
+    check_torch("_object_to_tensor", "_tensor_to_object")
     objects = Objects(peers.collectives.may_unpickle)
     patch(
         dist.distributed_c10d,
@@ -231,8 +232,13 @@ class _Group(ProcessGroup):
     allreduce_coalesced = allreduce
 
     def reduce(self, tensors: Sequence[Tensor], opts: Any) -> Work:
-        is_root = self._rank == opts.rootRank
-        self.allreduce(tensors if is_root else [tensor.detach().clone() for tensor in tensors], opts)
+        name, combine = reduction(opts.reduceOp)
+        what, workers = f"reduce({name}) to rank {opts.rootRank}", self._workers
+        root = workers[opts.rootRank] if opts.rootRank < len(workers) else -1  # that rank may have left the run
+        for tensor in tensors:
+            reduced = self._collectives.reduce_to(root, what, tensor, combine, self._subgroup or "all")
+            if reduced is not None:
+                tensor.data.copy_(reduced)
         return _Done(list(tensors))
 
     def broadcast(self, tensors: Sequence[Tensor], opts: Any) -> Work:
@@ -323,6 +329,13 @@ class _Group(ProcessGroup):
             self._gather("all_gather", own)
         return _Done([])
 
+    def gather_single(self, output: Tensor, own: Tensor, opts: Any) -> Work:
+        if self._rank == opts.rootRank:
+            return self._allgather_base(output, own)
+        return self.gather([], [own], opts)
+
+    gather_into_tensor = gather_single
+
     def scatter(self, outputs: Sequence[Tensor], inputs: Sequence[Sequence[Tensor]], opts: Any) -> Work:
         for index, output in enumerate(outputs):
             is_source = self._rank == opts.rootRank
@@ -358,6 +371,13 @@ class _Group(ProcessGroup):
         for output, own in zip(outputs, inputs, strict=True):
             self._reduce_scatter_base(output, own, opts)
         return _Done(list(outputs))
+
+    all_gather_single_coalesced = allgather_into_tensor_coalesced
+    reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Allow longer waits. As in `init_process_group`, a short timeout that was meant for NCCL is ignored."""
+        self._mesh.patience = max(self._mesh.patience, timeout.total_seconds())
 
     def alltoall(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None) -> Work:
         pieces = [value.detach().reshape(-1).to("cpu", copy=True).view(torch.uint8) for value in inputs]

@@ -9,6 +9,9 @@ error names both.
 
 A call may have several phases, in each of which workers send each other shares. Phase 0 scatters the shards of a
 tensor, phase 1 gathers the shares that make up the result, and higher phases are free for the caller's own use.
+
+In `reduce_to` only the root waits. The others keep their shares until the root is heard in a later call, and send them
+again if the root's own message shows that it may lack them.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from lightning_decgan.peers.transport.mesh import ConnectionState, Mesh
 
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 _URGENT_BYTES = 1 << 16  # shares up to this size overtake gossip; for larger tensors, each worker reduces one shard
+_MOST_POSTED = 256  # a worker waits if it is this many calls ahead of their roots
 _SCATTER_PHASE, _RESULT_PHASE = 0, 1
 _NO_MOMENT = (-1, -1, -1)  # fills the place of a moment in a `Key`, and sorts before every epoch
 
@@ -75,6 +79,17 @@ class _Finished(NamedTuple):
     round: int
 
 
+@dataclass
+class _Posted:
+    """This worker's share in a call that it has left without waiting."""
+
+    what: str
+    root: int
+    share: Share
+    connection: ConnectionState | None  # the state of the connection to the root when the share was sent
+    unconfirmed: tuple[int, ...]  # the workers of the attempt that it was sent for, until the root is heard in the call
+
+
 class _BeginAgain(Exception):
     """Aborts an attempt, because the participants have changed or another worker has sent the result."""
 
@@ -85,11 +100,15 @@ class Collectives:
     Attributes:
         outlive_losses: whether to continue without a lost worker. If it is false, a loss is an error.
         is_by_moment: whether to restart the count of calls at each `Moment`, because workers may skip some moments.
+        only_root_waits: whether `reduce_to` lets the other workers go on. Gossip must then have no rounds.
+        advice: is appended to the error that workers have made different calls.
+        meetings: the number of this session's collectives in which all workers have waited for each other.
         prepare: a callback that runs before each collective of all workers.
         before: a callback that runs before a collective of any group. It returns the number of the next gossip
             exchange.
         after: a callback that runs after a collective of all workers. It gets the highest number that `before` returned
             on any worker, and all workers continue from that exchange.
+        explain_loss: a callback that runs when a worker has gone, and raises an error if it knows the cause.
         on_wait: a callback that runs, with the mesh's lock held, when this worker begins to wait.
         last: the description and the moment of the latest collective of all workers.
         seconds: the total time that this worker has spent in collectives with others.
@@ -98,7 +117,8 @@ class Collectives:
 
     def __init__(self, mesh: Mesh, world: World) -> None:
         self.mesh, self.world = mesh, world
-        self.outlive_losses = self.is_by_moment = False
+        self.outlive_losses = self.is_by_moment = self.only_root_waits = False
+        self.advice, self.meetings = "", 0
         self.forget_gossip()
         self.prepare: Callable[[], object] = lambda: None
         self.on_wait: Callable[[], None] = lambda: None
@@ -109,6 +129,7 @@ class Collectives:
         self._calls = defaultdict[Key, _Call](_Call)
         self._counts = Counter[str]()  # calls begun plus calls ended, by series, so it is odd during a call
         self._finished: dict[str, _Finished] = {}  # the last call of each series
+        self._posted: dict[Key, _Posted] = {}
         self._known_losses: set[int] = set()
         self._missing: Callable[[], set[int]] = set
         self._meter: Meter | None = None
@@ -120,7 +141,8 @@ class Collectives:
         world.on_enter = self._enter_moment
 
     def forget_gossip(self) -> None:
-        """Reset the gossip callbacks `before` and `after`."""
+        """Reset the gossip callbacks `before`, `after` and `explain_loss`."""
+        self.explain_loss: Callable[[], None] = lambda: None
         self.before: Callable[[], int] = lambda: 0
         self.after: Callable[[int], object] = lambda round: None
 
@@ -175,8 +197,12 @@ class Collectives:
             RuntimeError: another worker has made a different call.
             TimeoutError: a worker is alive but has not made the call in time.
         """
-        mesh = self.mesh
-        series = group if isinstance(group, str) else json.dumps(group)
+        shares = self._gather(what, share, group)
+        self.meetings += group == "all"
+        return shares
+
+    def _gather(self, what: str, share: Share | Callable[[Attempt], Share], group: Sequence[int] | str) -> Shares:
+        mesh, series = self.mesh, _series(group)
         if self.is_alone:  # every rank gets this worker's own share
             own_share = share if isinstance(share, Share) else share(Attempt(self, ("", ()), what, (mesh.worker,)))
             workers = (mesh.worker,) if self.world.participants is Participants.SOLO else self.world.workers
@@ -238,6 +264,23 @@ class Collectives:
             reduced = torch.cat([share.body for share in self.gather(what, reduce_part, group).values()])
         return reduced.view(flat.dtype).view(tensor.shape).to(tensor.device, tensor.dtype)
 
+    def reduce_to(
+        self, root: int, what: str, tensor: Tensor, combine: Callable[[Tensor], Tensor], group: Sequence[int] | str
+    ) -> Tensor | None:
+        """Do what `reduce` does, but return None on all workers except `root`."""
+        flat, worker = widened(tensor), self.mesh.worker
+        if not self.only_root_waits or self.is_alone or flat.nbytes > _URGENT_BYTES:
+            reduced = self.reduce(what, tensor, combine, group)
+            return reduced if worker == root else None
+        what = f"{what} of {len(flat)} {str(flat.dtype).removeprefix('torch.')}"
+        own = Share(body=flat.view(torch.uint8))
+        if worker != root:
+            self._post(root, what, own, group)
+            return None
+        shares = self._gather(what, Share(), group) | {worker: own}
+        reduced = combine(torch.stack([share.body.view(flat.dtype) for share in shares.values()]))
+        return reduced.view(tensor.shape).to(tensor.dtype).to(tensor.device)
+
     @contextmanager
     def metered(self, what: str, total_bytes: int) -> Iterator[None]:
         """Log the progress of the collectives in the block, which `count_bytes` reports."""
@@ -256,12 +299,15 @@ class Collectives:
     def check_losses(self) -> None:
         """Record the lost workers, and raise WorkerLost if this run cannot continue without them."""
         view = self.mesh.view
+        if view.gone.keys() - self._known_losses:
+            self.explain_loss()
         if view.gone.keys() - self._known_losses and not self.outlive_losses:
             # The worker that notices a loss first exits because of it. Name the cause, not that worker.
             reasons = {**view.blamed, **view.gone}
             worker = min(reasons.keys() - self._known_losses, key=lambda worker: (reasons[worker] == FINISHED, worker))
             self.mesh.check()
-            raise WorkerLost(f"worker {worker} was lost: {reasons[worker]}")
+            advice = f". {self.advice}" if self.advice and reasons[worker] == FINISHED and self.count % 2 else ""
+            raise WorkerLost(f"worker {worker} was lost: {reasons[worker]}{advice}")
         self._known_losses = set(view.gone)
 
     # ---- one call ----
@@ -291,6 +337,41 @@ class Collectives:
                 continue
         return dict(sorted(call.result.items()))
 
+    def _post(self, root: int, what: str, share: Share, group: Sequence[int] | str) -> None:
+        """Take part in a call by sending the root a share, and leave the call at once."""
+        mesh, series = self.mesh, _series(group)
+
+        def has_room() -> bool:
+            self.check_losses()
+            return sum(key[0] == series and each.root == root for key, each in self._posted.items()) < _MOST_POSTED
+
+        mesh.wait(has_room, lambda: [root], f"in {what}")
+        with mesh.changed:
+            self._counts[series] += 1
+            key = self._next_key(series)
+            self._counts[series] += 1
+            call = self._calls.pop(key, _Call())
+            workers = tuple(each for each in self.world.present() if isinstance(group, str) or each in group)
+            unconfirmed = () if root in call.what else workers
+            self._posted[key] = _Posted(what, root, share, mesh.connection_to(root), unconfirmed)
+            for receiver in {root, *call.what}:
+                for attempt in {workers, *(its_workers for its_workers, _ in call.shares)}:
+                    self._send_posted(receiver, key, attempt)
+            self._check_same_call(what, call)
+
+    def _send_posted(self, worker: int, key: Key, workers: Sequence[int]) -> None:
+        posted = self._posted[key]
+        head = {"key": key, "what": posted.what, "workers": workers, "phase": _RESULT_PHASE, "round": 0}
+        self.mesh.send(worker, "share", head | {"value": None, "is_posted": True}, posted.share.body.numpy())
+
+    def _check_same_call(self, own: str, call: _Call) -> None:
+        for worker, what in sorted(call.what.items()):
+            if what != own:
+                raise RuntimeError(
+                    f"worker {self.mesh.worker} called {own}, worker {worker} called {what}. All workers must"
+                    f" make the same calls in the same order. {self.advice}".rstrip()
+                )
+
     def _next_key(self, series: str) -> Key:
         """Return the key of the current call. Between calls, the key sorts after the last call and before the next."""
         session, counts = self.mesh.session, self._counts
@@ -305,6 +386,7 @@ class Collectives:
         """Update the call counters when the program enters another moment."""
         if self.is_by_moment or self._session != self.mesh.session:
             self._counts.clear()
+            self.meetings = 0
         self._counts["any"] = 0
         self._session = self.mesh.session
         self._decline_skipped_calls()
@@ -324,7 +406,17 @@ class Collectives:
         head = message.head
         key = _key(head["key"])
         series, _ = key
-        if series in self._finished and self._finished[series].key == key:
+        for earlier, each in [*self._posted.items()]:
+            if each.root == message.worker and earlier[0] == series and earlier < key:
+                del self._posted[earlier]
+        if head.get("is_posted") and self._is_past(key):
+            return  # the sender waits for no answer
+        if (posted := self._posted.get(key)) is not None:
+            found = message.worker, tuple(head["workers"]), self.mesh.connection_to(message.worker)
+            if found != (posted.root, posted.unconfirmed, posted.connection):
+                self._send_posted(message.worker, key, head["workers"])
+            posted.unconfirmed = ()
+        elif series in self._finished and self._finished[series].key == key:
             self._send_result(message.worker, series)
         elif self._is_past(key):
             self.mesh.send(message, "absent", key)
@@ -433,12 +525,7 @@ class Attempt:
 
     def _check_shares(self, call: _Call, missing: set[int]) -> bool:
         """Return whether all shares have arrived. While some are `missing`, restart or resend where that is needed."""
-        for worker, what in sorted(call.what.items()):
-            if what != self._what:
-                raise RuntimeError(
-                    f"worker {self._mesh.worker} called {self._what}, worker {worker} called {what}. All workers must"
-                    " make the same calls in the same order."
-                )
+        self._collectives._check_same_call(self._what, call)
         if not missing:
             return True
         if len(call.result) == call.result_size:
@@ -474,6 +561,10 @@ def widened(tensor: Tensor) -> Tensor:
     """
     is_half = tensor.dtype in (torch.float16, torch.bfloat16)
     return tensor.detach().reshape(-1).to("cpu", torch.float32 if is_half else tensor.dtype, copy=True)
+
+
+def _series(group: Sequence[int] | str) -> str:
+    return group if isinstance(group, str) else json.dumps(group)
 
 
 def _lane(share: Share) -> Lane:
