@@ -31,6 +31,7 @@ from lightning_decgan.gossip.model.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules
 from lightning_decgan.gossip.run.connection import connect
 from lightning_decgan.gossip.run.plain_loop import PlainLoop
+from lightning_decgan.gossip.run.same_start import SameStart
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Data, Sites
 from lightning_decgan.gossip.run.turns import Turns
@@ -104,6 +105,7 @@ class DecentralizedGossipStrategy(Strategy):
         self._loop = PlainLoop(self._modules, [], [])
         self._peers: Peers | None = None
         self._node: Node | None = None
+        self._same_start: SameStart | None = None
         self._turns = Turns()
         self._until_optimizer = ExitStack()  # holds the hook `_refuse_step` until an optimizer is set up
         self._has_published = False  # whether this worker has described its data to the others
@@ -259,6 +261,11 @@ class DecentralizedGossipStrategy(Strategy):
     def setup_module(self, module: Module) -> Module:
         assert self._peers is not None
         Sites(self._peers, self.settings).start_alike(module)
+        if self._same_start is None:
+            may_skip, has_scaler = self.settings.pace == "own", getattr(self.precision, "scaler", None) is not None
+            # Each machine's checkpoint holds its own optimizers, which may have left out different steps.
+            self._same_start = SameStart(self._peers, may_skip, counts_steps=not (may_skip or has_scaler))
+        self._same_start.add(parameter for parameter in module.parameters() if parameter.requires_grad)
         self._modules.append(module)
         if not self._loop.optimizers():
             self._until_optimizer.enter_context(register_optimizer_step_pre_hook(self._refuse_step))
@@ -330,6 +337,9 @@ class DecentralizedGossipStrategy(Strategy):
         # Fabric has no hook for the end of training. `atexit` would run too late, because Python first waits for the
         # gossip thread.
         threading._register_atexit(self._end_process, os.getpid())  # type: ignore[attr-defined]
+        node.same_start = self._same_start
+        if self._same_start is not None:
+            self._same_start.tell(self._loop.optimizers(), self._loop.steps, waits=True)
         is_late = self._peers.world.is_outside
         node.begin()
         self._begin_step(node)
@@ -380,9 +390,6 @@ class DecentralizedGossipStrategy(Strategy):
 
     @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        if self._node is not None:  # the exchange in flight belongs to the weights that are replaced
-            self._node.gossiper.finish()
-            self._node.gossiper.forget()
         if open_run := OpenRun.of_this_process():
             open_run.restart.note_loaded(str(path))
         load = super().load_checkpoint

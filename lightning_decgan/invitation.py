@@ -56,9 +56,16 @@ TRAINED = "trained"
 FIXED = "fixed"
 """A file beside the invitations if the script is one for torchrun, whose workers cannot be started again."""
 
+ONE_MACHINE = (
+    "A script that counts its workers with torch.cuda.device_count(), or spawns them, sees only one machine. decgan run"
+    " starts the workers itself: take their number from WORLD_SIZE, call the training function directly with RANK, and"
+    " choose the GPU by LOCAL_RANK, all from the environment. docs/torchrun.md shows the lines"
+)
+"""What to tell of a script that assumes one machine."""
+
 HOW_TO_CONNECT = (
     "It must use Lightning's Trainer or Fabric, init_process_group and DistributedDataParallel, or a"
-    " lightning_decgan.Node"
+    f" lightning_decgan.Node. If it has these calls, it has not reached them. {ONE_MACHINE}"
 )
 """What to tell of a script that trains alone."""
 

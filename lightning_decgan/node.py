@@ -53,6 +53,7 @@ from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness, Freshne
 from lightning_decgan.gossip.run.pace import share_of
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.gossip.run.same_start import SameStart
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Data, Sites
 from lightning_decgan.payoff.recorder import Recorder
@@ -110,6 +111,8 @@ class Node:
         (100, 0, 1)
     """
 
+    same_start: SameStart | None = None  # a Trainer needs none, as it fetches a checkpoint from the machine that has it
+
     def __init__(
         self, module: Module, optimizers: Sequence[Optimizer], schedulers: Sequence[Any] = (), **settings: Any
     ) -> None:
@@ -124,6 +127,8 @@ class Node:
         sites.start_alike(module)
         self._set_up(self._loop, peers, checked_settings)
         self.sites.publish(Data())
+        self.same_start = SameStart(peers, may_skip=checked_settings.pace == "own", counts_steps=False)
+        self.same_start.add(parameter for parameter in module.parameters() if parameter.requires_grad)
         self._has_joined = peers.world.is_outside
         self.begin()
         self._next_batch()
@@ -160,7 +165,7 @@ class Node:
         scale = LearningRateScale(settings.lr_scale, should_log=lambda: peers.world.is_first)
         self.optimizers = Optimizers(module, training.optimizers, scale)
         self.correction = Correction()
-        self.optimizers.correct = self.correction.apply
+        self.optimizers.correct = self._before_update
         self.interrupt: Callable[[], None] = lambda: None  # called during long waits; may raise
         fixed_border = self.border.between_sites(settings.data == "own")  # the layout must not change when a site joins
         self._layout = Layout(module, self.optimizers, settings.buffers, fixed_border)
@@ -201,6 +206,7 @@ class Node:
             vector, self._make_exchange(vector), settings.overlap, settings.gossip_every, settings.max_delay
         )
         collectives.outlive_losses = settings.on_failure == "continue" or settings.mode.is_open
+        collectives.only_root_waits = False
         collectives.before = self._before_collective
         collectives.after = self.gossiper.go_on
         swaps.open(settings.mode.has_rounds)
@@ -270,7 +276,7 @@ class Node:
             optimizer: the optimizer that is about to step.
             scaler: a `GradScaler` that has not unscaled these gradients yet, if any.
         """
-        if self.correction.share:
+        if self._is_correction_valid():
             one = torch.ones((), device=self.gossiper.vector.device)
             self.correction.subtract(optimizer, None if scaler is None else scaler.scale(one))
 
@@ -279,12 +285,17 @@ class Node:
 
     def average(self) -> None:
         """Give the module the mean of all workers; all must call this at the same `progress`."""
-        with changed(self.consensus, is_for_good=True):
-            self.take_average()
-        # On a thin line the mean reaches some workers much later. They would not get it from one that has exited.
-        self.peers.collectives.gather_values("the end of an average", None)
-        with moving_along(self.optimizers.copies):
-            self.consensus.apply()
+        if self.same_start is not None:
+            self.same_start.tell(self._training.optimizers())
+        with self.gossiper.reloads.updating():
+            with changed(self.consensus, is_for_good=True):
+                self.take_average()
+            # On a thin line the mean reaches some workers much later. They would not get it from one that has exited.
+            self.peers.collectives.gather_values("the end of an average", None)
+            if self.same_start is not None:
+                self.same_start.check()
+            with moving_along(self.optimizers.copies):
+                self.consensus.apply()
         self.consensus.forget()
 
     def state_dict(self) -> dict[str, Any]:
@@ -308,6 +319,8 @@ class Node:
         if self._has_joined:
             return
         self._loop.load_state_dict(state)
+        if self.same_start is not None:
+            self.same_start.tell(self._loop.optimizers(), self._loop.steps)
         # The gossip is resumed only if every worker has got its own state, from a run of the same size.
         worker = self.peers.mesh.worker
         is_own_state = state["gossip"] and (state["worker"], state["workers"]) == (worker, self.world_size)
@@ -432,6 +445,8 @@ class Node:
 
     def gossip(self) -> None:
         """Apply the last exchange and start the next one. Call this when all optimizers have stepped."""
+        if self.same_start is not None:  # a scaler may have skipped the step, or the loop updates the weights itself
+            self.same_start.tell(self._training.optimizers(), has_trained=True)
         self.optimizers.look_for_copies()
         self._follow_layout()
         if not self.steps:
@@ -440,6 +455,8 @@ class Node:
         self.correction.end_batch(self._corrected_share, self.peers.mesh.view.workers)
         self.freshness.count_step(self.optimizers.pace_factor)
         self.gossiper.step()
+        if self.same_start is not None:
+            self.same_start.check()
         self.optimizers.momentum.end_batch()
         self._freshness_watch.follow(self.steps)
         self._isolation.see_batch(self.steps, self.gossiper.totals.swaps)
@@ -483,6 +500,7 @@ class Node:
         """
         self._serve_and_pause()
         if self.peers.mesh.members.own.state is State.JOINING:
+            self.same_start = None  # this worker takes the run's state
             self._joiner.join()
         self.pacing.note_progress(self.steps)
 
@@ -613,6 +631,20 @@ class Node:
         """This worker's share in the training if its gradients are corrected for its site's data, else 0."""
         is_corrected = self.settings.site_correction and self.roster.has_sites
         return share_of(self.peers.mesh.worker, self.roster.weighting.weights) if is_corrected else 0.0
+
+    def _before_update(self, optimizer: Optimizer) -> list[Callable[[], None]]:
+        """Prepare for an optimizer's step, whose closure has run; returns what to call after the step."""
+        if torch.compiler.is_compiling():
+            return [*map(torch.compiler.disable, torch.compiler.disable(self._before_update)(optimizer))]
+        if self.same_start is not None:
+            self.same_start.tell([*self._training.optimizers(), optimizer])
+        self.gossiper.reloads.begin_update()
+        undo = self.correction.apply(optimizer) if self._is_correction_valid() else []
+        return [*undo, self.gossiper.reloads.end_update]
+
+    def _is_correction_valid(self) -> bool:
+        """Whether gradients are corrected, and the program has not replaced the weights that this was learned from."""
+        return bool(self.correction.share) and not self.gossiper.has_seen_reload()
 
     def _before_collective(self) -> int:
         """Prepare for a collective, and return the number of the next exchange."""

@@ -4,6 +4,7 @@
     wrapper.py    takes the place of `DistributedDataParallel`
     worker.py     connects, and gossips after the optimizers have stepped. Read this first
     tether.py     keeps the workers within a few steps of each other
+    buffers.py    names the buffers that drift apart
     watch.py      warns of a script that trains without gossip
 
 `hooks.py` is imported during `import torch`, which may itself be part of any import of this package. So it,

@@ -6,7 +6,7 @@ import inspect
 import os
 import sys
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from types import ModuleType
 from typing import Any, NoReturn
 
@@ -15,8 +15,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from lightning_decgan.ddp.watch import Watch
-from lightning_decgan.ddp.wrapper import DistributedDataParallel
-from lightning_decgan.patches import patch
+from lightning_decgan.patches import check_torch, misfit, patch
 
 # The first process of a worker that imports torch sets this variable, and the processes that it starts inherit it.
 _WORKER_PID = "DECGAN_WORKER_PID"
@@ -25,14 +24,22 @@ _MODULES = "torch.distributed", "torch.distributed.distributed_c10d", "torch.dis
 
 def install() -> None:
     """Change torch for the rest of this process. A second call does nothing."""
-    if not dist.is_available() or torch.nn.parallel.DistributedDataParallel is DistributedDataParallel:
+    if not dist.is_available() or getattr(dist.init_process_group, "is_for_gossip", False):
         return
     os.environ.setdefault(_WORKER_PID, str(os.getpid()))
-    for module in (torch.nn.parallel, torch.nn.parallel.distributed):
-        patch(module, DistributedDataParallel=DistributedDataParallel)
-    _replace("init_process_group", _init_process_group)
-    _replace("new_group", _new_group)
-    _replace("monitored_barrier", _monitored_barrier)
+    failure = None
+    try:
+        from lightning_decgan.ddp.wrapper import DistributedDataParallel
+
+        for module in (torch.nn.parallel, torch.nn.parallel.distributed):
+            patch(module, DistributedDataParallel=DistributedDataParallel)
+        _replace("new_group", _new_group)
+        _replace("monitored_barrier", _monitored_barrier)
+    except (ImportError, AttributeError) as error:  # `import torch` would hide it, so it is raised when it matters
+        failure = misfit(str(error))
+    except RuntimeError as error:
+        failure = error
+    _replace("init_process_group", partial(_init_process_group, failure))
     register_optimizer_step_post_hook(Watch().see_step)
 
 
@@ -42,31 +49,33 @@ def _replace(name: str, replacement: Callable[..., Any]) -> None:
 
     @wraps(original)
     def call(*args: Any, **kwargs: Any) -> Any:
+        check_torch(name)
         return replacement(original, **inspect.signature(original).bind(*args, **kwargs).arguments)
 
+    vars(call)["is_for_gossip"] = True
     for module in map(sys.modules.get, _MODULES):
         if getattr(module, name, None) is original:
             patch(module, **{name: call})
 
 
-def _init_process_group(original: Callable[..., None], **arguments: Any) -> None:
-    """Connect to the run, whatever backend and rendezvous the script names."""
+def _init_process_group(failure: Exception | None, original: Callable[..., None], **arguments: Any) -> None:
+    """Connect to the run, whatever backend and rendezvous the script names; or raise the `failure` of a patch."""
     from lightning_decgan.ddp import worker
+    from lightning_decgan.invitation import ONE_MACHINE
     from lightning_decgan.peers.backend import BACKEND
     from lightning_decgan.peers.rendezvous.open_run import refuse
 
     if arguments.get("backend") == BACKEND or dist.is_initialized():  # torch refuses a second default group
         original(**arguments)
         return
-    advice = (
-        "decgan run starts the workers, as torchrun does (--workers N). Let the script call its training function"
-        " directly, with RANK, WORLD_SIZE and LOCAL_RANK from the environment"
-    )
+    if failure is not None:
+        raise failure
     if os.environ.get(_WORKER_PID, str(os.getpid())) != str(os.getpid()):
-        refuse(f"the script starts workers of its own, which cannot gossip: {advice}")
+        refuse(f"the script starts workers of its own, which cannot gossip. {ONE_MACHINE}")
     for name in ("rank", "world_size"):
         if arguments.get(name, -1) not in (-1, valid := int(os.environ[name.upper()])):
-            refuse(f"{name} of init_process_group must be {valid} in this worker, found {arguments[name]}: {advice}")
+            found = arguments[name]
+            refuse(f"{name} of init_process_group must be {valid} in this worker, found {found}. {ONE_MACHINE}")
     worker.connect(arguments.get("timeout"))
 
 
@@ -75,7 +84,7 @@ def _new_group(original: Callable[..., Any], **arguments: Any) -> Any:
     from lightning_decgan.ddp import worker
 
     if worker.current is not None:
-        arguments.update(backend=None, pg_options=None)
+        arguments.update(backend=None, pg_options=None, device_id=None)
     return original(**arguments)
 
 

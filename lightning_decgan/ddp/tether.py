@@ -2,7 +2,7 @@
 
 A barrier would add the line's delay to every step. It would also hang if workers count differently, as when a
 `GradScaler` skips a step on one of them. So each worker only reports its steps, counted from the script's last
-collective, where all were at the same point.
+collective in which all workers have waited for each other.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Tether:
 
     def step(self) -> None:
         """Count a step, and wait until the next one may begin. Raises WorkerLost if a worker is gone."""
-        since = self._mesh.session, self._collectives.count
+        since = self._mesh.session, self._collectives.meetings
         steps = self._own[-1] + 1 if self._own[:-1] == since else 1
         self._report((*since, steps))
 

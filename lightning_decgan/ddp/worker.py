@@ -2,7 +2,7 @@
 
     init_process_group         connects to the run
     DistributedDataParallel    gives a network the weights of rank 0
-    the first forward pass     makes one node for all wrapped networks
+    the first forward pass     compares the weights, and makes one node for all wrapped networks
     optimizer.step             gossips, once all optimizers have stepped
 
 Such a script reads its rank once, and counts its own steps. So nobody joins or skips, and a loss ends the run.
@@ -31,11 +31,14 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from lightning_decgan.ddp.buffers import BufferDrift, Samples, sample_buffers
 from lightning_decgan.ddp.tether import Tether
 from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model.codebooks import find_codebooks
 from lightning_decgan.gossip.model.edits import fingerprints
 from lightning_decgan.gossip.model.optimizers import held
 from lightning_decgan.gossip.run import plain_loop
+from lightning_decgan.gossip.run.same_start import SameStart, digest_weights, refuse_start
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Data, Sites
 from lightning_decgan.gossip.run.turns import Turns
@@ -50,6 +53,11 @@ _log = logging.getLogger("lightning_decgan")
 _SILENCE = timedelta(seconds=60)  # an eviction ends the run, so a line gets more time to come back than usual
 _UNSEEN_CHANGES = 5  # how often the weights may change before the first optimizer step, as when they are initialized
 _TOGETHER = "To train on several machines, start the first with decgan run --min-workers N, for N workers in all"
+_OTHER_CALLS = (
+    "Under decgan run each worker has its own gradients and weights. If the script skips a step or stops because of"
+    " the gradient norm, an overflow or a score, the workers decide differently: all_reduce that value first, as in"
+    " dist.all_reduce(norm, dist.ReduceOp.MAX). If it resumes, every machine needs the same checkpoint"
+)
 
 current: Worker | None = None
 """This process's worker, once the script has called `init_process_group`."""
@@ -61,14 +69,16 @@ def connect(timeout: timedelta | None) -> None:
     planned = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     settings = Settings(timeout=_SILENCE, world_timeout=max(timeout or timedelta(), Settings.world_timeout))
     peers = plain_loop.connect(settings)
+    peers.collectives.only_root_waits = True
     current = current or Worker(peers, settings, planned)
 
 
 class _Network(NamedTuple):
-    """A wrapped network's number, which is the same on all workers, and the parameters that DDP would average."""
+    """A wrapped network's number on all workers, the parameters that DDP would average, and its first buffers."""
 
     number: int
     trained: set[Tensor]
+    buffers: Samples
 
 
 class Worker:
@@ -81,6 +91,7 @@ class Worker:
         self._copies = WeakSet[DistributedDataParallel]()
         self._numbers = itertools.count()
         self._training: _Training | None = None
+        self._last_trained = -1  # the highest number of a network that has gossiped
         self._is_fixed = False
 
     def add(self, wrapper: DistributedDataParallel, kept: Collection[int]) -> None:
@@ -91,7 +102,8 @@ class Worker:
         sameness.compare_workers(collectives, self._sites.describe_module(module, with_buffers=False))
         sameness.start_from_first(collectives, module, self._sites.border(module), kept)
         trained = {parameter for parameter in module.parameters() if parameter.requires_grad}
-        self._networks[wrapper] = _Network(next(self._numbers), trained)
+        self._networks[wrapper] = _Network(next(self._numbers), trained, {})
+        self._networks[wrapper].buffers.update(self._sample_buffers([wrapper]))
 
     @torch.compiler.disable
     def before_forward(self, wrapper: DistributedDataParallel) -> None:
@@ -122,7 +134,8 @@ class Worker:
             _log.warning(
                 "the script trains without calling a DistributedDataParallel, so nothing gossips. If it averages its"
                 " gradients by hand, every step waits until all of them have crossed the network; if not, each worker"
-                " trains a model of its own. To gossip, wrap the networks and remove the all_reduce of gradients"
+                " trains a model of its own. To gossip, wrap the networks and remove the all_reduce of gradients, as"
+                " docs/torchrun.md shows"
             )
 
     def end(self) -> None:
@@ -159,6 +172,7 @@ class Worker:
         if run_options().get("pace") == "own":
             refuse("--pace must be equal for a script that counts its own steps, found own: use Lightning or a Node")
         self._is_fixed = True
+        self._peers.collectives.advice = _OTHER_CALLS
         # To the node this means no barrier in each step. Nobody skips, because nobody reads `Node.progress`.
         self._settings.pace = "own"
         # `atexit` would run too late, because Python first waits for the gossip thread.
@@ -179,13 +193,41 @@ class Worker:
             gc.collect()  # the networks of an earlier training may be garbage by now
         wrappers = {network.number: wrapper for wrapper, network in self._networks.items()}
         what = "the first forward pass of a DistributedDataParallel"
-        numbers = self._peers.collectives.gather_values(what, [*wrappers]).values()
-        common = [wrappers[number] for number in sorted({*wrappers}.intersection(*numbers))]
+        # The weights of a network that has gossiped before differ between workers.
+        new = {number: self._trained_by(wrapper) for number, wrapper in wrappers.items() if number > self._last_trained}
+        own = [(number, digest_weights(new.get(number, ()))) for number in wrappers]
+        digests = {worker: dict(its) for worker, its in self._peers.collectives.gather_values(what, own).items()}
+        numbers, first = sorted({*wrappers}.intersection(*digests.values())), min(digests)
+        for number, worker in itertools.product(numbers, digests):
+            if digests[worker][number] != digests[first][number]:
+                name = type(wrappers[number].module).__name__
+                refuse_start(self._peers, f"{name} has other weights on worker {worker} than on worker {first}")
+        start = SameStart(self._peers, may_skip=False, counts_steps=self._last_trained < 0)
+        start.add(parameter for number in numbers for parameter in new.get(number, ()))
+        self._last_trained = max([self._last_trained, *numbers])
+        common = [wrappers[number] for number in numbers]
         trained = {parameter for wrapper in common for parameter in self._networks[wrapper].trained}
         if len(devices := {str(parameter.device) for parameter in trained}) > 1:
             raise ValueError(f"a worker's wrapped networks must be on one device, found {', '.join(sorted(devices))}")
         modules = ModuleList(wrapper.module for wrapper in common)
-        return _Training(modules, trained, self._peers, self._settings, self._tether)
+        initial = {name: values for wrapper in common for name, values in self._networks[wrapper].buffers.items()}
+        buffers = BufferDrift(self._peers.mesh, lambda: self._sample_buffers([*self._networks]), initial)
+        return _Training(modules, trained, self._peers, self._settings, self._tether, start, buffers)
+
+    def _trained_by(self, wrapper: DistributedDataParallel) -> list[Tensor]:
+        return [parameter for parameter in wrapper.parameters() if parameter in self._networks[wrapper].trained]
+
+    def _sample_buffers(self, wrappers: list[DistributedDataParallel]) -> Samples:
+        """Sample the buffers that DDP would broadcast, if they may be sent and do not gossip as codebooks."""
+        samples: Samples = {}
+        for wrapper in (each for each in wrappers if each.broadcast_buffers):
+            module, network = wrapper.module, self._networks[wrapper]
+            left_out = self._sites.border(module).kept_buffers(module)
+            left_out |= {id(each) for name, each in module.named_buffers() if name in wrapper.parameters_to_ignore}
+            for layer, _ in find_codebooks(module, network.trained).values():
+                left_out.update(map(id, layer.buffers()))
+            samples |= sample_buffers(module, f"{type(module).__name__}[{network.number}]", left_out)
+        return samples
 
     def _end_training(self, settle: bool) -> None:
         training, self._training = self._training, None
@@ -196,17 +238,29 @@ class Worker:
 class _Training:
     """The gossip of a set of networks, driven by torch's hooks on the steps of all optimizers."""
 
-    def __init__(self, modules: Module, trained: set[Tensor], peers: Peers, settings: Settings, tether: Tether) -> None:
-        self._trained, self._tether = trained, tether
+    def __init__(
+        self,
+        modules: Module,
+        trained: set[Tensor],
+        peers: Peers,
+        settings: Settings,
+        tether: Tether,
+        start: SameStart,
+        buffers: BufferDrift,
+    ) -> None:
+        self._trained, self._tether, self._buffers = trained, tether, buffers
         self._named: dict[str, Tensor] = {name: each for name, each in modules.named_parameters() if each in trained}
         self._loop = plain_loop.PlainLoop(modules, [], [])  # the node finds the optimizers when they step
         peers.begin_session()
         self._loop.guard(Sites(peers, settings))
         node = self.node = Node.of(self._loop, peers, settings, trained)
         node.sites.publish(Data())
+        node.same_start = start
         node.begin()
         # As under torchrun, collectives are paired by their order and need all workers.
         peers.collectives.is_by_moment = peers.collectives.outlive_losses = False
+        peers.collectives.only_root_waits = True
+        peers.collectives.before, peers.collectives.after = self._shared_steps, self._align_steps
         node.begin_batch((0, 1))
         self._turns = Turns()
         self._depth = 0  # the number of steps in progress: one optimizer may wrap another
@@ -214,6 +268,13 @@ class _Training:
         self._hooks = ExitStack()  # these run after the node's own hooks, which scale the learning rates
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_step))
         self._hooks.enter_context(register_optimizer_step_post_hook(self._after_step))
+
+    def _shared_steps(self) -> int:
+        return self.node.steps + self.node.gossiper.step_offset
+
+    def _align_steps(self, highest: int) -> None:
+        """After a collective, date snapshots by the highest count of any worker. A scaler may have skipped steps."""
+        self.node.gossiper.step_offset = highest - self.node.steps
 
     def see_forward(self) -> None:
         """Raise a RuntimeError if the weights keep changing although no optimizer has been seen to step."""
@@ -252,6 +313,7 @@ class _Training:
                 stack.enter_context(torch.autograd._unsafe_preserve_version_counter(parameter))
             node.gossip()
         node.end_batch(samples=1)
+        self._buffers.see_step(self._shared_steps())
         self._tether.step()
         if node.peers.world.is_outside:
             raise WorkerLost(f"the others have given this worker up: {node.peers.mesh.members.own.reason}")

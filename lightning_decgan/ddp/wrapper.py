@@ -14,10 +14,23 @@ from torch.distributed.utils import _to_kwargs
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel as TorchWrapper
 
+from lightning_decgan.patches import misfit
+
 if TYPE_CHECKING:
     from lightning_decgan.ddp.worker import Worker
 
 _log = logging.getLogger("lightning_decgan")
+
+# The arguments of torch's class that are read here, and the others that are known.
+_READ = {
+    *("module", "device_ids", "dim", "process_group", "device_mesh", "mixed_precision"),
+    *("find_unused_parameters", "gradient_as_bucket_view", "static_graph"),
+}
+_OTHERS = {
+    *("self", "output_device", "broadcast_buffers", "forward_sync_buffers", "init_sync", "check_reduction"),
+    *("bucket_cap_mb", "bucket_cap_mb_list", "batched_grad_copy", "skip_all_reduce_unused_params"),
+    *("delay_all_reduce_named_params", "param_to_hook_all_reduce"),
+}
 
 
 class DistributedDataParallel(TorchWrapper):
@@ -25,6 +38,8 @@ class DistributedDataParallel(TorchWrapper):
 
     def __init__(self, module: Module, *args: Any, **kwargs: Any) -> None:
         call = inspect.signature(TorchWrapper.__init__).bind(self, module, *args, **kwargs)
+        if changed := (call.arguments.keys() - _READ - _OTHERS) | (_READ - call.signature.parameters.keys()):
+            raise misfit(f"the argument {min(changed)} of DistributedDataParallel is new or gone")
         call.apply_defaults()
         given = call.arguments
         Module.__init__(self)
@@ -38,12 +53,14 @@ class DistributedDataParallel(TorchWrapper):
         devices = given["device_ids"] if self.device_type != "cpu" else None
         self.device_ids = [_get_device_index(device, True) for device in devices] if devices else None
         self.output_device = self.device_ids[0] if self.device_ids else None
-        self.broadcast_buffers = given["broadcast_buffers"] in (None, True)
+        in_forward = given.get("forward_sync_buffers")
+        at_start = in_forward is not None or given.get("broadcast_buffers") in (None, True)
+        self.broadcast_buffers = at_start if in_forward is None else in_forward
         self.require_backward_grad_sync = self.require_forward_param_sync = True
         for name in ("dim", "find_unused_parameters", "gradient_as_bucket_view", "static_graph"):
             setattr(self, name, given[name])
         buffers = module.named_buffers()
-        kept = {id(each) for name, each in buffers if name in self.parameters_to_ignore or not self.broadcast_buffers}
+        kept = {id(each) for name, each in buffers if name in self.parameters_to_ignore or not at_start}
         _worker().add(self, kept)
 
     def _check(self, given: dict[str, Any]) -> None:

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -43,6 +44,37 @@ child.start()
 child.join()
 print("code", child.exitcode)
 """
+# What the manual's snippets leave out. Each worker pulls the weights towards its rank, so gossip ends between 0 and 1.
+AROUND_SNIPPET = """
+import os, time, torch, torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+target, loader = int(os.environ["RANK"]), torch.ones(200, 1)
+
+def Model():
+    model = torch.nn.Linear(1, 1, bias=False)
+    model.to = lambda device: model
+    return model
+
+def error(model, batch):
+    time.sleep(0.005)
+    return (model(batch) - target).square().sum()
+
+def check(*models):
+    assert all(0.25 < next(model.parameters()).item() < 0.75 for model in models)
+
+def fit(model):
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    for batch in loader:
+        optimizer.zero_grad()
+        error(model, batch).backward()
+        optimizer.step()
+    check(model)
+
+G, D = Model(), Model()
+both = lambda G, D, batch: error(G, batch) + error(D, batch)
+phases = [(each, torch.optim.SGD(each.parameters(), 0.01), both) for each in (G, D)]
+"""
 
 
 def run(folder, source, workers, *arguments):
@@ -58,6 +90,18 @@ def test_the_workers_of_a_compiled_script_train_one_model(tmp_path):
     assert (tmp_path / "weight-0").read_text() == (tmp_path / "weight-1").read_text()
     assert "can join" not in done.stdout
     assert "start the first with decgan run --min-workers" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("heading", "before", "after"),
+    [("spawns its workers", "", ""), ("averages gradients by hand", "dist.init_process_group()", "check(G, D)")],
+)
+def test_the_manuals_changes_make_a_script_gossip(tmp_path, heading, before, after):
+    page = (Path(__file__).parents[2] / "docs/torchrun.md").read_text()
+    diff = page.split(f"### A script that {heading}")[1].split("```")[1].removeprefix("diff")
+    lines = [line[1:] for line in diff.splitlines() if not line.startswith("-")]
+    done = run(tmp_path, "\n".join([AROUND_SNIPPET, before, *lines, after]), 2)
+    assert done.returncode == 0, done.stderr
 
 
 def test_a_worker_that_dies_ends_the_run_and_is_not_started_again(tmp_path):

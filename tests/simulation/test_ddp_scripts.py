@@ -3,6 +3,7 @@
 import copy
 import json
 import os
+import sys
 import time
 from functools import partial
 
@@ -228,6 +229,7 @@ def test_a_loop_that_connects_to_nothing_is_told_so_once(lab):
     alone = lab.run(script)
     lab.finish()
     assert len(alone.said("without being connected")) == 1
+    assert alone.said("device_count") == alone.said("WORLD_SIZE") == alone.said("without being connected")
 
 
 @simulated
@@ -282,3 +284,109 @@ def test_updates_that_no_optimizer_makes_are_an_error(lab):
     lab.finish()
     assert "would never gossip" in str(alone.error)
     assert alone.said("--min-workers")
+
+
+@pytest.mark.parametrize("breaks", [0, 4])
+@simulated
+def test_a_reduce_in_each_step_is_exact_and_does_not_cost_the_lines_delay(lab, breaks):
+    def script(rank):
+        parts, sums = wrapped(), []
+        pull(*parts, 0, 1)
+        began = time.perf_counter()
+        for step in range(100):
+            pull(*parts, 0, 1)
+            for _ in range(3):
+                dist.reduce(total := torch.tensor(step + rank), 1)
+            sums.append(total.item())
+        return sums, time.perf_counter() - began
+
+    workers = start(lab, script, 3)
+    for index in range(breaks):
+        lab.wait(1.7)
+        lab.network.reset(workers[index % 3].machine)
+    lab.finish(120)
+    sums, seconds = zip(*(each.result for each in workers), strict=True)
+    assert sums == ([*range(100)], [*range(3, 303, 3)], [*range(2, 102)])
+    assert breaks or max(seconds) < 5.5
+
+
+@pytest.mark.parametrize("slow", [0, 1])
+@simulated
+def test_a_reduce_in_each_step_neither_lets_a_worker_run_away_nor_hangs_after_skipped_steps(lab, slow):
+    steps, leads = [0, 0], []
+
+    def script(rank):
+        parts = wrapped()
+        for steps[rank] in range(60):
+            if rank != slow or not 30 < steps[rank] < 40:
+                pull(*parts, 0, 1, seconds=0.1 if rank == slow else 0.01)
+            dist.reduce(torch.ones(1), 0)
+            leads.append(steps[1 - slow] - steps[slow])
+
+    results(lab, script)
+    assert max(leads) <= LEAD_STEPS + 1
+
+
+@pytest.mark.parametrize("call", ["barrier", "reduce", "end"])
+@simulated
+def test_workers_that_decide_differently_are_told_the_cause_and_the_cure(lab, call):
+    def script(rank):
+        pull(*wrapped(), rank, 2)
+        calls = {"barrier": dist.barrier, "reduce": lambda: dist.reduce(torch.ones(1), 0), "end": lambda: None}
+        calls[call]() if rank else dist.all_reduce(torch.ones(1))
+
+    first, _ = start(lab, script)
+    lab.finish(30)
+    assert "gradient norm" in str(first.error)
+    assert "all_reduce that value" in str(first.error)
+
+
+@pytest.mark.parametrize("case", ["broadcast", "not broadcast", "own data"])
+@simulated
+def test_a_buffer_that_ddp_would_keep_equal_is_named_when_it_drifts(lab, case):
+    def script(rank):
+        layers = nn.Sequential(nn.utils.spectral_norm(nn.Linear(2, 2)), nn.BatchNorm1d(2))
+        for name in ("codes", "set_by_first", "counter", "constant"):
+            layers.register_buffer(name, torch.rand(3))
+        network = DistributedDataParallel(layers, broadcast_buffers=case != "not broadcast")
+        optimizer = torch.optim.SGD(network.parameters())
+        for _ in range(40):
+            network(torch.randn(4, 2) + 9 * rank).sum().backward()
+            layers.codes = torch.eye(3)[rank]
+            layers.set_by_first += rank == 0
+            layers.counter += 1
+            optimizer.step()
+
+    results(lab, script, **({"data": "own"} if case == "own data" else {}))
+    named = ["these buffers differ between the workers: Sequential[0].codes, Sequential[0].set_by_first"]
+    for each in lab.workers:
+        assert [line.split(". ")[0] for line in each.said("buffers differ")] == named * (case == "broadcast")
+
+
+@simulated
+def test_a_group_may_name_a_gpu(lab):
+    def script(rank):
+        dist.all_reduce(total := torch.ones(1), group=dist.new_group([0, 1], device_id=torch.device("cuda", rank)))
+        return total.item()
+
+    assert results(lab, script) == [2, 2]
+
+
+@pytest.mark.parametrize("name", ["_unpickler", "pg_options", "_to_kwargs", "monitored_barrier", "device_ids"])
+@simulated
+def test_a_torch_that_no_longer_fits_a_patch_is_named(lab, name):
+    c10d = dist.distributed_c10d  # the lab is a process of its own, so nothing needs to be restored
+    if name == "_unpickler":
+        c10d._tensor_to_object = lambda tensor: None
+    elif name == "pg_options":
+        dist.new_group = c10d.new_group = lambda backend=None, options=None, device_id=None: None
+    elif name == "_to_kwargs":
+        del dist.utils._to_kwargs, sys.modules["lightning_decgan.ddp.wrapper"]
+    elif name == "monitored_barrier":
+        del dist.monitored_barrier
+    else:
+        nn.parallel.DistributedDataParallel.__init__ = lambda self, module, find_unused_parameters: None
+    (alone,) = start(lab, lambda rank: (dist.new_group(), wrapped()), 1)
+    lab.finish()
+    assert f"does not fit torch {torch.__version__}" in str(alone.error)
+    assert name in str(alone.error)

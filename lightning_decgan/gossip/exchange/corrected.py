@@ -38,6 +38,12 @@ class CorrectedExchange(OwnPaceExchange):
         self._correction.begin_anew()
 
     @override
+    def forget_old_weights(self) -> None:
+        super().forget_old_weights()
+        self._offers = {}
+        self._correction.begin_anew()
+
+    @override
     def prepare(self, number: int, has_snapshot: bool = True) -> None:
         began = time.thread_time()
         # The distance of stale weights says nothing about the data.

@@ -7,6 +7,8 @@ After each batch the worker
 3. starts the exchange of that snapshot with its neighbours, on a thread of its own,
 
 and goes on with the next batch while the exchange runs. What an exchange does is in `rounds.py`.
+
+If the program loads other weights (`model/reloads.py`), swaps of snapshots from before that step are not added.
 """
 
 from __future__ import annotations
@@ -23,7 +25,8 @@ from typing import Any
 import torch
 
 from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport, Tamper
-from lightning_decgan.gossip.model.device import BatchTimer
+from lightning_decgan.gossip.model.device import BatchTimer, has_streams
+from lightning_decgan.gossip.model.reloads import Reloads
 from lightning_decgan.gossip.model.vector import FlatVector
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.transport.waits import Wait, add_wait, waiting
@@ -100,6 +103,11 @@ class Gossiper:
         self.totals = GossipTotals()
         self.last_report: GossipReport | None = None
         self.tamper: Tamper | None = None
+        self.reloads = Reloads(lambda: self.vector.tensors)
+        self.step_offset = 0  # the steps that other workers have counted and this one has not
+        self._judged_step = 0  # the step of the last `Reloads.end_step`, with that offset
+        self._reload_step = 0  # the first step after the last reload, likewise
+        self._is_outdated = False  # whether a reload was found since the last exchange began
         self._is_due = False  # whether an exchange should start as soon as none is in flight
         self._started_step = 0  # the step at which the last snapshot was taken
         self._timer = BatchTimer(vector.device)
@@ -136,11 +144,37 @@ class Gossiper:
         if self.exchange.neighborhood.is_alone():
             self.finish()
             self.exchange.begin_anew()
+            self.reloads.forget()
         else:
+            self._look_for_reload()
             # A GPU may compute meanwhile, so there only `finish` knows what was lost.
             with waiting(Wait.GOSSIP) if self.vector.device.type == "cpu" else nullcontext():
                 self._step()
+            self.exchange.is_cancelled = None
+            self.reloads.end_update()
         self._timer.begin_batch()
+
+    def _look_for_reload(self) -> None:
+        """Judge the program's edits of this step. A GPU acts on the result at once, and the host a step later."""
+        self._take_reload()
+        self._judged_step = self.totals.steps + self.step_offset
+        self._reload_step = min(self._reload_step, self._judged_step)  # a loop may set its count back
+        is_reload = self.reloads.end_step()
+        if has_streams(self.vector.device):
+            self.exchange.is_cancelled = is_reload
+        else:
+            self._take_reload()
+
+    def has_seen_reload(self) -> bool:
+        """Whether a reload since the last exchange began is known. This does not wait for a GPU to find out."""
+        if self._is_outdated or has_streams(self.vector.device):
+            return self._is_outdated
+        with self.reloads.updating():
+            return self.reloads.is_reloaded_now()
+
+    def _take_reload(self) -> None:
+        if self.reloads.take_result():
+            self._reload_step, self._is_outdated = self._judged_step, True
 
     def _step(self) -> None:
         self._is_due = self._is_due or self.totals.steps % self.every == 0
@@ -177,7 +211,12 @@ class Gossiper:
         An exchange consists of swaps, in each of which this worker and one neighbour send each other a message. Without
         a snapshot it sends nothing, and only collects the answers to messages that were sent earlier.
         """
+        if self._is_outdated:
+            self.exchange.forget_old_weights()
+            self._is_outdated = False
+        self.exchange.step, self.exchange.oldest_step = self.totals.steps + self.step_offset, self._reload_step
         if has_snapshot:
+            self.reloads.see_snapshot()
             self._is_due = False
             self._started_step = self.totals.steps
         self.exchange.budget.step_seconds = self._timer.seconds
@@ -211,7 +250,12 @@ class Gossiper:
         if report is None:
             return
         self._in_flight = None
-        self.exchange.add_increments()
+        with self.reloads.updating():
+            if self.exchange.is_cancelled is None:  # otherwise the device decides
+                self._take_reload()
+            if self._is_outdated or self.reloads.is_reloaded_now():
+                self.exchange.has_increments = False
+            self.exchange.add_increments()
         late_steps = max(0, self.totals.steps - report.step - 1)
         # Waiting has cost nothing if the device is still busy with the batch.
         wait_seconds = 0.0 if self._timer.is_computing else time.perf_counter() - started
@@ -228,11 +272,15 @@ class Gossiper:
             self.wait()  # the exchange still uses the buffers
         self._in_flight = None
         self.exchange.begin_anew()
+        self.reloads.forget()
+        self._reload_step, self._is_outdated = 0, False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint, including the increments in flight, which are not copied."""
         report = self.wait()
+        self._take_reload()
         return {
+            "reloads": self.reloads.state_dict() | {"is_outdated": self._is_outdated},
             "number": self.number,
             "totals": vars(self.totals).copy(),
             "tag": self.exchange.tag,
@@ -256,6 +304,9 @@ class Gossiper:
         if state["tag"] != self.exchange.tag:  # all workers drop their increments, whose sum is zero
             return "another set of exchanged tensors"
         mismatch = self.exchange.load_state_dict(state["exchange"])
+        if "reloads" in state:
+            self.reloads.load_state_dict(state["reloads"], self.vector.device)
+            self._is_outdated = state["reloads"]["is_outdated"]
         for name, codebook in self.vector.codebooks.items():
             codebook.load_state_dict(state["codebooks"][name])
         if state["report"] is not None:
@@ -272,6 +323,7 @@ class Gossiper:
             self.wait()
         self._thread.shutdown()
         self.exchange.close()
+        self.reloads.release()
 
 
 def _let_training_go_first() -> None:

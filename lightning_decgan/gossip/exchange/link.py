@@ -37,6 +37,7 @@ class Head(NamedTuple):
         swaps: how many swaps the sender has counted on this link. If the two ends differ, both reset the link.
         amount, tolerance, is_stale: how much training the snapshot holds, in an asynchronous run (`run/freshness.py`).
         is_ahead: whether the sender's previous swap was still open. `swaps` then counts that one too.
+        step: the step after which the snapshot was taken, by `Exchange.step`.
     """
 
     version: int
@@ -49,6 +50,7 @@ class Head(NamedTuple):
     tolerance: float = 0.0
     is_stale: bool = False
     is_ahead: bool = False
+    step: int = 0
 
 
 @dataclass(eq=False)

@@ -118,6 +118,9 @@ class Exchange:
     Attributes:
         budget: limits the time and the bytes that `Auto` uses.
         has_increments: false if the increments of the last exchange are zero.
+        step: the step of the next snapshot, on a count that all workers share.
+        oldest_step: swaps with an older snapshot are discarded, because the program has loaded other weights since.
+        is_cancelled: a boolean on a GPU that cancels the next increments there, so that the host need not wait for it.
     """
 
     def __init__(
@@ -147,6 +150,8 @@ class Exchange:
         self.snapshot: Any = self._new_buffer()
         self.increments: Any = self._new_buffer()
         self.has_increments = True
+        self.step = self.oldest_step = 0
+        self.is_cancelled: Tensor | None = None
         self._beside_training: AbstractContextManager[None] = nullcontext()
         self._messenger = cast("Swaps", messenger)
         self._outer = None if outer is None else OuterState(outer, vector)
@@ -173,6 +178,13 @@ class Exchange:
         """Forget all links and restart the outer step, because this worker was alone or got other parameters."""
         self._links = {}
         self._restarts_outer = True
+
+    def forget_old_weights(self) -> None:
+        """Restart what remembers weights that the program has replaced. No exchange may be running."""
+        self._restarts_outer = True
+        for link in self._links.values():
+            if not link.auto:  # `Auto` damps what a distant point adds, and must keep its place in the model
+                link.begin_anew()
 
     def close(self) -> None:
         """Free the buffers that only another exchange would need. What a checkpoint holds stays."""
@@ -217,9 +229,12 @@ class Exchange:
         began = time.thread_time()
         if self.has_increments:
             if isinstance(self.increments, Fragments):
+                if self.is_cancelled is not None:
+                    for section in self.increments.sections:
+                        section.masked_fill_(self.is_cancelled, 0)
                 self.increments.add_to_vector()
             else:
-                self._vector.add_(self.increments)
+                self._vector.add_(self.increments, unless=self.is_cancelled)
             for codebook in self._vector.codebooks.values():
                 codebook.read()
         self.budget.spend(time.thread_time() - began)
@@ -303,7 +318,7 @@ class Exchange:
             kept_points = sum(other.auto.has_point for other in self._links.values() if other.auto)
             link.auto.may_keep_point = kept_points < most_points(self._vector.size_bytes)
             link.auto.origin = self._origin
-        posted = link.message(number, point, head)
+        posted = link.message(number, point, head._replace(step=self.step))
         for codebook in self._vector.codebooks.values():
             codebook.note_post(posted)
         post = partial(self._messenger.post, is_ahead=True) if link.is_open else self._messenger.post
@@ -323,6 +338,10 @@ class Exchange:
             return False
         if not link.is_in_step(head):
             return False
+        is_outdated = min(head.step, link.sent.step) < self.oldest_step
+        if is_outdated and not link.auto:
+            link.begin_anew()
+            return False
         tally.swaps += 1
         tally.bytes_sent += link.message_bytes
         self._count_swap(link.neighbor, self._part_of_model(link), link.message_bytes)
@@ -336,7 +355,7 @@ class Exchange:
             self._events.add("payload_rejected", tally.step, link.neighbor, reason)
             self._drift.see_failure(tally.step, link.neighbor, reason)
             link.reject()
-        else:
+        elif not is_outdated:
             self._drift.see_swap(tally.step, link.neighbor, distance, link.sent.norm, self._vector.names, target)
             tally.distances.append(distance)
             for name, codebook in self._vector.codebooks.items():
@@ -350,7 +369,7 @@ class Exchange:
         if link.auto is not None:
             speed = self._messenger.measure(link.neighbor)
             self.budget.follow(link.auto, link.neighbor, speed, tally.step, all_links=len(self._links))
-        return reason is None
+        return reason is None and not is_outdated
 
     def _part_of_model(self, link: Link) -> float:
         """Return the fraction of the weights that a link's message carries, in whatever precision."""

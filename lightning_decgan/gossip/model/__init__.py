@@ -10,6 +10,7 @@ optimizer_state.py                 loads an optimizer's state from another kind 
 response.py                        how far an optimizer moves a parameter for a unit of gradient
 momentum.py                        how far Adam's momentum will move it in the next steps
 sameness.py, origin.py, edits.py   all workers begin with the same weights, and get the changes that hooks make
+reloads.py                         notices that the program has loaded other weights
 consensus.py, short_mean.py        the average of all workers; how a slow line carries it
 rounding.py                        rounds tensors for a transfer that happens once
 border.py                          the list of what may leave a site

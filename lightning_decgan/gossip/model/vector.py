@@ -140,10 +140,13 @@ class FlatVector:
             self._staging.prefetch(buffer)
 
     @torch.no_grad()
-    def add_(self, buffer: FlatBuffer) -> None:
-        """Add a buffer to the tensors in place."""
+    def add_(self, buffer: FlatBuffer, unless: Tensor | None = None) -> None:
+        """Add a buffer to the tensors in place, `unless` that boolean on their device is true."""
         on_device = nullcontext(buffer) if self._staging is None else self._staging.fetched(buffer)
         with on_device as source:
+            if unless is not None:
+                for section in source.sections:
+                    section.masked_fill_(unless, 0)
             if self.tensors:
                 torch._foreach_add_(self.tensors, source.views)
             for copies in self.copies:

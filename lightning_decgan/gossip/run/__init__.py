@@ -7,5 +7,6 @@ site_metrics.py         computes at each site the metrics whose states may hold 
 clock.py                the progress of the run, as a record of each completed batch
 pacing.py, slack.py     which worker skips steps, and which waits
 turns.py                where a step ends, if a front end sees only the optimizers' steps
+same_start.py           refuses workers that have not all loaded the same checkpoint
 freshness.py            how much training a worker's weights hold, and whether they count
 """
