@@ -33,6 +33,7 @@ def folder(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.new_interpreters
 def test_an_existing_gan_trains_on_two_workers_without_an_import():
     assert "lightning_decgan" not in (EXAMPLES / "01_existing_gan.py").read_text()
     process = run("01_existing_gan.py", "--epochs=1", "--workers=2")
@@ -111,17 +112,36 @@ def test_two_machines_train_one_gan():
     assert list(Path("outputs/samples").glob("*.png"))
 
 
-@pytest.mark.parametrize(
-    "page", [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))], ids=lambda page: page.stem
-)
-@pytest.mark.usefixtures("recwarn")  # its input gets a warning
-def test_the_python_code_of_a_page_runs(page, monkeypatch):
-    monkeypatch.setattr("lightning.pytorch.Trainer.fit", lambda *_, **__: None)  # it would take minutes
-    Path("photos").mkdir()
-    Image.new("RGB", (40, 40)).save("photos/1.png")
+def python_code(page):
     blocks = re.findall(r"^```python\n(.*?)^```", page.read_text(), flags=re.MULTILINE | re.DOTALL)
-    code = "\n".join(block for block in blocks if "import ray" not in block and "from ray" not in block)  # a guest
-    exec(code, {"__name__": "__main__"})
+    return "\n".join(block for block in blocks if "import ray" not in block and "from ray" not in block)  # a guest
+
+
+PAGES = [page for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))) if python_code(page)]
+TRAINS_TWO_BATCHES = """
+import lightning.pytorch as pl
+
+def fit_briefly(trainer, module, fit=pl.Trainer.fit, **data):
+    before = [weight.detach().clone() for weight in module.parameters()]
+    trainer.fit_loop.max_epochs, trainer.limit_train_batches = 1, 2
+    fit(trainer, module, **data)
+    if not all(now.equal(then) for now, then in zip(module.parameters(), before)):
+        print("the weights have changed")
+
+pl.Trainer.fit = fit_briefly
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_the_python_code_of_a_page_runs_as_a_script_and_trains(page):
+    Path("photos").mkdir()
+    for number in range(300):
+        Image.new("RGB", (64, 64), (number % 256, number // 2, 0)).save(f"photos/{number}.png")
+    Path("page.py").write_text(TRAINS_TWO_BATCHES + python_code(page))
+    ended = subprocess.run([sys.executable, "page.py"], capture_output=True, text=True, timeout=600)
+    assert ended.returncode == 0, ended.stderr
+    assert ("the weights have changed" in ended.stdout) == (".fit(" in python_code(page))
 
 
 @pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md"])

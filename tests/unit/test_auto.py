@@ -7,7 +7,7 @@ import itertools
 import math
 import threading
 import time
-from collections import defaultdict, deque
+from collections import defaultdict
 from types import SimpleNamespace
 from typing import Any
 
@@ -198,32 +198,43 @@ def test_a_bad_message_is_rejected_and_spoils_nothing_that_follows() -> None:
     assert workers.distance() < 0.01
 
 
-def test_an_exchange_of_a_large_model_keeps_to_its_time() -> None:
+BLOCK_SECONDS = 1e-5  # of a core
+
+
+def settled_size(monkeypatch, bytes_a_second, training_load=1.0, core_share=1.0):
+    """Swap a model of 100 M weights in steps of 0.3 s, and return the size on which the messages settle."""
+    monkeypatch.undo()
+    clocks = {"perf_counter": itertools.count().__next__, "thread_time": itertools.count(0, training_load).__next__}
+    monkeypatch.setattr(budget, "time", SimpleNamespace(**clocks))
     vector = FlatVector([("x", torch.zeros(1).expand(10**8))])
-    codec, its = Auto().codec(vector, (0, 1), 0, 0), budget.Budget(EventLog(0), rounds=1)
-    its.step_seconds, its._costs = 0.3, deque([budget._Cost(0.01, 0.01, 4000, 1)])
-    its.follow(codec, 1, Speed(math.inf, 0.0), step=1)
-    assert codec._request.blocks == 8000
-    codec._agree(codec._request, codec._request._replace(room_bytes=3e6))
-    assert codec.size == (8000, 4), "eight bits would fit"
+    codec, its, fragments = Auto().codec(vector, (0, 1), 0, 0), budget.Budget(EventLog(0), rounds=1), Fragments(vector)
+    its.step_seconds = 0.3
+    for step in range(4):
+        its.spend(0.0)
+        its.count_post(codec)
+        core_seconds = codec.size.blocks * BLOCK_SECONDS
+        fragments.take([codec.span])
+        codec.encode(step, fragments, message := torch.zeros(codec.message_bytes, dtype=torch.uint8))
+        codec.decode(step, message, message, fragments)
+        its.end_exchange(core_seconds, core_seconds / core_share)
+        its.follow(codec, 1, Speed(bytes_a_second, 0.0), step)
+    return codec.size
+
+
+def test_an_exchange_that_is_limited_by_its_time_sends_four_bits_although_eight_would_fit(monkeypatch) -> None:
+    size = settled_size(monkeypatch, bytes_a_second=5e6)
+    assert size._replace(bits=8).bytes < 0.5 * 5e6 * 0.3
+    assert size.bits == 4
 
 
 @pytest.mark.parametrize(
-    ("training_load", "busy_seconds", "blocks"),
-    [(1.0, 0.01, 8000), (0.1, 0.01, 40_000), (0.1, 0.1, 8000)],
+    ("training_load", "core_share", "seconds"),
+    [(1.0, 1.0, 0.02), (0.1, 1.0, 0.1), (0.1, 0.1, 0.02)],
     ids=["training needs the core", "the core is idle", "other processes need it"],
 )
-def test_an_exchange_takes_more_time_only_on_an_idle_core(monkeypatch, training_load, busy_seconds, blocks) -> None:
-    monkeypatch.undo()
-    vector = FlatVector([("x", torch.zeros(1).expand(10**8))])
-    codec, its = Auto().codec(vector, (0, 1), 0, 0), budget.Budget(EventLog(0), rounds=1)
-    its.step_seconds, its._costs = 0.3, deque([budget._Cost(0.01, busy_seconds, 4000, 1)])
-    clocks = {"perf_counter": itertools.count().__next__, "thread_time": itertools.count(0, training_load).__next__}
-    monkeypatch.setattr(budget, "time", SimpleNamespace(**clocks))
-    its.spend(0.0)
-    its.spend(0.0)
-    its.follow(codec, 1, Speed(math.inf, 0.0), step=1)
-    assert codec._request.blocks == pytest.approx(blocks, abs=1)
+def test_an_exchange_takes_more_time_only_on_an_idle_core(monkeypatch, training_load, core_share, seconds) -> None:
+    size = settled_size(monkeypatch, math.inf, training_load, core_share)
+    assert size.blocks * BLOCK_SECONDS == pytest.approx(seconds, rel=1e-3)
 
 
 class Touched(TorchDispatchMode):

@@ -245,7 +245,10 @@ def test_what_is_drawn_depends_on_the_seed_and_the_edge(compression: Compression
 def test_a_vector_of_nothing_can_be_swapped(compression: Compression) -> None:
     for vector in (FlatVector([]), FlatVector([("hollow", torch.zeros(0, 4))])):
         link = Link(compression, vector)
-        link.swap(0, vector.new_buffer(), vector.new_buffer())
+        for number in range(2):
+            for difference in link.swap(number, vector.new_buffer(), vector.new_buffer()):
+                assert difference.norm() == 0
+        assert link.ends[0].message_bytes <= 64, "at most a header"
 
 
 @pytest.mark.parametrize(
