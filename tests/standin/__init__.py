@@ -28,7 +28,9 @@ NAME = "standin"
 TOTAL_BYTES = 8 << 30
 """What the device says that it has."""
 
-needs_compiler = pytest.mark.skipif(shutil.which("g++") is None, reason="needs g++ to compile the stand-in for a GPU")
+needs_compiler = pytest.mark.skipif(
+    not shutil.which("g++") and "CI" not in os.environ, reason="needs g++ to compile the stand-in for a GPU"
+)
 _SOURCE = Path(__file__).with_name("device.cpp")
 
 
