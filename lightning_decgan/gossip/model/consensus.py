@@ -17,6 +17,7 @@ from torch.nn import Module, Parameter
 from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from lightning_decgan.gossip.model.sameness import digest_lines
 from lightning_decgan.gossip.model.short_mean import References, ShortMean, Weights
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers.protocols.averages import (
@@ -26,6 +27,7 @@ from lightning_decgan.peers.protocols.averages import (
     copy_from_first,
     squared_norm,
 )
+from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.temporary import changed
 
@@ -63,7 +65,7 @@ class _Report(NamedTuple):
     lag: int = Lag.NONE
     local: Collection[str] = ()
     updated: Collection[str] = ()
-    last_mean: int | None = None
+    last_mean: str | None = None
     bytes_a_second: float = math.inf
     may_round: bool = False
 
@@ -99,13 +101,13 @@ class Consensus:
         self.trained: set[int] = set()
         self.gossiped: set[int] = set()
         self.is_for_good = False
-        self._checksums: dict[str, int] = {}  # of the tensors that do not gossip, at the last `watch`
+        self._checksums: dict[str, str] = {}  # of the tensors that do not gossip, at the last `watch`
         self.forget()
 
     def forget(self) -> None:
         """Discard the last average. Call this before the model changes."""
         self.is_applied = False
-        self._left_out: dict[str, int] | None = None  # the checksums of tensors that need not or cannot be averaged
+        self._left_out: dict[str, str] | None = None  # the checksums of tensors that need not or cannot be averaged
         self._live: dict[str, Tensor] = {}  # the other tensors of the model
         self._own: list[Tensor] = []  # this worker's values of them, from when the average was taken
         self._means: list[Tensor] = []
@@ -113,12 +115,12 @@ class Consensus:
 
     def watch(self) -> None:
         """Start anew to look for `updated` tensors."""
-        self._checksums = {name: sum_of_bits(tensor) for name, tensor in self._not_gossiped().items()}
+        self._checksums = {name: checksum(tensor) for name, tensor in self._not_gossiped().items()}
 
     def updated(self) -> dict[str, Tensor]:
         """Return the tensors that do not gossip, and have changed on this worker since the last mean or `watch`."""
         tensors = self._not_gossiped().items()
-        return {name: tensor for name, tensor in tensors if sum_of_bits(tensor) != self._checksums.get(name)}
+        return {name: tensor for name, tensor in tensors if checksum(tensor) != self._checksums.get(name)}
 
     def _not_gossiped(self) -> dict[str, Tensor]:
         return {
@@ -245,7 +247,7 @@ class Consensus:
 
     def _compare(
         self, tensors: dict[str, Tensor], collectives: Collectives, report: _Report
-    ) -> tuple[dict[str, int], dict[int, _Report]]:
+    ) -> tuple[dict[str, str], dict[int, _Report]]:
         """Return the checksums of the tensors to leave out of the average, and all workers' reports.
 
         A large frozen network that is the same on all workers need not be sent, and a single worker's large model need
@@ -255,33 +257,33 @@ class Consensus:
         kept = self._kept_buffers(*self._modules())
         untrained = {name: each for name, each in tensors.items() if id(each) in kept or not self._is_trained(each)}
         own_summaries: dict[str, list[Any]] = {
-            name: [[*tensor.shape], str(tensor.dtype), sum_of_bits(tensor)] for name, tensor in untrained.items()
+            name: [[*tensor.shape], str(tensor.dtype), checksum(tensor)] for name, tensor in untrained.items()
         }
         # All workers leave out a buffer that one of them does not list.
         listed = {name: summary for name, summary in own_summaries.items() if id(tensors[name]) not in kept}
         local = [name for name, tensor in self._not_gossiped().items() if id(tensor) not in kept]
         updated = [name for name, tensor in self.updated().items() if id(tensor) not in kept]
         has_last_mean = self._means and not self.is_applied and self.is_recent()
-        last_mean = sum(map(sum_of_bits, self._means)) if has_last_mean else None
+        last_mean = digest_lines([*map(checksum, self._means)]) if has_last_mean else None
         report = report._replace(summaries=listed, local=local, updated=updated, last_mean=last_mean)
         gathered = collectives.gather_values("a comparison of buffers", report)
         listings = zip(gathered, map(_Report._make, gathered.values()), strict=True)
         reports = {worker: each._replace(local={*each.local}, updated={*each.updated}) for worker, each in listings}
         if len(reports) == 1 and sum(tensor.nbytes for tensor in tensors.values()) > WORTH_ASKING_BYTES:
-            return {name: sum_of_bits(tensor) for name, tensor in tensors.items()}, reports
+            return {name: checksum(tensor) for name, tensor in tensors.items()}, reports
         summaries_by_worker = [each.summaries for each in reports.values()]
         common = (tensor for name, tensor in untrained.items() if all(name in each for each in summaries_by_worker))
         is_large = sum(tensor.nbytes for tensor in common) > WORTH_ASKING_BYTES
         left_out = {}
         for name, own_summary in own_summaries.items():
-            shape, dtype, checksum = own_summary
+            shape, dtype, own_checksum = own_summary
             summaries = [by_name.get(name) for by_name in summaries_by_worker]
             is_same = all(summary == own_summary for summary in summaries)
             is_not_worth_sending = is_large and is_same and not _is_mask_or_spectral_vector(name, tensors)
             is_buffer = not isinstance(tensors[name], Parameter)
             has_other_shapes = any(not summary or summary[:2] != [shape, dtype] for summary in summaries)
             if is_not_worth_sending or (is_buffer and has_other_shapes):
-                left_out[name] = checksum
+                left_out[name] = own_checksum
         return left_out, reports
 
     def distances(self) -> dict[str, float]:
@@ -398,7 +400,7 @@ class Consensus:
             tensors.keys() == self._live.keys() | self._left_out.keys()
             and all(tensors[name] is live for name, live in self._live.items())
             and all(_are_same(live, own) for live, _, own in self._values())
-            and all(sum_of_bits(tensors[name]) == checksum for name, checksum in self._left_out.items())
+            and all(checksum(tensors[name]) == before for name, before in self._left_out.items())
         )
 
     @torch.no_grad()
@@ -447,12 +449,6 @@ def _bits(tensor: Tensor) -> Tensor:
     """View a tensor's memory as integers."""
     real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
     return real.detach().view({1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[real.itemsize])
-
-
-def sum_of_bits(tensor: Tensor) -> int:
-    """Return a checksum of a tensor's bits, which is the same on every machine and device."""
-    bits = _bits(tensor)
-    return int(bits.numpy().sum(dtype=np.int64) if bits.is_cpu else bits.sum())  # torch would first copy all to int64
 
 
 def _are_same(live: Tensor, kept: Tensor) -> bool:

@@ -16,9 +16,9 @@ from torch.nn import Module
 from torch.nn.modules.batchnorm import _NormBase
 
 from lightning_decgan.gossip.model.border import Border, without_rest_of_storage
-from lightning_decgan.gossip.model.consensus import sum_of_bits
+from lightning_decgan.peers.protocols.checksum import checksum
 
-_SAMPLED = 4096  # about this many elements are sampled to detect a change; buffers up to this size count as small
+_SMALL = 4096  # buffers with up to this many elements count as small
 
 
 class Edits:
@@ -34,6 +34,11 @@ class Edits:
     def has_buffers(self) -> bool:
         """Whether the module has buffers other than the statistics of its normalization layers."""
         return bool(self._buffers())
+
+    @property
+    def has_edits(self) -> bool:
+        """Whether this worker's hooks have changed tensors since the last notice."""
+        return bool(self._edited)
 
     def open(self) -> None:
         """Record fingerprints of the tensors, and the state of the random generators, before hooks run."""
@@ -55,7 +60,7 @@ class Edits:
         changed = self._take_changed_buffers() & tensors.keys()
         edited = self._edited & tensors.keys()
         self._edited = set()
-        small = {name for name in changed - edited if tensors[name].numel() <= _SAMPLED}
+        small = {name for name in changed - edited if tensors[name].numel() <= _SMALL}
         return {
             kind: {name: without_rest_of_storage(tensors[name].detach()) for name in names}
             for kind, names in (("edited", edited), ("changed", small))
@@ -96,14 +101,8 @@ class Edits:
 
 
 def fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
-    """Return for each tensor a value that changes when the tensor does, taken from a sample of its numbers."""
-    return {name: (tensor.shape, sum_of_bits(_sample(tensor))) for name, tensor in tensors.items()}
-
-
-def _sample(tensor: Tensor) -> Tensor:
-    # The stride is odd, because an even one could sample the same corner of every 4 x 4 kernel.
-    stride = (tensor.numel() // _SAMPLED) | 1
-    return tensor.detach().reshape(-1)[::stride]
+    """Return for each tensor a value that changes when the tensor does."""
+    return {name: (tensor.shape, checksum(tensor)) for name, tensor in tensors.items()}
 
 
 def _random_states() -> list[Tensor]:
