@@ -184,3 +184,43 @@ def test_the_order_of_the_paper_has_no_factor_and_a_wrong_setting_is_named():
         DecentralizedGossipStrategy(lr_scale="off")
     with pytest.raises(ValueError, match="lr_scale must be"):
         DecentralizedGossipStrategy(lr_scale=0)
+
+
+def scheduling(rule, rate=RATE):
+    class Schedules(torch.optim.Adam):
+        def step(self, closure=None):
+            super().step(closure)
+            for group in self.param_groups:
+                group["lr"] = rule(group["lr"], int(self.state[group["params"][0]]["step"]))
+
+    return lambda parameters: Schedules(parameters, copy.deepcopy(rate), eps=0.0)
+
+
+OWN_SCHEDULES = {
+    "decay": scheduling(lambda rate, step: 0.98 * rate),
+    "to a floor": scheduling(lambda rate, step: max(0.9 * rate, 0.002)),
+    "linear": scheduling(lambda rate, step: rate - 1e-5),
+    "by the step": scheduling(lambda rate, step: RATE / step**0.5),
+    "halved late": scheduling(lambda rate, step: rate / 2 if step == 30 else rate),
+    "set late": scheduling(lambda rate, step: 0.003 if step == 30 else rate),
+    "a tensor": scheduling(lambda rate, step: rate * 0.5 if step == 30 else rate, torch.tensor(RATE)),
+}
+
+
+@pytest.mark.parametrize("name", OWN_SCHEDULES)
+def test_an_optimizers_own_change_of_its_rate_stays_and_its_steps_get_the_factor(worker, name):
+    adam([torch.zeros(1)])  # from now on torch also reports the step of the base class
+    alone, one = worker(OWN_SCHEDULES[name], 1.0), worker(OWN_SCHEDULES[name], 2**0.5)
+    for _ in range(40):
+        assert one.step(lambda: None) == pytest.approx(2**0.5 * alone.step())
+        own, plain = (float(each.optimizer.param_groups[0]["lr"]) for each in (one, alone))
+        assert own == pytest.approx(plain)
+
+
+def test_the_log_says_that_rare_rows_move_less_than_under_ddp(worker, caplog):
+    one = worker(torch.optim.SparseAdam)
+    one.module[0].grad = torch.ones_like(one.module[0]).to_sparse()
+    with caplog.at_level(logging.INFO):
+        one.optimizer.step()
+    assert "moves less far than under DDP" in caplog.text
+    assert "as under DDP" not in caplog.text

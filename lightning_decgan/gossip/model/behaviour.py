@@ -67,6 +67,7 @@ class Behaviour:
             if it does not work alone.
         failure: why the optimizer could not be tried. The other attributes are then those of a base class, if any.
         starts_proportional: whether normalized steps are proportional at first, as when second moments start at 1.
+        changes_rate: whether its steps leave another `lr` in the group than they have found there.
     """
 
     step: StepKind = "unknown"
@@ -77,6 +78,7 @@ class Behaviour:
     sharding: Literal["none", "optional", "fixed"] = "none"
     failure: str = ""
     starts_proportional: bool = False
+    changes_rate: bool = False
 
     @property
     def loses_increments(self) -> bool:
@@ -192,6 +194,7 @@ class _Run(NamedTuple):
 
     stand_in: StandIn
     move: Tensor
+    has_changed_rate: bool
 
     @property
     def distance(self) -> float:
@@ -246,7 +249,8 @@ class _Trial:
         is_decoupled = step == "normalized" and self._is_decay_decoupled()
         is_late = step == "normalized" and self._steps == _MANY_STEPS  # the short runs have looked proportional
         names = frozenset(dict(state))
-        return Behaviour(step, is_decoupled, names, frozenset(copies), kept, starts_proportional=is_late)
+        found = Behaviour(step, is_decoupled, names, frozenset(copies), kept)
+        return replace(found, starts_proportional=is_late, changes_rate=plain.has_changed_rate)
 
     def _kind_of_step(self, plain: _Run) -> StepKind:
         """Fit `step ~ gradient^a * rate^b`. To move as under DDP, N workers need `√N^((1 - a) / b)` times the rate."""
@@ -295,6 +299,7 @@ class _Trial:
         stand_in = StandIn(self.optimizer, self.parameter, self._start, self.keeps)
         stand_in.set("lr", rate * self._rate)
         stand_in.set_decay(decay)
+        rates_before = _rates(stand_in.optimizer)
         if callable(getattr(stand_in.optimizer, "train", None)):  # schedule-free optimizers have modes
             stand_in.optimizer.train()
         for values in self._gradients[: steps // 2]:
@@ -307,7 +312,7 @@ class _Trial:
             self._take_step(stand_in, gradient * values)
         if not stand_in.weight.isfinite().all():
             raise FloatingPointError("its steps are not finite")
-        return _Run(stand_in, stand_in.weight.detach() - halfway)
+        return _Run(stand_in, stand_in.weight.detach() - halfway, _rates(stand_in.optimizer) != rates_before)
 
     def _take_step(self, stand_in: StandIn, gradient: Tensor) -> None:
         def closure() -> Tensor:
@@ -318,6 +323,10 @@ class _Trial:
         if hasattr(stand_in.optimizer, "extrapolate"):  # the first half of an extragradient step
             stand_in.optimizer.extrapolate()
         self.step(stand_in.optimizer, **({"closure": closure} if self._takes_closure else {}))
+
+
+def _rates(optimizer: Optimizer) -> list[float]:
+    return [float(group.get("lr") or 0.0) for group in optimizer.param_groups]
 
 
 def _seed(device: torch.device) -> None:

@@ -6,6 +6,8 @@ It is only for optimizers whose step does not grow with the gradient; `behaviour
 
 At the start of a run the workers' gradients still agree, and √N would be too much. So the factor rises to it from 1.
 
+A row of an embedding that only one worker trains would need N. Sparse gradients hint at such rows, and the log says so.
+
 SGD needs no factor. But clipping cuts a worker's noisy gradients more than DDP's, so there the limit gets the factor.
 """
 
@@ -40,6 +42,12 @@ Its value is `"rising"` at first and then `"auto"`, or 1 for an optimizer that h
 """
 
 _LOG_RATIO = 1.2  # the factor is logged again when it has grown or shrunk by this ratio
+_RARE_ROWS = (
+    "gets sparse gradients. A row that only one worker trains in a step moves less far than under DDP, because it is"
+    " averaged with the other workers' unchanged rows. If most rows are that rare, set lr_scale (--lr-scale) to about"
+    " the number of workers, counting slower ones in part. If the model has dense layers too, multiply only the rows'"
+    " learning rate instead, by the square root of that number"
+)
 _WHY_NOT = {
     "proportional": "its steps grow with the gradient",
     "own rate": "it chooses its own from one worker's gradients. That rate may rise later than under DDP",
@@ -74,7 +82,7 @@ class LearningRateScale:
         inner_groups = (group for inner in with_inner(optimizer)[1:] for group in inner.param_groups)
         passed_on = {parameter for group in inner_groups for parameter in group["params"]}
         return [
-            1.0 if passed_on.issuperset(group["params"]) else self._factor(optimizer, behaviour)
+            1.0 if passed_on.issuperset(group["params"]) else self._factor(optimizer, group, behaviour)
             for group, behaviour in zip(optimizer.param_groups, behaviours(optimizer), strict=True)
         ]
 
@@ -91,7 +99,7 @@ class LearningRateScale:
             if self._should_log():
                 _log.warning("%s", line)
 
-    def _factor(self, optimizer: Optimizer, behaviour: Behaviour) -> float:
+    def _factor(self, optimizer: Optimizer, group: dict[str, Any], behaviour: Behaviour) -> float:
         root, name = self._root, type(optimizer).__name__
         if behaviour.step == "unknown":
             self.log_once(
@@ -108,6 +116,8 @@ class LearningRateScale:
             self.log_once(f"the learning rate of {name} is not scaled, as {_WHY_NOT[behaviour.step]}")
         if behaviour.step != "normalized":
             return 1.0
+        if any(parameter.grad is not None and parameter.grad.is_sparse for parameter in group["params"]):
+            self.log_once(f"{name} {_RARE_ROWS}")
         if not self._wants_factor(optimizer):
             advice = "to scale it, set lr_scale='auto', and undo any rise that you have made by hand"
             line = f"{name} has trained before at its plain rate, and keeps it: {advice}"
@@ -129,7 +139,7 @@ class LearningRateScale:
         return math.sqrt(min(self.workers, MOST_WORKERS))
 
     def _explain(self) -> str:
-        why = f"the square root of {self._root**2:.2g} workers, so that their mean moves as under DDP"
+        why = f"the square root of {self._root**2:.2g} workers, so as to make up for each one's noisier gradients"
         return f"{self._root:.2g}, {why}; lr_scale=1 turns that off"
 
     def _wants_factor(self, optimizer: Optimizer) -> bool:

@@ -42,22 +42,51 @@ class _Step:
         is_prepared: whether the learning rates have been scaled yet.
         undo: callbacks that restore the optimizer's settings after the step.
         rates: the scaled learning rates that are set for this step, each with its ratio to the user's.
+        stretched: the ids of the groups whose movement is scaled in place of their learning rate.
     """
 
     optimizer: Optimizer
     is_prepared: bool = False
     undo: list[Callable[[], Any]] = field(default_factory=list)
     rates: list[tuple[Any, float]] = field(default_factory=list)
+    stretched: list[int] = field(default_factory=list)
 
     def enter(self, context: AbstractContextManager[Any]) -> None:
         """Stay in a context until this step ends."""
         context.__enter__()
         self.undo.append(partial(context.__exit__, None, None, None))
 
-    def set(self, group: dict[str, Any], name: str, value: Any) -> None:
-        """Change a setting of a group for this step."""
-        self.undo.append(partial(group.__setitem__, name, group[name]))
-        group[name] = value
+    def set(self, group: dict[str, Any], name: str, value: Any, factor: float) -> None:
+        """Give a setting of a group a value for this step, which is `factor` times the user's."""
+        self.undo.append(partial(_unscale, group, name, group[name], value, factor))
+        group[name] = value.clone() if isinstance(value, Tensor) else value
+
+    def stretch(self, group: dict[str, Any], factor: float) -> None:
+        """Multiply what this step adds to a group's parameters. That takes a copy of them until the step ends."""
+        self.stretched.append(id(group))
+        trained = (parameter for parameter in group["params"] if parameter.grad is not None)
+        self.undo += [partial(_stretch, parameter, parameter.detach().clone(), factor) for parameter in trained]
+
+
+def _stretch(parameter: Tensor, before: Tensor, factor: float) -> None:
+    parameter.detach().lerp_(before, 1 - factor)
+
+
+def _unscale(group: dict[str, Any], name: str, plain: Any, scaled: Any, factor: float) -> None:
+    """Take the factor out of a setting after a step, and keep any change that the optimizer has made to it."""
+    now = group[name]
+    if isinstance(now, Tensor) and isinstance(plain, Tensor):  # schedulers and compiled steps refer to this tensor
+        plain.detach().copy_(torch.where((now == scaled) | (now == plain), plain, now / factor))
+        group[name] = plain
+    elif now is scaled or now in (scaled, plain):
+        group[name] = plain
+    # A round number that follows an odd one was not computed from it, so it has no factor in it.
+    elif now is not None and (_is_round(scaled) or not _is_round(now)):
+        group[name] = now / factor
+
+
+def _is_round(number: float) -> bool:
+    return math.isclose(number, float(f"{number:.4g}"), rel_tol=1e-12)
 
 
 class Optimizers:
@@ -192,17 +221,24 @@ class Optimizers:
             rate, factor = group.get("lr"), self.pace_factor * scale
             outer_factor = outer_factors.get(id(rate))
             is_scaled_already = outer_factor is not None and (scale == 1.0 or outer_factor == factor)
-            if rate is None or factor == 1.0 or is_scaled_already:
+            is_stretched = any(id(group) in other.stretched for other in self._steps)
+            if rate is None or factor == 1.0 or is_scaled_already or is_stretched:
                 continue
             if behaviour.starts_proportional and scale > 1:
                 self.scale.log_once(f"{type(optimizer).__name__} {_STARTS_PROPORTIONAL}")
-            step.set(group, "lr", rate * (factor / (outer_factor or 1.0)))
-            step.rates.append((group["lr"], factor))
+            missing_factor = factor / (outer_factor or 1.0)
+            # An optimizer that computes its next rate should see the user's. Its copies of the weights, and an
+            # optimizer inside it, would not follow a stretched step.
+            if behaviour.changes_rate and not (self.copies or behaviour.copy_names or with_inner(optimizer)[1:]):
+                step.stretch(group, missing_factor)
+            else:
+                step.set(group, "lr", rate * missing_factor, missing_factor)
+                step.rates.append((group["lr"], factor))
             # A rate that is a tensor belongs to a compiled step, which is compiled again for each new weight decay.
             divisor = 2 ** (round(8 * math.log2(full_scale)) / 8) if isinstance(rate, Tensor) else scale
             for name in DECAY_NAMES:
                 if behaviour.has_decoupled_decay and group.get(name):
-                    step.set(group, name, group[name] / divisor)
+                    step.set(group, name, group[name] / divisor, 1 / divisor)
         self.momentum.see_step(optimizer)
         step.undo += self.correct(optimizer)
         if self.steps == _WATCHED_STEP and optimizer in self._finders:
