@@ -54,7 +54,8 @@ class _WatchedFitLoop(_FitLoop):
 
     @property
     def max_batches(self) -> float:
-        self.trainer.strategy.run.questions.note_length()  # type: ignore[attr-defined]
+        if run := getattr(self.trainer.strategy, "run", None):  # a search for the batch size has another strategy
+            run.questions.note_length()
         return vars(self)["max_batches"]
 
     @max_batches.setter

@@ -71,7 +71,11 @@ def take_over(arguments: dict[str, Any], make_strategy: Callable[..., Any]) -> N
     options = {"world_timeout": timeout} if timeout else {}
     arguments["strategy"] = gossip = make_strategy(**options)
     if is_for_one_device:
+        # Only `make_strategy` has settled which of Lightning's two packages this import will use.
+        from lightning_decgan.strategy.startup.tuner import allow_batch_size_search
+
         gossip.is_for_one_device = True
+        allow_batch_size_search()
     vars(gossip).update({name: part for name in _PARTS if (part := getattr(strategy, name, None)) is not None})
     if os.environ.get("LOCAL_RANK") == "0":
         show_log()
