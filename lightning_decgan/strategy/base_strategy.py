@@ -161,7 +161,15 @@ class WorkerStrategy(DDPStrategy):
     @override
     def local_rank(self) -> int:
         environment = self.cluster_environment  # `torch.compile` cannot trace a property of `super()`
-        return self.run.questions.watch_local_rank(0 if environment is None else environment.local_rank())
+        self.run.questions.note_rank()
+        return 0 if environment is None else environment.local_rank()
+
+    @property
+    @override
+    def node_rank(self) -> int:
+        environment = self.cluster_environment
+        self.run.questions.note_rank()
+        return 0 if environment is None else environment.node_rank()
 
     @property
     @override
@@ -212,8 +220,7 @@ class WorkerStrategy(DDPStrategy):
     def is_global_zero(self) -> bool:
         if self._peers is None:
             return super().is_global_zero
-        # `watched` may wrap the rank in an int that records comparisons with 0. That reveals the steps in which the
-        # user's code checks for rank 0, which the first worker must not skip.
+        # `watched` records the steps in which the user's code asks this, so that they are not skipped.
         world = self._peers.world
         return world.watched(0 if world.is_first else 1) == 0
 

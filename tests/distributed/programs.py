@@ -38,7 +38,7 @@ class Pull(LightningModule):
         self.w, self.samples, self.found = nn.Parameter(torch.zeros(4)), [], []
 
     def training_step(self, batch, batch_idx):
-        time.sleep(0.1 if int(self.global_rank) == self.slow else 0.02)
+        time.sleep(0.1 if self.trainer.strategy.worker == self.slow else 0.02)
         self.samples += batch.tolist()
         return self.loss()
 
@@ -116,7 +116,7 @@ def validation_outputs_are_gathered(folder):
 def synchronized_batchnorm_has_the_mean_of_all_batches(folder):
     class Model(Pull):
         def on_train_batch_end(self, *_):
-            self.norm(torch.full((4, 1), 2.0 * self.global_rank))
+            self.norm(torch.full((4, 1), 2.0 * self.trainer.strategy.worker))
 
     model = Model()
     model.norm = nn.BatchNorm1d(1, momentum=1.0)
@@ -223,7 +223,7 @@ def subset_is_drawn_in_each_epoch(folder):
 def epoch_is_ended_early(folder):
     class Model(Validates):
         def on_train_batch_start(self, batch, batch_idx):
-            is_own_end = self.global_rank == 1 and batch_idx in (3, 4)
+            is_own_end = self.trainer.strategy.worker == 1 and batch_idx in (3, 4)
             return -1 if is_own_end or batch_idx == 20 else None
 
         def on_train_epoch_end(self):
@@ -329,8 +329,8 @@ def first_worker_is_asked_for_in_every_step(folder):
             if self.trainer.is_global_zero and self.global_step % 10 == 0:
                 (folder / str(self.global_step)).touch()
 
-    is_said = "check for rank 0 (programs.py, line" in Model().fit(max_steps=40).said
-    return (len([*folder.iterdir()]), is_said), (4, Pull.slow == 0)
+    is_said = "read the rank (programs.py, line" in Model().fit(max_steps=40).said
+    return (len([*folder.iterdir()]), is_said), (4, Pull.slow >= 0)
 
 
 @program

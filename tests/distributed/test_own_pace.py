@@ -44,7 +44,7 @@ class Line(LightningModule):
         return (self.layer(batch[0]) - batch[1]).square().mean()
 
     def note(self, batch, batch_idx):
-        time.sleep(self.seconds[self.global_rank])
+        time.sleep(self.seconds[self.trainer.strategy.worker])
         rate = self.trainer.optimizers[0].param_groups[0]["lr"]
         self.seen.append((self.current_epoch, batch_idx, self.global_step, rate))
         self.samples += [(self.current_epoch, sample) for sample in batch[2].tolist()]
@@ -122,7 +122,7 @@ def early_stopping():
 
 class Stops(Line):
     def on_train_batch_end(self, *_):
-        self.trainer.should_stop |= self.global_rank == 2 and self.global_step > 30
+        self.trainer.should_stop |= self.trainer.strategy.worker == 2 and self.global_step > 30
 
 
 class Game(Line):
@@ -211,7 +211,7 @@ class Sleeps(Line):
         super().__init__((0.03,) * 3)
 
     def on_train_batch_end(self, *_):
-        if self.global_rank == 0 and self.global_step == 30:
+        if self.global_step == 30 and self.global_rank == 0:
             freeze(4.0)
 
 

@@ -78,7 +78,7 @@ def joined(state, room_bytes=10_000, **declarations):
 
 
 def test_a_step_that_only_collects_outputs_and_keeps_its_pictures_may_be_skipped():
-    assert after_steps("")[1] == ([], "")
+    assert after_steps("")[1] == ([], "", [])
 
 
 FORBIDDING = {
@@ -93,6 +93,7 @@ FORBIDDING = {
     "self.net.0.weight": "self.net[0].weight.requires_grad_(step % 2 == 1)",
     "self.net.1.p": "self.net[1].p = step / 10",
     "self.net.1.training": "self.net[1].train(step < 2)",
+    "self.net.2.momentum": "self.net[2].momentum = step / 10",
     "self.loss": "self.loss = nn.L1Loss()",
     "Counts.count": "trainer.callbacks[0].count += 1",
     "Counts.average": "if step == 0: trainer.callbacks[0].average = copy.deepcopy(self.net)",
@@ -103,14 +104,15 @@ FORBIDDING = {
 
 @pytest.mark.parametrize("path", FORBIDDING)
 def test_any_other_change_forbids_skipping(path):
-    assert after_steps(FORBIDDING[path])[1] == ([path], "")
+    is_seen = path != "Counts.average"
+    assert after_steps(FORBIDDING[path])[1] == (([path], "", []) if is_seen else ([], "", [path]))
 
 
 def test_a_worker_that_skips_copies_what_is_shared_and_keeps_what_is_its_own():
     declarations = {"shared_attributes": ["calls", "seen", "turns", "weights"], "own_attributes": ["pool"]}
     lines = [FORBIDDING[f"self.{name}"] for name in ("calls", "seen", "turns", "weights.kl", "pool.filled")]
     lines.append("trainer.optimizers[0].param_groups[0]['momentum'] = step / 4")
-    _, (forbidding, values) = after_steps("\n".join(lines), **declarations)
+    _, (forbidding, values, _) = after_steps("\n".join(lines), **declarations)
     state = ProgramState(trainer := make_trainer(**declarations))
     state.assign(state.restore(from_json(values)))
     module = trainer.lightning_module

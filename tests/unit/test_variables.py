@@ -55,7 +55,8 @@ def run(monkeypatch):
         changes = StepChanges(state := ProgramState(trainer))
         for number in range(3):
             script.model.step(number)
-            forbidding = changes.look(reads_device=False).forbidding
+            last = changes.look(reads_device=False)
+        forbidding = last.forbidding + last.unwatched
         return sorted({name_of(state.whole_of(path)) for path in forbidding}), Handover(state).describe(10_000)
 
     return run
@@ -87,7 +88,8 @@ def test_a_list_that_grows_in_every_step_and_a_librarys_object_do_not_forbid_ski
 
 def test_a_moving_average_in_a_global_network_forbids_skipping(run):
     step = "average.weight.data.lerp_(self.net.weight.data, 0.1)"
-    assert run(step, "average = copy.deepcopy(model.net)")[0] == ["average"]
+    forbidding, description = run(step, "average = copy.deepcopy(model.net)")
+    assert (forbidding, description["unwatched"], description["variables"]) == (["average"], ["average"], [])
 
 
 def test_a_dictionary_of_weights_forbids_skipping_until_it_is_declared(run):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from lightning_decgan.gossip.model.behaviour import behaviours
 from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.node import Node
 from lightning_decgan.strategy import internals
@@ -17,6 +18,7 @@ from lightning_decgan.strategy.elastic.waiting import Reason, Waiting
 from lightning_decgan.strategy.evaluation.means import Means
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.program import has_hook, users_objects
+from lightning_decgan.strategy.introspection.step_changes import Changes
 from lightning_decgan.strategy.introspection.variables import is_variable, name_of
 from lightning_decgan.strategy.loop.node_adapter import TrainerAdapter
 
@@ -31,8 +33,11 @@ _DECLARE_VARIABLE = (
     " attribute of the module"
 )
 _TEST_STEP_FIRST = "Test the step before the rank: `global_step % 100 == 0 and is_global_zero`"
+_CALL_RARELY = "Make that call in fewer steps, or begin the run on the fastest machine"
+_DECLARE_UNWATCHED = "If it does not change, or each worker may keep its own value, say --own-attribute NAME"
 _CHECKPOINT = Reason("a checkpoint is due", "Save less often")
 _LOGGING = Reason("rank 0 logs them", "Raise log_every_n_steps, or begin the run on the fastest machine", True)
+_BUFFERS = Reason("workers get the buffers of rank 0 in an epoch's first batch", "Make the epochs longer")
 _EPOCH = Reason("the hooks at the end of each epoch need a batch", "Make the epochs longer")
 
 
@@ -45,6 +50,7 @@ class Skipping:
         self._trainer, self._world = run.trainer, node.peers.world
         self._has_just_skipped = False  # after a skip, the worker trains a batch before it skips again
         self._has_run_hooks = True  # whether epoch or validation hooks have run since the last batch
+        self._shares_buffers = False  # whether they wrote to buffers, which workers take from the first in this batch
         self._accumulated = 0  # batches since the last step
         self._waiting = Waiting(node)
         self._reasons: dict[Reason, None] = {}  # why the current step may not be skipped
@@ -120,10 +126,12 @@ class Skipping:
 
     def begin_batch(self) -> None:
         """Record the state before a batch that this worker is about to train."""
-        if self._has_run_hooks:  # every worker has run those, so their changes do not count
-            self._adapter.program.find_changes()
+        program, (_, batches) = self._adapter.program, self._position
+        # Every worker has run the hooks, so their changes do not count as the batch's.
+        changed = map(program.attribute, program.find_changes() if self._has_run_hooks else ())
+        self._shares_buffers = not batches and any(attribute and attribute.is_buffer for attribute in changed)
         self._has_run_hooks = self._has_just_skipped = False
-        self._run.questions.rank_read_at = self._run.questions.local_rank_read_at = ""
+        self._run.questions.rank_read_at = self._run.questions.first_only_at = ""
         self._node.optimizers.stepped.clear()
         self._step_before = self._trainer.global_step
         self._savers_before = self._adapter.savers()
@@ -136,12 +144,9 @@ class Skipping:
         self._follow_length(record, has_stepped)
         self._has_trained = True
         self._last = record
-        program, is_within_step = self._adapter.program, bool(self._accumulated)
-        forbidding, values = self._adapter.changes.look(bool(self._node.roster.skipping), is_within_step)
-        reasons = [*self._reasons_in_batch()]
-        for path in map(program.whole_of, forbidding):
-            advice = _DECLARE_VARIABLE if is_variable(path) else _DECLARE
-            reasons.append(Reason(f"they change {name_of(program.public_path(path))}", advice))
+        is_within_step = bool(self._accumulated)
+        changes = self._adapter.changes.look(bool(self._node.roster.skipping), is_within_step)
+        reasons = [*self._reasons_in_batch(), *self._reasons_in_state(changes)]
         self._reasons |= dict.fromkeys(reasons)
         if not is_within_step:
             of_epoch = [_EPOCH] if record.is_last and self._has_epoch_results() else []
@@ -149,10 +154,23 @@ class Skipping:
             self._reasons = {}
         return record._replace(
             is_within_step=is_within_step,
-            values=values or "",
-            is_for_all=values is None or not all(reason.is_for_first for reason in reasons),
+            values=changes.values or "",
+            is_for_all=changes.values is None or not all(reason.is_for_first for reason in reasons),
             is_for_first=bool(reasons),
         )
+
+    def _reasons_in_state(self, changes: Changes) -> Iterator[Reason]:
+        """Yield a reason for each attribute or variable that forbids skipping the batch just trained."""
+        program = self._adapter.program
+        changed = dict.fromkeys(map(program.whole_of, changes.forbidding))
+        for whole in changed:
+            advice = _DECLARE_VARIABLE if is_variable(whole) else _DECLARE
+            yield Reason(f"they change {name_of(program.public_path(whole))}", advice)
+        for path in changes.unwatched:
+            if (whole := program.whole_of(path)) not in changed:
+                why = "looks like a copy of weights" if path in program.weight_copies else "is large or an iterator"
+                name = name_of(program.public_path(whole))
+                yield Reason(f"{name} {why}, so the strategy cannot see whether it changes", _DECLARE_UNWATCHED)
 
     def _reasons_in_batch(self) -> Iterator[Reason]:
         """Yield what forbids skipping the batch just trained, apart from changes to attributes."""
@@ -162,10 +180,15 @@ class Skipping:
             yield _CHECKPOINT
         elif moment == self._world.moment:
             yield Reason(f"they call {call}")
+        if self._shares_buffers:
+            yield _BUFFERS
         if questions.rank_read_at:
-            yield Reason(f"they check for rank 0 ({questions.rank_read_at})", _TEST_STEP_FIRST, is_for_first=True)
-        if questions.local_rank_read_at:
-            yield Reason(f"they check for local rank 0 ({questions.local_rank_read_at})", _TEST_STEP_FIRST)
+            yield Reason(f"they read the rank ({questions.rank_read_at})", _TEST_STEP_FIRST)
+        elif questions.first_only_at:
+            yield Reason(f"they check for rank 0 ({questions.first_only_at})", _CALL_RARELY, is_for_first=True)
+        for optimizer in self._node.optimizers.stepped:  # such a schedule may count the optimizer's own steps
+            if any(behaviour.changes_rate for behaviour in behaviours(optimizer)):
+                yield Reason(f"{type(optimizer).__name__} changes its own learning rate", "Use a scheduler for that")
         _, _, logging_steps = internals.read_counts(trainer)
         if trainer.loggers and trainer.log_every_n_steps and (logging_steps + 1) % trainer.log_every_n_steps == 0:
             yield _LOGGING

@@ -2,46 +2,33 @@
 
 from __future__ import annotations
 
-import itertools
-from collections import deque
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
-from enum import Enum
 from functools import cache
 from operator import is_
 from typing import Any, NamedTuple
 
-import numpy as np
-import torch
-from torch import Tensor
-from torch.nn import Module, Parameter
+from torch.nn import Module
 from torch.nn.modules.batchnorm import _NormBase
-from torch.nn.parameter import is_lazy
-from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import Dataset
-from torchmetrics import Metric, MetricCollection
 
 from lightning_decgan.lightning_api import LightningModule
-from lightning_decgan.strategy.introspection.questions import is_library
+from lightning_decgan.peers.protocols.checksum import checksum
+from lightning_decgan.strategy.introspection.versions import (
+    MOST_ENTRIES,
+    PLAIN,
+    CannotWatch,
+    Version,
+    has_slots,
+    has_state,
+    is_small_tensor,
+    stored_items,
+    version_of,
+    walk,
+)
 
-PLAIN = (bool, int, float, str, type(None))
-_DEPTH, _MOST_ENTRIES = 3, 64  # how deep the search goes, and the largest object or dictionary that it enters
-_OF_LAYERS = ("training", "p")  # the only attributes that are watched in torch's own layers
-# Objects from these libraries hold none of the user's state.
-_OF_LIBRARIES = ("torch.", "logging", "threading", "pathlib", "omegaconf", "tqdm", "rich", "wandb", "pandas")
+_DEPTH = 3  # what lies deeper has no path of its own, and is watched as a part of the attribute that holds it
 _KINDS = ("_buffers", "_parameters", "_modules")  # the dictionaries that a layer has in addition to `__dict__`
-_CONTAINERS = (list, tuple, set, deque, dict)
-
-
-class Version(NamedTuple):
-    """A token that stays equal for as long as a value does not change.
-
-    Comparing ids is safe because `_Owner` keeps the last value alive, so no other object can get the same id.
-    """
-
-    identity: int = 0
-    content: Any = None
-    length: int = 0
 
 
 class Attribute(NamedTuple):
@@ -54,7 +41,7 @@ class Attribute(NamedTuple):
     @property
     def value(self) -> Any:
         """The present value, or None."""
-        return self.entries.get(self.key)
+        return dict.get(self.entries, self.key)
 
     @property
     def exists(self) -> bool:
@@ -70,6 +57,14 @@ class Attribute(NamedTuple):
     def is_saved(self) -> bool:
         """Whether it is a buffer that its layer's state dict has."""
         return self.is_buffer and self.key not in self.holder._non_persistent_buffers_set
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether it is a layer's parameter, buffer or sublayer, or a weight that a hook such as a norm computes."""
+        if not isinstance(self.holder, Module):
+            return False
+        is_computed = any(f"{self.key}_{suffix}" in self.holder._parameters for suffix in ("orig", "g"))
+        return is_computed or self.entries is not vars(self.holder)
 
     @property
     def is_of_torch(self) -> bool:
@@ -90,19 +85,31 @@ class _Owner:
     depth: int
     only: Collection[str] | None = None
     skipped: Collection[str] = ()
-    values: list[Any] | None = None  # the objects themselves, for a quick comparison by identity
+    values: list[Any] | None = None  # the objects themselves, so that no other object can get one of their ids
     versions: dict[str, Version] = field(default_factory=dict)
     mutable: list[str] = field(default_factory=list)  # attributes that can change and stay the same object
 
+    def watched_keys(self) -> list[str]:
+        """Return the keys to watch. Of torch's own layers these are the settings, such as a dropout's `p`."""
+        entries = self.entries
+        keys = [key for key in self.only or [*entries] if key in entries and key not in self.skipped]
+        if isinstance(self.holder, Module) and _is_of_torch(self.holder) and entries is vars(self.holder):
+            return [key for key in keys if key in self.versions or (key[0] != "_" and isinstance(entries[key], PLAIN))]
+        return keys
+
 
 class Attributes:
-    """Watches objects, their layers, and the small dictionaries and objects inside them.
+    """Watches objects, their layers, and all that they hold.
 
     An attribute is named by its path, such as `self.encoder.dropout.p`.
+
+    Attributes:
+        unwatched: the paths of the attributes that may change without `changes` reporting it.
     """
 
     def __init__(self) -> None:
         self._owners: dict[tuple[str, str], _Owner] = {}  # keyed by path and kind, as a layer has several dictionaries
+        self.unwatched: set[str] = set()
         self._roots: set[str] = set()
         self._watched: set[int] = set()  # the ids of the watched dictionaries
         self._unread: list[_Owner] = []  # what `changes` has yet to read; reading one may add others
@@ -133,6 +140,17 @@ class Attributes:
         owner = next((owner for owner in owners if key in owner.entries), owners[0])
         return Attribute(owner.holder, owner.entries, key)
 
+    def version(self, path: str) -> Version:
+        """Return the version that an attribute had at the last check."""
+        parent, _, key = path.rpartition(".")
+        owners = filter(None, (self._owners.get((parent, kind)) for kind in ("", *_KINDS)))
+        return next((owner.versions[key] for owner in owners if key in owner.versions), Version())
+
+    def objects_in(self, value: Any) -> Iterator[Any]:
+        """Yield a value and the objects inside it, down to those whose attributes have paths of their own."""
+        with suppress(CannotWatch):
+            yield from (item for item, _ in walk(value, self._has_path))
+
     def whole_of(self, path: str) -> str:
         """Return the attribute of a watched object or of a layer that `path` is, or is a part of."""
         parent, _, _ = path.rpartition(".")
@@ -149,8 +167,7 @@ class Attributes:
             self._add("", _Owner(path, thing, entries, depth, only, skipped))
             return
         is_torch_layer = _is_of_torch(thing)
-        only, skipped = _OF_LAYERS if is_torch_layer else None, _internal_attributes().union(skipped)
-        self._add("", _Owner(path, thing, entries, depth, only, skipped))
+        self._add("", _Owner(path, thing, entries, depth, None, _internal_attributes().union(skipped)))
         for kind in _KINDS:
             is_per_worker = kind == "_buffers" and isinstance(thing, _NormBase)  # each worker has its own statistics
             if isinstance(entries[kind], dict) and (entries[kind] or not is_torch_layer) and not is_per_worker:
@@ -169,80 +186,51 @@ class Attributes:
         entries, before = owner.entries, owner.values
         if owner.holder is entries and not has_state(entries):  # it has grown, and is now watched as a whole
             return
-        if before is not None and len(before) == len(entries) and all(map(is_, entries.values(), before)):
+        if before is not None and len(before) == len(entries) and all(map(is_, stored_items(entries), before)):
             keys = owner.mutable  # nothing was assigned, so only changes in place are possible
         else:
-            keys = [key for key in owner.only or entries if key in entries and key not in owner.skipped]
+            keys = owner.watched_keys()
             for key in owner.versions.keys() - entries.keys():
+                self.unwatched.discard(f"{owner.path}.{key}")
                 yield f"{owner.path}.{key}", owner.versions.pop(key)
-            owner.values = [*entries.values()]
-            owner.mutable = [key for key in keys if isinstance(entries[key], (Tensor, np.ndarray, *_CONTAINERS))]
-        for key in keys:
-            value, old = entries[key], owner.versions.get(key)
-            if (version := _version(value)) != old:
-                owner.versions[key] = version
-                if owner.depth and (old is None or old.identity != version.identity):
+            owner.values = [*stored_items(entries)]
+            values = {key: dict.get(entries, key) for key in keys}
+            for key, value in values.items():
+                if owner.depth and owner.versions.get(key, Version()).identity != id(value):
                     self._enter(f"{owner.path}.{key}", value, owner.depth - 1)
-                yield f"{owner.path}.{key}", old
+            owner.mutable = [key for key, value in values.items() if self._is_mutable(value)]
+        for key in keys:
+            value, old = dict.get(entries, key), owner.versions.get(key)
+            # A checksum also shows a change through `.data`. Buffers get none, as gossip may change them that way.
+            if is_small_tensor(value) and not Attribute(owner.holder, entries, key).is_buffer:
+                version = Version(id(value), checksum(value))
+            else:
+                version = version_of(value, old, self._has_path)
+            if version != old:
+                owner.versions[key], path = version, f"{owner.path}.{key}"
+                (self.unwatched.discard if version.is_complete else self.unwatched.add)(path)
+                yield path, old
+
+    def _has_path(self, value: Any) -> bool:
+        """Whether all attributes or entries of a value are watched under paths of their own."""
+        is_whole = has_state(value) and not has_slots(value)
+        return is_whole and id(value if isinstance(value, dict) else vars(value)) in self._watched
+
+    def _is_mutable(self, value: Any) -> bool:
+        return isinstance(value, dict) or not (isinstance(value, PLAIN) or self._has_path(value))
 
     def _enter(self, path: str, value: Any, depth: int) -> None:
         """Watch what is inside a new value."""
         if has_state(value):
             self._watch(path, value, depth)
-        elif isinstance(value, list | tuple) and len(value) <= _MOST_ENTRIES:
+        elif isinstance(value, list | tuple) and len(value) <= MOST_ENTRIES:
             for index, item in enumerate(value):
                 if has_state(item):
                     self._watch(f"{path}.{index}", item, depth)
 
 
-def is_number(value: Any) -> bool:
-    """Whether a value is one number or flag, in whatever form."""
-    if isinstance(value, Tensor | np.ndarray):
-        is_unset = isinstance(value, Tensor) and is_lazy(value)
-        return not is_unset and all(size == 1 for size in value.shape)
-    return isinstance(value, int | float | np.generic)
-
-
-def some_items(container: Any) -> list[Any]:
-    """Return the values in a container; of a large one, only the first."""
-    return [*itertools.islice(container.values() if isinstance(container, dict) else container, _MOST_ENTRIES)]
-
-
-def _version(value: Any, is_item: bool = False) -> Version:
-    if isinstance(value, Parameter):  # its values are ignored, as gossip changes them in every step
-        return Version(id(value), value.requires_grad)
-    if isinstance(value, (*PLAIN, np.generic)):
-        return Version(0, repr(value) if value != value else value)  # NaN must compare equal to NaN here
-    if isinstance(value, Tensor) and not is_lazy(value):
-        if not is_item and is_number(value) and value.is_cpu and value.layout == torch.strided:
-            return Version(id(value), repr(value.item()))  # a change through `.data` counts no version
-        return Version(id(value), not value.is_inference() and value._version)  # inference tensors count none either
-    if isinstance(value, np.ndarray):
-        return Version(id(value), value.flat[:: value.size // _MOST_ENTRIES + 1].tobytes())
-    if isinstance(value, _CONTAINERS):
-        items = [] if is_item or has_state(value) else [_version(item, True) for item in some_items(value)]
-        is_constant = isinstance(value, tuple) and len(items) == len(value)  # an equal tuple is as good as the same
-        return Version(hash(tuple(items)) if is_constant else id(value), tuple(items), len(value))
-    return Version(id(value))
-
-
 def _is_of_torch(thing: Any) -> bool:
     return type(thing).__module__.startswith("torch.")
-
-
-def has_state(value: Any) -> bool:
-    """Whether the user's code may keep state in `value`: a layer, a small dictionary, or a user-defined object."""
-    if isinstance(value, Module):
-        return not isinstance(value, Metric | MetricCollection)  # a metric counts this worker's own batches
-    if isinstance(value, dict):
-        return len(value) <= _MOST_ENTRIES and all(isinstance(key, str) and "." not in key for key in value)
-    module_name = type(value).__module__
-    is_foreign = is_library(module_name) or module_name.startswith(_OF_LIBRARIES)
-    # Schedulers and optimizers are kept in step by the run's `Clock`.
-    is_followed = isinstance(value, LRScheduler) or hasattr(value, "param_groups")
-    is_data = isinstance(value, (Dataset, Tensor, *_CONTAINERS)) or hasattr(value, "__next__")
-    has_attributes = hasattr(value, "__dict__") and len(vars(value)) <= _MOST_ENTRIES and isinstance(vars(value), dict)
-    return has_attributes and not (is_foreign or is_followed or is_data or isinstance(value, Enum))
 
 
 @cache

@@ -19,10 +19,11 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from lightning_decgan.gossip.model.declarations import Declared
-from lightning_decgan.strategy.introspection.attributes import Attribute, has_state, is_number
+from lightning_decgan.strategy.introspection.attributes import Attribute
 from lightning_decgan.strategy.introspection.program import DATA_PATHS, ProgramState
 from lightning_decgan.strategy.introspection.snapshots import NotCopied, Snapshots
-from lightning_decgan.strategy.introspection.variables import is_variable
+from lightning_decgan.strategy.introspection.variables import is_variable, name_of
+from lightning_decgan.strategy.introspection.versions import has_state, is_number
 
 # The room for undeclared attributes: in the copy of the training, and in the message at the first batch.
 COPY_BYTES, WELCOME_BYTES = 32_000_000, 2_000_000
@@ -41,6 +42,7 @@ class Handover:
         self.copied: set[str] = set()
         self.missing: set[str] = set()
         self._variables: list[str] = []
+        self._unwatched: list[str] = []
         self._unchecked_kinds: Mapping[str, str] = {}
 
     def describe(self, room_bytes: int) -> dict[str, Any]:
@@ -48,6 +50,7 @@ class Handover:
 
         `values` has the snapshots. `missing` names what is not sent, and says whether each is a collection. `kinds`
         names layers, functions and other objects, so that the joining worker can compare its own with them.
+        `unwatched` names what may have changed unseen. That is not sent, as it may as well list this machine's files.
         """
         program = self._program
         program.find_changes()
@@ -56,12 +59,14 @@ class Handover:
         kinds: dict[str, str] = {}
         missing: dict[str, bool] = {}
         deleted: list[str] = []
-        for path in sorted({*program.changed, *program.weight_copies, *program.shared_paths()}):
+        unwatched = program.unwatched()
+        changed = program.changed | (program.weight_copies & unwatched)
+        for path in sorted({*changed, *program.shared_paths()}):
             attribute = program.attribute(path)
             if attribute is None or is_variable(path) or _is_in_checkpoint(attribute) or _is_below(path, values):
                 continue
             value = attribute.value
-            if program.refers_to_model(value) or program.refers_to_model([value]):
+            if program.refers_to_model(value):
                 continue
             if not attribute.exists:
                 deleted += [path] if program.may_cross(path, None) else []
@@ -76,15 +81,18 @@ class Handover:
                 values[path] = (unlimited if is_free else limited).take(value)
             except NotCopied:
                 has_entries = isinstance(value, dict) and has_state(value)  # they are tried one by one
-                if not has_entries and (path in program.changed or path in program.weight_copies):
+                if not has_entries and path in changed:
                     missing[path] = _is_container(value) or (path in program.changed_in_place and not is_number(value))
         program.name_staying(path for path in missing if not path.startswith(DATA_PATHS))
+        unsent = {path for path in unwatched - values.keys() - missing.keys() if not _is_below(path, values)}
+        unsent_names = [name_of(program.public_path(path)) for path in sorted(unsent) if not is_variable(path)]
         return {
             "values": values,
             "in_place": [path for path in values if path in program.changed_in_place],
             "deleted": deleted,
             "kinds": kinds,
-            "variables": program.changed_variables(),
+            "variables": program.name_variables(program.changed),
+            "unwatched": unsent_names + program.name_variables(unsent - program.changed),
             "missing": [[program.public_path(path), is_collection] for path, is_collection in missing.items()],
         }
 
@@ -110,7 +118,7 @@ class Handover:
         self.copied |= {*map(program.whole_of, undeclared - parts - counters)}
         self.missing = ({*map(program.whole_of, parts)} - self.copied) | (counters - parts)
         self._unchecked_kinds = description["kinds"]
-        self._variables = description["variables"]
+        self._variables, self._unwatched = description["variables"], description["unwatched"]
 
     def report(self, say: Callable[[str, str], None]) -> None:
         """Tell the user what this worker has got and what it lacks. `say` takes the kind of an event and its text."""
@@ -130,6 +138,13 @@ class Handover:
                 f"the training has changed {', '.join(self._variables)}, but global variables and those of classes and"
                 " closures are not copied. If this worker needs the run's value, make it an attribute of the module;"
                 " if not, say --own-attribute NAME"
+            )
+            say("differs", detail)
+        if self._unwatched:
+            detail = (
+                f"this worker keeps its own {_names({*self._unwatched})}. The strategy cannot see whether the training"
+                " changes them. If it does, keep them in the module and say --shared-attribute NAME; if not, say"
+                " --own-attribute NAME"
             )
             say("differs", detail)
         self.copied, self.missing = set(), set()

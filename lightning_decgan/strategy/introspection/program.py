@@ -11,19 +11,16 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
-import torch
-from torch import Tensor
-from torch.nn import Module
-from torch.nn.parameter import is_lazy
-
 from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.declarations import Declared
 from lightning_decgan.gossip.model.lr_scale import GROUP_KEY
 from lightning_decgan.lightning_api import ProgressBar
 from lightning_decgan.strategy.introspection import snapshots
-from lightning_decgan.strategy.introspection.attributes import Attribute, Attributes, Version, has_state, some_items
+from lightning_decgan.strategy.introspection.attributes import Attribute, Attributes
+from lightning_decgan.strategy.introspection.copies import WeightShapes
 from lightning_decgan.strategy.introspection.questions import is_library
 from lightning_decgan.strategy.introspection.variables import Variables, is_variable, name_of
+from lightning_decgan.strategy.introspection.versions import Version, has_state, is_small_tensor
 
 DATA_PATHS = ("trainer.datamodule", "trainer.train_dataloader.dataset")
 """The paths of the data, whose attributes are sent only if they are declared shared."""
@@ -66,8 +63,7 @@ class ProgramState:
     Attributes:
         changed: all paths that have changed at any time.
         changed_in_place: those that have remained the same object in a change.
-        weight_copies: the paths of copies of a network that are no part of the module, such as a moving average. Their
-            updates cannot always be seen, so they count as changing in every step.
+        weight_copies: the paths that may hold a copy of some weights outside the module, such as a moving average.
     """
 
     def __init__(self, trainer: Any, border: Border | None = None) -> None:
@@ -79,18 +75,18 @@ class ProgramState:
         self.changed: set[str] = set()
         self.changed_in_place: set[str] = set()
         self.weight_copies: set[str] = set()
-        self._variables = Variables([*module.modules(), *trainer.callbacks])
-        trained = ([p for p in part.parameters() if p.requires_grad] for part in (module, *module.children()))
-        self._shapes_of_networks = [*filter(None, map(_shapes, trained))]
-        self._most_tensors = len([*module.named_parameters(remove_duplicate=False), *module.buffers()])
+        self._variables = Variables([module, *trainer.callbacks], module.modules())
+        self._shapes = WeightShapes(module)
         # The module comes first, so that its layers have their own names also if a callback refers to them.
         for name, thing in ({"self": module} | users_objects(trainer)).items():
             self._attributes.watch(name, thing, skipped=_kept_by_libraries(thing))
             self.find_changes()
         for path, holder in self._variables.holders.items():
             self._attributes.watch(path, holder)
-        self.find_changes()
+        for _ in range(2):  # an object may get its own path after it was read as a part of another
+            self.find_changes()
         self.changed.clear()
+        self.changed_in_place.clear()
 
     def find_changes(self) -> dict[str, Version | None]:
         """Return the paths that have changed since the last call, each with its version before."""
@@ -119,27 +115,31 @@ class ProgramState:
                 self.changed_in_place.add(path)
             self.weight_copies.discard(path)
             is_known = path.startswith(("optimizer ", *DATA_PATHS, *(f"{copy}." for copy in self.weight_copies)))
-            if not is_known and self._is_weight_copy(value):
+            if not is_known and self._is_weight_copy(path):
                 self.weight_copies.add(path)
         return changes
 
-    def _is_weight_copy(self, value: Any) -> bool:
-        if isinstance(value, Module):
-            value = [*value.parameters()]
-        if not isinstance(value, list | tuple | dict) or not 0 < len(value) <= self._most_tensors:
+    def _is_weight_copy(self, path: str) -> bool:
+        attribute = self.attribute(path)
+        if attribute is None or attribute.is_registered:  # it is judged with the network that it belongs to
             return False
-        items = value.values() if isinstance(value, dict) else value
-        tensors = [item for item in items if isinstance(item, Tensor) and item.is_floating_point()]
-        if not any(network <= _shapes(tensors) for network in self._shapes_of_networks):
-            return False
-        return not self.refers_to_model(tensors)
+        return self._shapes.may_be_copied_in(self._attributes.objects_in(attribute.value))
+
+    def unwatched(self) -> set[str]:
+        """Return the paths that may change without `find_changes` reporting it, except those declared own.
+
+        Copies of weights are among them, because they are often updated through `.data`. The large collections of the
+        data set and the DataModule are not, by whatever name: they are taken to be the samples.
+        """
+        large = self._attributes.unwatched
+        samples = {id(self.value(path)) for path in large if path.startswith(DATA_PATHS)}
+        paths = {path for path in large if id(self.value(path)) not in samples and not _is_group_list(path)}
+        paths |= {path for path in self.weight_copies if not is_small_tensor(self.value(path))}
+        return {path for path in paths if self.declared(path) is not Declared.OWN}
 
     def refers_to_model(self, value: Any) -> bool:
-        """Whether a list or a dictionary holds the module's own weights, as a state dict does."""
-        items = some_items(value) if isinstance(value, list | tuple | dict) else []
-        if not (addresses := _addresses(items)):
-            return False
-        return not addresses.isdisjoint(_addresses(self._trainer.lightning_module.parameters()))
+        """Whether a value is one of the module's own weights, or holds some, as a state dict does."""
+        return self._shapes.refers_to_model(value)
 
     # ---- reading and setting ----
 
@@ -150,6 +150,10 @@ class ProgramState:
     def value(self, path: str) -> Any:
         """Return the value of an attribute, or None."""
         return attribute.value if (attribute := self.attribute(path)) else None
+
+    def version(self, path: str) -> Version:
+        """Return the version that an attribute had at the last `find_changes`."""
+        return self._attributes.version(path)
 
     def whole_of(self, path: str) -> str:
         """Return the attribute of the module, a layer or a callback that `path` is, or is a part of."""
@@ -205,9 +209,9 @@ class ProgramState:
         staying = (path for path in paths if not self.may_cross(path, self.value(path)))
         self._border.name_in_log(path.removeprefix("self.") for path in staying)
 
-    def changed_variables(self) -> list[str]:
-        """Return the undeclared variables that have changed, as other workers may be told them."""
-        paths = filter(is_variable, self.changed | self.weight_copies)
+    def name_variables(self, paths: Iterable[str]) -> list[str]:
+        """Return the undeclared variables among some paths, as other workers may be told them."""
+        paths = filter(is_variable, paths)
         names = sorted({name_of(self.whole_of(path)) for path in paths if self.declared(path) is not Declared.OWN})
         return ["a variable at another site"] if names and self._border.is_private() else names
 
@@ -233,15 +237,6 @@ def _is_of_group(path: str) -> bool:
 
 def _is_group_list(path: str) -> bool:
     return _is_of_group(path) and path.endswith(".params")
-
-
-def _addresses(items: Iterable[Any]) -> set[int]:
-    tensors = (item for item in items if isinstance(item, Tensor) and not is_lazy(item))
-    return {tensor.data_ptr() or id(tensor) for tensor in tensors if tensor.layout == torch.strided}
-
-
-def _shapes(tensors: Iterable[Tensor]) -> Counter[tuple[int, ...]]:
-    return Counter(tuple(tensor.shape) for tensor in tensors if not is_lazy(tensor))
 
 
 def _kept_by_libraries(thing: Any) -> set[str]:

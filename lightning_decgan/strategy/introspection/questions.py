@@ -1,7 +1,7 @@
-"""Detects when the user's code, as opposed to Lightning itself, reads the epoch length or checks for rank 0.
+"""Detects when the user's code, as opposed to Lightning itself, reads the epoch length or a rank.
 
-Code that reads the length of an epoch may depend on it. Code that checks whether it runs on the first worker may do
-something there that the other workers cannot see.
+Code that reads the length of an epoch may depend on it. Code that reads a rank may do something on one worker that the
+other workers cannot see.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
+from operator import eq, ge, gt, le, lt, ne, truth
 from types import FrameType
 from typing import Any
 
@@ -19,6 +20,8 @@ _LIBRARIES = ("lightning", "pytorch_lightning", "lightning_fabric", "lightning_u
 _PLUMBING = ("torch", "builtins", "contextlib", "functools", "typing", "torchmetrics")
 _COMPILED = "in compiled code"
 _MOST_FRAMES = 8  # how far up the call stack the user's code is looked for
+# These functions of the libraries only pass a rank on to their caller.
+_RANK_GETTERS = ("rank", "get_rank", "global_rank", "local_rank", "node_rank", "is_global_zero", "__getattr__")
 
 
 def is_library(module: str) -> bool:
@@ -41,11 +44,26 @@ def find_asker() -> str:
         if code.co_name == "wrapped_fn":  # This is `rank_zero_only`, which may wrap one of the user's hooks.
             function = frame.f_locals.get("fn")
             module, code = getattr(function, "__module__", module), getattr(function, "__code__", code)
-        if not is_library(module) and module.partition(".")[0] not in _PLUMBING:
+        if _is_users(module):
             line = frame.f_lineno if code is frame.f_code else code.co_firstlineno
             return f"{os.path.basename(code.co_filename)}, line {line}"
         frame = frame.f_back
     return ""
+
+
+def _find_rank_reader() -> str:
+    """Return the file and line of the user's code that gets the rank itself; "" if only a library gets it."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
+        if _is_users(module):
+            return f"{os.path.basename(frame.f_code.co_filename)}, line {frame.f_lineno}"
+        frame = frame.f_back if module == __name__ or frame.f_code.co_name in _RANK_GETTERS else None
+    return ""
+
+
+def _is_users(module: str) -> bool:
+    return not is_library(module) and module.partition(".")[0] not in _PLUMBING
 
 
 class Questions:
@@ -55,68 +73,56 @@ class Questions:
 
     Attributes:
         length_read_at: where the code read the length of an epoch, or the number of training steps.
-        rank_read_at: where the code checked whether this worker has rank 0.
-        local_rank_read_at: where it checked for local rank 0.
-        is_in_batch: whether such checks are recorded now.
+        rank_read_at: where the code read a global, local or node rank, whatever it then did with it.
+        first_only_at: where it called something that Lightning runs only on rank 0, such as `logger.experiment`.
+        is_in_batch: whether reads of a rank are recorded now.
     """
 
     def __init__(self) -> None:
-        self.length_read_at = self.rank_read_at = self.local_rank_read_at = ""
+        self.length_read_at = self.rank_read_at = self.first_only_at = ""
         self.is_in_batch = False
 
     def note_length(self) -> None:
         """Record that a length was read, if the user's code read it."""
         self.length_read_at = self.length_read_at or find_asker()
 
-    def watch_rank(self, rank: int) -> int:
-        """Return a rank that records when the user's code compares it with 0."""
-        if torch.compiler.is_compiling():  # a subclass of int would break the graph, so every read counts there
+    def note_rank(self) -> None:
+        """Record that a rank was read, if the user's code read it."""
+        if torch.compiler.is_compiling():  # looking at the call stack would break the graph
             self.rank_read_at = _COMPILED
-            return rank
-        return WatchedRank(rank, self._note_first)
+        elif self.is_in_batch:
+            self.rank_read_at = self.rank_read_at or _find_rank_reader()
 
-    def watch_local_rank(self, rank: int) -> int:
-        """Do the same for a local rank."""
-        if torch.compiler.is_compiling():
-            self.local_rank_read_at = _COMPILED
-            return rank
-        return WatchedRank(rank, self._note_local_first) if self.is_in_batch else rank
+    def watch_rank(self, rank: int) -> int:
+        """Record a read of the global rank, and return a rank that also records when Lightning tests it."""
+        self.note_rank()
+        return rank if torch.compiler.is_compiling() else WatchedRank(rank, self._note_test)
 
-    def _note_first(self) -> None:
-        self.rank_read_at = self.rank_read_at or find_asker()
+    def _note_test(self) -> None:
+        self.note_rank()
+        self.first_only_at = self.first_only_at or find_asker()
 
-    def _note_local_first(self) -> None:
-        self.local_rank_read_at = self.local_rank_read_at or find_asker()
+
+def _reporting(test: Callable[..., bool]) -> Any:
+    def report_and_test(rank: WatchedRank, *other: Any) -> bool:
+        rank._report()
+        return test(int(rank), *other)
+
+    return report_and_test
 
 
 class WatchedRank(int):
-    """A rank that reports when it is compared with 0, as `rank_zero_only` and `logger.experiment` do."""
+    """A rank that reports when it is tested. `rank_zero_only` and `logger.experiment` test a stored rank."""
 
     _report: Callable[[], None]
 
     def __new__(cls, rank: int, report: Callable[[], None]) -> WatchedRank:
-        """Create a rank that calls `report` whenever it is compared with 0."""
+        """Create a rank that calls `report` whenever it is tested."""
         watched = super().__new__(cls, rank)
         watched._report = report
         return watched
 
-    def _compared_with(self, other: Any) -> int:
-        if isinstance(other, int) and int(other) == 0:
-            self._report()
-        return int(self)
-
-    def __eq__(self, other: object) -> bool:
-        return self._compared_with(other) == other
-
-    def __ne__(self, other: object) -> bool:
-        return self._compared_with(other) != other
-
-    def __gt__(self, other: Any) -> bool:
-        return self._compared_with(other) > other
-
-    def __bool__(self) -> bool:
-        return bool(self._compared_with(0))
-
+    __eq__, __ne__, __lt__, __le__, __gt__, __ge__, __bool__ = map(_reporting, (eq, ne, lt, le, gt, ge, truth))
     __hash__ = int.__hash__
 
     def __reduce_ex__(self, protocol: Any) -> Any:

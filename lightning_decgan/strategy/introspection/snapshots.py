@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
-from lightning_decgan.strategy.introspection.attributes import PLAIN
+from lightning_decgan.strategy.introspection.versions import PLAIN
 
 _CONTAINERS: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "deque": deque, "dict": dict}
 _ITEM_BYTES = 16  # what each value costs in addition to its content

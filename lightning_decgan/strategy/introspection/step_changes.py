@@ -5,22 +5,24 @@ Running the step is right in both cases. So a step may be skipped only if each o
 
 - to something that is shared, which the skipping worker then copies whole;
 - to something that the user has declared each worker's own;
-- to a list or a tensor that changes in every step, such as the outputs of an epoch or the last pictures.
+- to something that collects results in every step, such as the outputs of an epoch or the last pictures.
+
+What cannot be watched counts as changed in every step.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from torch import Tensor
 from torch.nn import Module, Parameter
 
 from lightning_decgan.gossip.model.declarations import Declared
-from lightning_decgan.strategy.introspection.attributes import Attribute, Version, has_state, is_number, some_items
+from lightning_decgan.strategy.introspection.attributes import Attribute
 from lightning_decgan.strategy.introspection.program import ProgramState
 from lightning_decgan.strategy.introspection.snapshots import NotCopied, Snapshots, to_json
+from lightning_decgan.strategy.introspection.versions import CONTAINERS, Version, has_state, is_number
 
 _MOST_BYTES = 4096  # of shared values in the record of one step
 
@@ -31,10 +33,12 @@ class Changes(NamedTuple):
     Attributes:
         forbidding: the paths of the changes that forbid skipping the step.
         values: the new shared values as JSON; None if some are on a GPU and were not read.
+        unwatched: the paths that forbid it although no change was seen.
     """
 
     forbidding: list[str]
     values: str | None
+    unwatched: list[str]
 
 
 class StepChanges:
@@ -49,7 +53,8 @@ class StepChanges:
         """Return what has changed since the program's last check. Reading values on a GPU makes the host wait."""
         program, snapshots = self._program, Snapshots(_MOST_BYTES)
         changes = program.find_changes()
-        forbidding = [path for path in program.weight_copies if program.declared(path) is not Declared.OWN]
+        forbidding: list[str] = []
+        unwatched = sorted(program.unwatched() - changes.keys())
         values, is_complete = {}, True
         for path, before in changes.items():
             attribute, declared = program.attribute(path), program.declared(path)
@@ -57,7 +62,8 @@ class StepChanges:
                 continue
             value = attribute.value
             if not _is_copied(attribute, declared):
-                forbidding += [] if path in self._in_last_step and _is_collected(attribute, before) else [path]
+                if path not in self._in_last_step or not self._is_collected(path, attribute, before):
+                    forbidding.append(path)
             elif isinstance(value, Tensor) and not value.is_cpu and not reads_device:
                 is_complete = False
             elif not program.may_cross(path, value):
@@ -70,7 +76,25 @@ class StepChanges:
         self._in_this_step.update(changes)
         if not is_within_step:
             self._in_last_step, self._in_this_step = self._in_this_step, set()
-        return Changes(forbidding, "" if forbidding else to_json(values) if is_complete else None)
+        text = "" if forbidding or unwatched else to_json(values) if is_complete else None
+        return Changes(forbidding, text, unwatched)
+
+    def _is_collected(self, path: str, attribute: Attribute, before: Version | None) -> bool:
+        """Whether a change only keeps a batch's results, and does not count, add up or average anything."""
+        program, value = self._program, attribute.value
+        now = program.version(path)
+        if before is None or isinstance(value, Module | Parameter):
+            return False
+        if before.length != now.length:
+            return isinstance(value, CONTAINERS)
+        if path in program.weight_copies:
+            return False
+        if isinstance(value, Tensor | np.ndarray):
+            if is_number(value):
+                return attribute.is_of_torch
+            return attribute.is_buffer or before.identity != now.identity or program.refers_to_model(value)
+        # Entries that have paths of their own are judged one by one, and do not count in `has_numbers`.
+        return (isinstance(value, CONTAINERS) or has_state(value)) and not now.has_numbers
 
 
 def _is_copied(attribute: Attribute, declared: Declared | None) -> bool:
@@ -80,15 +104,3 @@ def _is_copied(attribute: Attribute, declared: Declared | None) -> bool:
         return False
     is_counter = attribute.is_buffer and isinstance(value, Tensor) and not value.is_floating_point()
     return declared is Declared.SHARED or (attribute.is_of_torch and is_counter)
-
-
-def _is_collected(attribute: Attribute, before: Version | None) -> bool:
-    """Whether an attribute is a list or a tensor, and not just numbers that are kept in one."""
-    value: Any = attribute.value
-    if isinstance(value, Tensor | np.ndarray):
-        return not isinstance(value, Parameter) and (attribute.is_of_torch or not is_number(value))
-    if has_state(value):  # its entries are judged one by one
-        return not isinstance(value, Module)
-    if isinstance(value, list | tuple | set | deque | dict):
-        return before is None or before.length != len(value) or not any(map(is_number, some_items(value)))
-    return False

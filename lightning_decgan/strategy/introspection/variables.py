@@ -9,8 +9,7 @@ import inspect
 import sys
 import sysconfig
 from argparse import Namespace
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from types import CellType, FunctionType, SimpleNamespace
@@ -21,9 +20,10 @@ from torch import Tensor
 from torch.nn import Module
 
 from lightning_decgan.strategy.introspection.questions import is_library
+from lightning_decgan.strategy.introspection.versions import CONTAINERS, is_config
 
 _PREFIX = "variable "
-_STATE = (int, float, str, np.generic, np.ndarray, Tensor, Module, list, set, deque, dict, Namespace, SimpleNamespace)
+_STATE = (int, float, str, np.generic, np.ndarray, Tensor, Module, Namespace, SimpleNamespace, Iterator, *CONTAINERS)
 _INSTALLED = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 
 
@@ -45,12 +45,18 @@ def name_of(path: str) -> str:
 class Variables:
     """The variables of the script, of some objects' classes and their files, and of the closures in those.
 
+    Args:
+        objects: the module and the callbacks.
+        layers: its layers. Those from other installed packages are left out, as their files hold large registries.
+
     Attributes:
         holders: an object for each file, class and closure, by its path. `refresh` makes the variables its attributes.
     """
 
-    def __init__(self, objects: Iterable[Any]) -> None:
-        classes = dict.fromkeys(cls for thing in objects for cls in type(thing).__mro__ if _is_users(cls))
+    def __init__(self, objects: Sequence[Any], layers: Iterable[Module]) -> None:
+        packages = {_package(cls) for thing in objects for cls in type(thing).__mro__}
+        bases = dict.fromkeys(cls for thing in (*objects, *layers) for cls in type(thing).__mro__)
+        classes = [cls for cls in bases if _is_users(cls) and (_package(cls) in packages or _is_own_code(cls))]
         files = dict.fromkeys(filter(None, [sys.modules.get("__main__"), *map(inspect.getmodule, classes)]))
         namespaces: list[tuple[str, Mapping[str, Any]]] = [("", vars(file)) for file in files]
         namespaces += [(cls.__name__, vars(cls)) for cls in classes]
@@ -99,16 +105,21 @@ def _functions_in(value: Any) -> Iterator[FunctionType]:
         value = vars(value).get("__wrapped__")
 
 
+def _package(cls: type) -> str:
+    return cls.__module__.partition(".")[0]
+
+
+def _is_own_code(cls: type) -> bool:
+    file = getattr(sys.modules.get(cls.__module__), "__file__", None)
+    return cls.__module__ == "__main__" or (isinstance(file, str) and not file.startswith(_INSTALLED))
+
+
 def _is_users(cls: type) -> bool:
-    package = cls.__module__.partition(".")[0]
+    package = _package(cls)
     return not is_library(package) and package not in ("torch", "torchmetrics", "builtins")
 
 
 @cache
 def _may_hold_state(cls: type) -> bool:
     """Whether values of a class are watched. Objects of installed libraries, such as a logging client, are not."""
-    if issubclass(cls, _STATE):
-        return True
-    file = getattr(sys.modules.get(cls.__module__), "__file__", None)
-    is_own_code = cls.__module__ == "__main__" or (isinstance(file, str) and not file.startswith(_INSTALLED))
-    return is_own_code and _is_users(cls)
+    return issubclass(cls, _STATE) or is_config(cls) or (_is_own_code(cls) and _is_users(cls))
