@@ -34,6 +34,7 @@ class Tuner(LightningModule):
     """Has a trained weight, its moving average, and a frozen network. Each step moves the weight along `way`."""
 
     rate = RATE
+    own_attributes = ("initial", "way")  # they have the shape of the weight, so they would be sent as copies of it
 
     def __init__(self, lab, join=None, mbit=1.0, seed=0, optimizer=torch.optim.Adam, has_trainer=False, **settings):
         super().__init__()
