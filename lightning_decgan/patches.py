@@ -61,6 +61,7 @@ PATCHES = {
     # ---- only under `decgan run`, by strategy/autoload.py and ddp/hooks.py ----
     f"{_ACCELERATOR}:_AcceleratorConnector.__init__": "puts gossip in the place of DDP",
     "lightning.fabric.connector:_Connector.__init__": "puts gossip in the place of DDP",
+    "lightning.pytorch.tuner:Tuner.scale_batch_size": "searches without gossip on a Trainer for one device",
     "hydra.core.utils:datetime": "gives all workers the same output folder",
     "torch.nn.parallel:DistributedDataParallel": "gossips instead of averaging gradients",
     "torch.distributed:init_process_group": "connects to the run",

@@ -25,7 +25,7 @@ from torch.futures import Future
 
 from lightning_decgan.patches import check_torch, patch
 from lightning_decgan.peers.errors import WorkerLost
-from lightning_decgan.peers.protocols.averages import digest
+from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Share, as_tensor, widened
 from lightning_decgan.peers.protocols.objects import Objects
 from lightning_decgan.peers.protocols.world import LAST, Participants
@@ -268,11 +268,11 @@ class _Group(ProcessGroup):
             if recorded:
                 value = torch.tensor(recorded, dtype=torch.uint8).view(value.dtype)
         is_small = value.nbytes <= _MOST_RECORDED_BYTES
-        self._early_broadcasts.append(value.view(torch.uint8).tolist() if is_small else digest(value))
+        self._early_broadcasts.append(value.view(torch.uint8).tolist() if is_small else checksum(value))
         return value
 
     def _warn_if_different(self, value: Tensor, recorded_digest: str) -> None:
-        if not self._has_warned_of_broadcast and digest(value) != recorded_digest:
+        if not self._has_warned_of_broadcast and checksum(value) != recorded_digest:
             self._has_warned_of_broadcast = True
             _log.warning(
                 "this worker has joined late and keeps its own value of a broadcast of %.0f kB, which differs from the"

@@ -26,7 +26,7 @@ from torch import Tensor
 from lightning_decgan.gossip.joining.roles import Role, is_large, memory_of
 from lightning_decgan.gossip.model.fragments import BLOCK
 from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks
-from lightning_decgan.peers.protocols.averages import digest
+from lightning_decgan.peers.protocols.checksum import checksum
 
 Form = Literal["exact", "small", "without weights"]
 
@@ -48,12 +48,12 @@ class Part:
 
 def fingerprint(tensor: Tensor) -> str:
     """Return a text that only tensors of the same type, shape and bytes share."""
-    return f"{outline(tensor)}:{digest(tensor)}"
+    return f"{outline(tensor)}:{checksum(tensor)}"
 
 
 def outline(tensor: Tensor) -> str:
     """Return the beginning of a fingerprint, which takes no time and tells most tensors apart."""
-    return f"{tensor.dtype}{[*tensor.shape]}{digest(tensor.detach().reshape(-1)[:BLOCK])}"
+    return f"{tensor.dtype}{[*tensor.shape]}{checksum(tensor.detach().reshape(-1)[:BLOCK])}"
 
 
 def split(state: Any, roles: Mapping[Hashable, Role], to_cpu: bool) -> tuple[Any, list[Part]]:

@@ -16,7 +16,7 @@ from lightning_decgan.casting import convert
 from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Span
 from lightning_decgan.gossip.model.sameness import digest_lines
 from lightning_decgan.gossip.model.vector import FlatVector
-from lightning_decgan.peers.protocols.averages import digest
+from lightning_decgan.peers.protocols.checksum import checksum
 
 _BLOCKS_AT_A_TIME = 1 << 14
 
@@ -54,7 +54,7 @@ class Origin:
     def digest(self) -> str:
         """Return a hash of the stored weights."""
         if self._digested is not self.tensors:
-            self._digested, self._digest = self.tensors, digest_lines([*map(digest, self.tensors.values())])
+            self._digested, self._digest = self.tensors, digest_lines([*map(checksum, self.tensors.values())])
         return self._digest
 
     def write(self, blocks: Blocks, point: Tensor) -> None:

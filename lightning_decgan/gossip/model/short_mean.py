@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -30,6 +29,7 @@ from lightning_decgan.casting import convert
 from lightning_decgan.gossip.model.fragments import BLOCK
 from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks, rounded_bytes
 from lightning_decgan.peers.protocols.averages import squared_norm
+from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Attempt, Collectives, Share, Shares
 
 References = Mapping[str, Mapping[str, Tensor]]
@@ -115,7 +115,7 @@ class ShortMean:
         samples = {name: _sample(self._tensors[name]) for name in (*self._trained, *self._untrained)}
         known = {name: self._known(name, references) for name in samples}
         # The kind "own" shows whether the workers have the same values already.
-        checksums = [{kind: _checksum(each) for kind, each in known[name].items()} for name in samples]
+        checksums = [{kind: checksum(each) for kind, each in known[name].items()} for name in samples]
         body = torch.cat([samples[name] for name in self._trained]).view(torch.uint8)
         is_finite = all(math.isfinite(squared_norm(each)) for each in self._tensors.values() if each.requires_grad)
         shares = self._collectives.gather("a comparison of weights", Share([is_finite, checksums], body))
@@ -339,7 +339,3 @@ def _sample(tensor: Tensor, count: int = _SAMPLED_NUMBERS, length: int = 1) -> T
     starts = (np.arange(count) * _GOLDEN % 1 * (tensor.numel() // length)).astype(np.int64) * length
     indices = torch.from_numpy((starts[:, None] + np.arange(length)).ravel())
     return convert(tensor.detach().reshape(-1)[indices.to(tensor.device)], "cpu", torch.float32)
-
-
-def _checksum(tensor: Tensor) -> int:
-    return zlib.crc32(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)

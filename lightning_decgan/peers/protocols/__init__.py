@@ -3,6 +3,7 @@
 swaps.py                  exchanges messages between two neighbours
 world.py, collectives.py  provide ranks and collectives; averages.py applies them to models
 transfer.py, objects.py   send a large file so that it outlives a break, and serialise objects
+checksum.py               lets workers compare tensors without sending them
 results.py                keeps the results of finished trainings for workers that join a later one
 meter.py, busy.py         log the progress of a long transfer, and other work that takes seconds
 """

@@ -5,7 +5,6 @@ The mean costs two network latencies for each 16 MB.
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -14,6 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Attempt, Collectives, Share
 
 _PIECE_ELEMENTS = 65_536  # elements that are averaged at a time, so that they stay in the CPU core's cache
@@ -125,7 +125,7 @@ def copy_from_first(collectives: Collectives, tensors: Sequence[Tensor]) -> None
     """Overwrite every tensor, in place, with that of the first worker."""
     if collectives.is_alone or len(collectives.world.workers) == 1:
         return
-    digests_by_worker = collectives.gather_values("a comparison of weights", [*map(digest, tensors)]).values()
+    digests_by_worker = collectives.gather_values("a comparison of weights", [*map(checksum, tensors)]).values()
     differing = [tensor for tensor, *digests in zip(tensors, *digests_by_worker, strict=True) if len({*digests}) > 1]
     worker = collectives.mesh.worker
 
@@ -172,11 +172,6 @@ def squared_norm(flat: Tensor) -> float:
     wide = torch.float64 if real.dtype == torch.float64 else torch.float32
     norm = float(torch.linalg.vector_norm(real.detach(), dtype=wide))
     return norm * norm  # norm ** 2 raises OverflowError where this is infinite
-
-
-def digest(tensor: Tensor) -> str:
-    """Return a hash of the tensor's bytes."""
-    return hashlib.sha256(_bytes(tensor.cpu()).numpy().data).hexdigest()[:16]  # most processors do it in hardware
 
 
 def _join(tensors: Sequence[Tensor]) -> Tensor:

@@ -18,7 +18,7 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.lightning_api import MisconfigurationException, extract_batch_size
 from lightning_decgan.node import Node
-from lightning_decgan.peers.protocols.averages import digest
+from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import deal
@@ -170,7 +170,7 @@ class Loaders:
             return
         if self._fetched == 1:
             tensors = [leaf for leaf in tree_leaves(batch) if isinstance(leaf, torch.Tensor) and not leaf.is_sparse]
-            mesh.tell(first_batch="".join(map(digest, tensors[:_COMPARED_TENSORS])))
+            mesh.tell(first_batch="".join(map(checksum, tensors[:_COMPARED_TENSORS])))
         digests = {worker: status.get("first_batch") for worker, status in mesh.statuses(self._world.workers).items()}
         own_digest = digests.pop(mesh.worker, None)
         if twins := [worker for worker, theirs in digests.items() if theirs and theirs == own_digest]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from typing import Any
 
 from lightning_decgan.gossip.model.edits import Edits
@@ -12,13 +14,14 @@ from lightning_decgan.peers.transport.link import Lane
 
 _LIBRARIES = ("lightning.", "pytorch_lightning.", "lightning_decgan.")
 _BULK_BYTES = 1 << 16  # a larger notice is sent at low priority, so that it does not delay control messages
+_UNPROMISED_SECONDS = 10.0  # the longest wait for a notice that was not promised
 
 
 class Notices:
     """Sends or applies a notice of the first worker's changes before the first batch of each epoch.
 
     If the workers run in lockstep, the first worker can promise a notice for the next epoch, and the others wait for
-    it.
+    it. Otherwise a worker waits briefly if its own hooks have changed the model, as the notice will replace that.
 
     Attributes:
         is_due: whether the next batch is the first of an epoch.
@@ -30,6 +33,7 @@ class Notices:
         self._may_wait = node.settings.mode.has_rounds and node.settings.max_delay == 0
         # The worker that has promised a notice for the next epoch, if any.
         self._promised_by = None if self._world.is_outside else self._world.workers[0]
+        self._is_joining = self._world.is_outside  # then the notice of its first epoch may have been sent without it
         self.is_due = True
 
     @property
@@ -45,26 +49,34 @@ class Notices:
         inbox = mesh.inbox["edits"]
         this_epoch = [mesh.session, self._trainer.current_epoch]
         is_due, self.is_due = self.is_due, False
+        is_joining, self._is_joining = self._is_joining, False
         if is_due and self._world.is_first and len(mesh.view.rows) > 1:
             notice = self._edits.make_notice(self._border)
             promises_next = self._may_wait and self.is_due_each_epoch
-            if any(notice.values()) or self._promised_by == mesh.worker:
+            if any(notice.values()) or self.is_due_each_epoch or self._promised_by == mesh.worker:
                 body = pack(notice)
                 lane = Lane.BULK if len(body) > _BULK_BYTES else Lane.CONTROL
                 mesh.send_all("edits", [this_epoch, promises_next], body, lane)
             self._promised_by = mesh.worker if promises_next else None
         elif is_due and (first := self._promised_by) is not None and first != mesh.worker:
-
-            def is_done_waiting() -> bool:
-                return any(_epoch_of(message) >= this_epoch for message in inbox) or first not in mesh.view.workers
-
-            mesh.wait(is_done_waiting, lambda: [first], "to begin an epoch")
+            self._wait_for(first, this_epoch, math.inf)
+        elif is_due and self._edits.has_edits and not (self._world.is_first or is_joining):
+            self._wait_for(self._world.workers[0], this_epoch, min(_UNPROMISED_SECONDS, mesh.patience / 2))
         while inbox and _epoch_of(inbox[0]) <= this_epoch:
             message = inbox.popleft()
             (session, _), promises_next = message.head
             if session == mesh.session:
                 self._promised_by = message.worker if promises_next else None
                 self._edits.follow(unpack(message.body), self._border)
+
+    def _wait_for(self, first: int, epoch: list[int], most_seconds: float) -> None:
+        mesh, deadline = self._mesh, time.perf_counter() + most_seconds
+
+        def is_done_waiting() -> bool:
+            has_come = any(_epoch_of(message) >= epoch for message in mesh.inbox["edits"])
+            return has_come or first not in mesh.view.workers or time.perf_counter() > deadline
+
+        mesh.wait(is_done_waiting, lambda: [first], "to begin an epoch")
 
 
 def _epoch_of(notice: Message) -> list[int]:
