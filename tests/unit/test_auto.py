@@ -440,3 +440,16 @@ def test_ends_whose_public_points_differ_notice_it_and_come_together() -> None:
     assert torch.equal(first, second)
     np.testing.assert_allclose(workers.mean(), mean, rtol=0, atol=1e-13)
     assert workers.distance() < distance / 10
+
+
+def test_two_ends_whose_points_hold_the_same_blocks_in_another_order_add_nothing() -> None:
+    weights = torch.randn(40, BLOCK)
+    vectors = [FlatVector([("x", values)]) for values in (weights, weights.flip(0))]
+    ends, messages = [Auto().codec(vector, (0, 1), 0, 0) for vector in vectors], []
+    for end, vector in zip(ends, vectors, strict=True):
+        end.origin = Origin()
+        end.origin.take(vector)
+        messages.append(torch.zeros(end.message_bytes, dtype=torch.uint8))
+        end.encode(0, vector.new_buffer(), messages[-1])
+    assert ends[0].size.blocks == len(weights)
+    assert ends[0].decode(0, *messages, vectors[0].new_buffer()) == 0

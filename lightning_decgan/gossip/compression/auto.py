@@ -260,7 +260,9 @@ class AutoCodec(Codec):
                 public = torch.zeros_like(values[rows], dtype=torch.bfloat16)
             else:
                 public = upload(point_rows, values.device)
-            checksum += public.view(torch.int64).sum()  # the sum overflows in the same way on every device
+            # Each block counts by its position. The sums overflow in the same way on every device.
+            odd_numbers = torch.arange(2 * rows.start + 1, 2 * rows.stop, 2, device=values.device)
+            checksum += public.view(torch.int64).sum(1).mul_(odd_numbers).sum()
             errors = public.to(values.dtype)
             torch.sub(values[rows], errors, out=errors)
             found_steps[rows], chunk_levels = quantize(errors, size.bits)
