@@ -111,6 +111,7 @@ def test_a_worker_that_dies_ends_the_run_and_is_not_started_again(tmp_path):
     assert "started again" not in done.stderr
 
 
+@pytest.mark.new_interpreters
 def test_sharding_and_workers_of_the_scripts_own_are_refused(tmp_path):
     (tmp_path / "deepspeed.py").write_text("def initialize(model): pass")
     done = run(tmp_path, ASKS_TOO_MUCH, 1)
