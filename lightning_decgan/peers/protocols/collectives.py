@@ -28,6 +28,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lightning_decgan.casting import convert
 from lightning_decgan.peers.errors import WorkerLost
 from lightning_decgan.peers.membership.members import FINISHED
 from lightning_decgan.peers.protocols.meter import Meter
@@ -560,7 +561,7 @@ def widened(tensor: Tensor) -> Tensor:
     In mixed precision, one worker may hold float16 and another bfloat16.
     """
     is_half = tensor.dtype in (torch.float16, torch.bfloat16)
-    return tensor.detach().reshape(-1).to("cpu", torch.float32 if is_half else tensor.dtype, copy=True)
+    return convert(tensor.detach().reshape(-1), "cpu", torch.float32 if is_half else tensor.dtype, copy=True)
 
 
 def _series(group: Sequence[int] | str) -> str:
