@@ -43,7 +43,8 @@ class ImageDataModule(LightningDataModule, ABC):
       (:func:`~lightning_decgan.data.dirichlet_shards`).
 
     All workers have the same number of batches an epoch, whatever the partition. With ``decgan run``, whose workers
-    come and go, only ``"iid"`` is possible.
+    come and go, only ``"iid"`` is possible. With the other partitions, the gossip strategy corrects the workers'
+    gradients for their different images (its argument ``site_correction``).
 
     Attributes:
         name: Names the data in tables and cached files.

@@ -140,6 +140,8 @@ class ShardSampler(DistributedSampler[int]):
         [6, 6, 7, 7]
     """
 
+    is_partition = True  # the gossip strategy reads this, and corrects the gradients for the workers' different data
+
     def __init__(self, shards: Sequence[Shard], worker: int, seed: int = 0) -> None:
         self.shard = shards[worker]
         super().__init__(self.shard, num_replicas=len(shards), rank=worker, seed=seed)  # type: ignore[arg-type]

@@ -7,7 +7,6 @@ There is one method per phase, in the order of a run. Ranks, devices and collect
 from __future__ import annotations
 
 import math
-import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -33,7 +32,6 @@ from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.lightning_api import (
     PACKAGE,
-    UNPICKLE_ALL,
     Accelerator,
     CheckpointIO,
     ClusterEnvironment,
@@ -52,7 +50,7 @@ from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals, like_ddp, rerouting
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
-from lightning_decgan.strategy.checkpoints import best_model
+from lightning_decgan.strategy.checkpoints import best_model, loading
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.data import resume
@@ -133,8 +131,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             find out. At equal pace under launchers other than `decgan run`, a difference is only logged, and the data
             is split as under DDP.
         site_weight: the weight of a sample of this machine's own data, relative to the samples of other machines.
-        site_correction: whether sites with different data correct their gradients, so that they learn what pooled data
-            would teach. It takes 4 bytes for each weight. `None` means `True`, but `False` with `overlap=False`.
+        site_per_worker: whether each worker of this machine has other data, and so is a site. It implies `data="own"`.
+        site_correction: whether workers correct their gradients for their different data, so that they learn what
+            pooled data would teach. It takes up to 5 bytes for each weight. `None` turns it on with `overlap=True` if
+            there are several sites, or if a DataModule of this package has a `partition` other than `"iid"`.
         shared_attributes: the names of buffers, attributes, metrics and checkpoint entries that hold no data and may
             leave a site, such as `"encoder.mask"` or `"MyCallback.history"`. A name covers all that is below it, and
             may contain `*`. A module, a layer or a callback can list its own in a class attribute of this name.
@@ -195,6 +195,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         site_correction: bool | None = None,
         shared_attributes: Sequence[str] = (),
         own_attributes: Sequence[str] = (),
+        site_per_worker: bool = False,
         accelerator: Accelerator | None = None,
         parallel_devices: list[torch.device] | None = None,
         cluster_environment: ClusterEnvironment | None = None,
@@ -205,8 +206,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     ) -> None:
         gossip = topology, rounds, overlap, max_delay, compression, gossip_every, outer, buffers, seed
         faults = timeout, on_failure, min_workers, world_timeout
-        sites = data, site_weight, shared_attributes, own_attributes
-        settings = Settings(*gossip, *faults, pace, max_mbit, lr_scale, *sites, site_correction=site_correction)
+        sites = data, site_weight, shared_attributes, own_attributes, site_correction, site_per_worker
+        settings = Settings(*gossip, *faults, pace, max_mbit, lr_scale, *sites)
         check_choice("evaluate", evaluate, ("consensus", "local"))
         check_choice("start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
         self.tamper: Tamper | None = None  # set by FaultInjector to corrupt outgoing messages
@@ -477,6 +478,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if self.is_fitting and self.trainer.training:
             self.run.see_training_loader(dataloader)
         if isinstance(dataloader, DataLoader) and self.is_fitting and self.trainer.training:
+            self.settings.is_partitioned |= getattr(dataloader.sampler, "is_partition", False)
             self.run.data_order.follow(dataloader, on_length=self.run.questions.note_length)
         elif isinstance(dataloader, DataLoader):
             resume.draw_alike(dataloader)
@@ -507,9 +509,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
-        # Do not rely on torch's default, which may change. Only the environment variable allows unpickling.
-        if weights_only is None:
-            weights_only = os.environ.get(UNPICKLE_ALL, "0").lower() not in ("1", "y", "yes", "true")
+        weights_only = loading.is_weights_only(weights_only)
         if weights_only:
             warn_of_old_torch()
         read = partial(call_loading, super().load_checkpoint)

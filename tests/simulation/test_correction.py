@@ -1,23 +1,27 @@
 """Sites with unlike quadratic losses reach the pooled optimum, and their corrections add up to zero."""
 
 import copy
+import os
 import time
 from dataclasses import dataclass, field
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from lightning.fabric import Fabric
 from lightning.fabric.plugins import MixedPrecision
 from lightning.pytorch import LightningModule, plugins
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
+from lightning_decgan.data.partition import ShardSampler
 from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
 from lightning_decgan.optim import OptimisticAdam, OptimisticSGD
 from tests.distributed.models import make_trainer
 from tests.simulation.lab import Lab
-from tests.simulation.runners import simulate, simulated
+from tests.simulation.runners import run_workers, simulate, simulated
 
 SGD = partial(torch.optim.SGD, lr=0.15)
 
@@ -56,12 +60,16 @@ class Site:
     checkpoint: dict | None = None
     node: Node | None = None
 
-    def start(self, first=None, program="plain_loop", mbit=1000, number=None):
-        random = torch.Generator().manual_seed(len(self.lab.workers) if number is None else number)
+    def prepare(self, number):
+        random = torch.Generator().manual_seed(number)
         self.centre = torch.randn(self.size, generator=random, dtype=self.dtype)
         self.curvature = 0.5 + torch.rand(self.size, generator=random, dtype=self.dtype)
         self.settings = {"data": "own", "site_weight": self.weight} | self.settings
-        self.module, self.machine = Bowl(self), self.lab.network.add(mbit=mbit, latency_seconds=0.001)
+        self.module = Bowl(self)
+
+    def start(self, first=None, program="plain_loop", mbit=1000, number=None):
+        self.prepare(len(self.lab.workers) if number is None else number)
+        self.machine = self.lab.network.add(mbit=mbit, latency_seconds=0.001)
         self.worker = self.lab.run(getattr(self, program), self.machine, first and first.machine)
         return self
 
@@ -232,3 +240,100 @@ def test_a_checkpoint_holds_no_correction_and_the_resumed_run_reaches_the_pooled
     sites = first, Site(lab, 300).start(first, number=1)
     assert error(sites) < 1e-10
     assert_sum_is_zero(sites)
+
+
+@pytest.mark.parametrize("compression", ["int8", pytest.param("auto", marks=pytest.mark.slow)])
+@simulated
+def test_weights_that_no_site_trains_are_not_corrected(lab, compression):
+    """A third of the weights is trained at both sites, a third at one, and a third nowhere."""
+    adamw, settings = partial(torch.optim.AdamW, lr=0.05), {"min_workers": 2, "compression": compression}
+    sites = [Site(lab, 60, seconds=seconds, size=6000, optimizer=adamw, settings=settings) for seconds in (0.02, 0.05)]
+    for number, site in enumerate(sites):
+        site.start(sites[0], mbit=1 if compression == "auto" else 100)
+        site.curvature[0::3] = site.curvature[number::3] = 0
+        lab.wait(0.1)
+    lab.finish()
+    assert_sum_is_zero(sites)
+    corrections = sites[0].correction.flatten()[:6000].view(-1, 3)
+    assert corrections.any(0).tolist() == [False, True, True]
+    assert (sites[0].module.weight[0::3] - (1 - 0.05 * 0.01) ** 60).abs().max() < 0.01, "only the weight decay"
+
+
+def on_one_machine(lab, *sites):
+    for number, site in enumerate(sites):
+        site.prepare(number)
+    workers = lab.torchrun(lambda: sites[int(os.environ["RANK"])].plain_loop(), [lab.network.add()] * len(sites))
+    for site, worker in zip(sites, workers, strict=True):
+        site.worker = worker
+    return sites
+
+
+@simulated
+def test_workers_of_one_machine_can_be_declared_sites(lab):
+    sites = on_one_machine(lab, *(Site(lab, 160, weight, settings={"site_per_worker": True}) for weight in (1, 1, 3)))
+    assert error(sites) < 1e-4
+    assert not sites[0].worker.said("only one site")
+
+
+@simulated
+def test_a_run_with_own_data_and_one_site_says_so(lab):
+    sites = on_one_machine(lab, Site(lab, 10), Site(lab, 10))
+    lab.finish()
+    assert [site.correction for site in sites] == [None, None]
+    assert [len(site.worker.said("site_per_worker=True")) for site in sites] == [1, 0]
+
+
+FORMS = (
+    {"topology": "ring"},
+    {"topology": "ring", "rounds": 2},
+    {"overlap": False},
+    {"compression": "auto"},
+    {"data": "own"},
+)
+
+
+@pytest.mark.parametrize("form", [{}, *(pytest.param(form, marks=pytest.mark.slow) for form in FORMS)], ids=str)
+@simulated
+def test_the_correction_can_be_turned_on_without_sites(lab, form):
+    settings = {"data": None, "site_correction": True} | form
+    sites = on_one_machine(lab, *(Site(lab, 120, settings=settings) for _ in range(4)))
+    assert error(sites) < (0.02 if settings["data"] else 1e-4)  # at their own pace, workers count by their speed
+    assert_sum_is_zero(sites)
+
+
+class TwoPlayers(LightningModule):
+    """Two weights follow the data. The second one steps in every third batch, as a generator may."""
+
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+        self.weights = torch.nn.ParameterList(torch.zeros(3) for _ in range(2))
+
+    def training_step(self, batch, index):
+        for weight, optimizer, every in zip(self.weights, self.optimizers(), (1, 3), strict=True):
+            if index % every == 0:
+                optimizer.zero_grad()
+                self.manual_backward((weight[:2] - batch).square().sum())
+                optimizer.step()
+
+    def configure_optimizers(self):
+        return [torch.optim.Adam([weight], 0.1) for weight in self.weights]
+
+
+def _train_on_partition():
+    def fit(epochs, ckpt_path=None, **settings):
+        saver = ModelCheckpoint("saved", "{epoch}", save_top_k=-1)
+        options = {"callbacks": saver, "enable_checkpointing": True, "max_epochs": epochs}
+        trainer, module = make_trainer(DecentralizedGossipStrategy(**settings), 2, **options), TwoPlayers()
+        sampler = ShardSampler([*np.arange(16).reshape(2, 8)], int(os.environ["RANK"]))
+        trainer.fit(module, DataLoader(torch.arange(16.0), sampler=sampler), ckpt_path=ckpt_path)
+        trainer.save_checkpoint(f"after {epochs}.ckpt")
+        return torch.cat([*module.weights]).tolist()
+
+    fit(1)
+    return fit(2), fit(2, "saved/epoch=0.ckpt"), fit(2, "after 1.ckpt"), fit(2, site_correction=False)
+
+
+def test_a_partition_is_corrected_by_default_and_resumes_bit_for_bit():
+    (whole, resumed, resumed_after_fit, uncorrected), _ = run_workers(2, _train_on_partition)
+    assert whole == resumed == resumed_after_fit != uncorrected

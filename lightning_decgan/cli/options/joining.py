@@ -52,7 +52,7 @@ SHARED = (*_LINKED, "generator", "discriminator", "validate_every_steps", "model
 _LINKS = {f"${{{name}}}" for name in (*_LINKED, "generator.lr", "discriminator.lr")}
 _OF_THE_MACHINE = re.compile(
     r"model\.(compile_networks|keep_memory|discriminator\.weights)"
-    r"|strategy\.(max_mbit|site_weight|workers_per_device|start_method|\w*timeout|\w+_attributes)"
+    r"|strategy\.(max_mbit|site_weight|site_per_worker|workers_per_device|start_method|\w*timeout|\w+_attributes)"
 )
 _OUTER_STEP = "lightning_decgan.gossip.OuterNesterov"
 _START_SECONDS = 600.0  # that the first machine may take to read its images

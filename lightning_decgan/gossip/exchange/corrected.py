@@ -1,8 +1,10 @@
-"""Connects asynchronous gossip with the correction for sites (`correction.py`), which learns from its swaps."""
+"""Connects gossip with the correction for sites (`correction.py`), which learns from its swaps."""
 
 from __future__ import annotations
 
 import time
+from abc import ABC, abstractmethod
+from collections.abc import Container
 from typing import Any
 
 from torch import Tensor
@@ -12,17 +14,17 @@ from lightning_decgan.gossip.exchange.correction import Correction, Offer
 from lightning_decgan.gossip.exchange.ledger import Stamp
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
-from lightning_decgan.gossip.exchange.rounds import _Tally
+from lightning_decgan.gossip.exchange.rounds import Exchange, _Tally
 from lightning_decgan.gossip.model.fragments import Buffer
 from lightning_decgan.peers.protocols.swaps import Arrived
 
 
-class CorrectedExchange(OwnPaceExchange):
-    """An `OwnPaceExchange` whose messages also carry what the correction needs. On shared data they carry no more.
+class _Correcting(Exchange, ABC):
+    """An exchange whose messages also carry what the correction needs. On shared data they carry no more.
 
     Args:
         correction: this worker's correction, which starts from zero.
-        *settings, **more: the arguments of `OwnPaceExchange`.
+        *settings, **more: the arguments of the exchange.
     """
 
     def __init__(self, correction: Correction, *settings: Any, **more: Any) -> None:
@@ -30,6 +32,14 @@ class CorrectedExchange(OwnPaceExchange):
         self._correction = correction
         self._offers: dict[int, list[Offer]] = {}  # those of the latest swaps, by neighbour, oldest first
         correction.follow(self._vector)
+
+    @abstractmethod
+    def _stakes(self, number: int) -> dict[Link, float]:
+        """Return the links that an exchange begins with, each with the fraction of this worker's mass in its swap."""
+
+    def _awaited(self) -> Container[int]:
+        """Return the neighbours that have yet to answer a message of an earlier exchange."""
+        return ()
 
     @override
     def begin_anew(self) -> None:
@@ -46,11 +56,8 @@ class CorrectedExchange(OwnPaceExchange):
     @override
     def prepare(self, number: int, has_snapshot: bool = True) -> None:
         began = time.thread_time()
-        # The distance of stale weights says nothing about the data.
-        may_learn = not (self._head.is_stale or self._weighting().is_untimed)
-        self._offers = {neighbor: offers for neighbor, offers in self._offers.items() if neighbor in self._open}
-        for link in self._partners(number) if self._correction.share else ():
-            stake = self._planned[link.neighbor] / self._mass if may_learn else 0.0
+        self._offers = {neighbor: offers for neighbor, offers in self._offers.items() if neighbor in self._awaited()}
+        for link, stake in self._stakes(number).items() if self._correction.share else ():
             offer = self._correction.offer(link, stake)
             self._offers[link.neighbor] = [*self._offers.get(link.neighbor, [])[-1:], offer]
         self.budget.spend(time.thread_time() - began)
@@ -84,3 +91,46 @@ class CorrectedExchange(OwnPaceExchange):
         self._correction.learn()
         self.budget.spend(time.thread_time() - began)
         super().add_increments()
+
+
+class CorrectedExchange(_Correcting, OwnPaceExchange):
+    """The exchange of an asynchronous run."""
+
+    @override
+    def _stakes(self, number: int) -> dict[Link, float]:
+        # The distance of stale weights says nothing about the data.
+        may_learn = not (self._head.is_stale or self._weighting().is_untimed)
+        links = self._partners(number)
+        return {link: self._planned[link.neighbor] / self._mass if may_learn else 0.0 for link in links}
+
+    @override
+    def _awaited(self) -> Container[int]:
+        return self._open
+
+
+class CorrectedRounds(_Correcting):
+    """The exchange of a run with rounds. The correction learns from the first round, and is saved with the links."""
+
+    _last_state: dict[str, Any] | None = None  # the correction's, for checkpoints after the training
+
+    @override
+    def _stakes(self, number: int) -> dict[Link, float]:
+        links = [*self._partners(number * self.rounds)]
+        return {link: 1 / len(links) for link in links}
+
+    @override
+    def close(self) -> None:
+        self._last_state = self._last_state or self._correction.state_dict()
+        super().close()
+
+    @override
+    def state_dict(self) -> dict[str, Any]:
+        correction = self._last_state or self._correction.state_dict()
+        return super().state_dict() | ({"correction": correction} if correction else {})
+
+    @override
+    def load_state_dict(self, state: dict[str, Any]) -> str:
+        mismatch = super().load_state_dict(state)
+        if "correction" in state and not mismatch:
+            self._correction.load_state_dict(state["correction"])
+        return mismatch

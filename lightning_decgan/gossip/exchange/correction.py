@@ -19,27 +19,30 @@ smaller in blocks whose correction is large beside the gradients' noise.
 
 Both ends add opposite amounts, so the H of all workers add up to zero; `ledger.py` keeps that true when workers leave.
 Training can then rest only where all workers agree and the sum of w_i gradient_i is zero: at the pooled optimum.
-The correction is never sent and never saved. A worker that joins or resumes starts at zero.
+Weights that no worker trains keep a correction of zero (`untrained.py`). The correction is never sent. Only a run with
+rounds saves it, to resume bit for bit; in other runs a worker that joins or resumes starts at zero.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_decgan.gossip.exchange import untrained
 from lightning_decgan.gossip.exchange.ledger import Ledger, Stamp
 from lightning_decgan.gossip.exchange.link import Link
 from lightning_decgan.gossip.model.behaviour import behaviours
 from lightning_decgan.gossip.model.device import CPU, has_streams, move
-from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Buffer, Fragments, Span
+from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Buffer, Fragments, Span, read_elements
 from lightning_decgan.gossip.model.optimizers import held
 from lightning_decgan.gossip.model.response import Response
 from lightning_decgan.gossip.model.vector import FlatVector
@@ -54,22 +57,28 @@ _NOTICE_STEP = 20  # after this many batches, the log names the parameters that 
 
 @dataclass
 class Offer:
-    """This worker's part in a swap; `responses` holds R for each block, or is None if the swap teaches nothing."""
+    """This worker's part in a swap.
+
+    Attributes:
+        responses: R for each block, or None if the swap teaches nothing.
+        is_untrained: for each weight of the blocks, whether it has had neither a gradient nor a correction here.
+    """
 
     neighbor: int
     step: int
     stamp: Stamp
     span: Span
     responses: Tensor | None = None
+    is_untrained: Tensor | None = None
     is_posted: bool = False
 
     def post(self) -> Tensor | None:
         """Return the bytes to append to the message, if any. Call this on the gossip thread."""
         self.is_posted = True
-        if self.responses is None:
+        if self.responses is None or self.is_untrained is None:
             return None
-        self.responses = move(self.responses, CPU)
-        return self.responses.view(-1).view(torch.uint8)
+        self.responses, self.is_untrained = move(self.responses, CPU), move(self.is_untrained, CPU)
+        return torch.cat([self.responses.view(-1).view(torch.uint8), untrained.encode(self.is_untrained)])
 
 
 class _Answer(NamedTuple):
@@ -83,13 +92,17 @@ class _Answer(NamedTuple):
 class Correction:
     """One worker's correction. `see_answer` runs on the gossip thread, all else on the training thread.
 
+    Args:
+        optimizers: returns the optimizers, whose state a resumed correction reads.
+
     Attributes:
         ledger: counts the swaps that the correction holds.
         share: w, or 0 while nothing is corrected, as in a run on shared data. Then this class takes no time or memory.
         values: H in blocks, on the parameters' device; None while it is zero.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, optimizers: Callable[[], Iterable[Optimizer]] = list) -> None:
+        self._optimizers = optimizers
         self.ledger = Ledger()
         self.share = self._largest_share = 0.0
         self.values: Tensor | None = None
@@ -117,6 +130,8 @@ class Correction:
         self._offer_steps: dict[int, int] = {}  # by neighbour: when the last swap began,
         self._delay_steps: dict[int, int] = {}  # and how long the last answer took
         self._answers: list[_Answer] = []
+        for response in self._responses.values():
+            response.has_gradient = None
         self.ledger.start_again()
         self._follow_ledger()
 
@@ -244,33 +259,57 @@ class Correction:
                 response = self._responses[tensor]
                 factor = (steps + _MOMENTUM_WEIGHT * response.lag_steps) / (self.share * stake)
                 target[:] = response.of_blocks(elements, bias) * factor
-        offer.responses = responses if has_streams(device) else responses.to(CPU)
+        readable = device if has_streams(device) else CPU  # for the gossip thread
+        offer.responses, offer.is_untrained = responses.to(readable), self._untrained(span).to(readable)
         return offer
+
+    def _untrained(self, span: Span) -> Tensor:
+        """Return which weights no worker trains, as far as this one knows, `(blocks, 256)`."""
+        is_trained = torch.ones(span.blocks, BLOCK, dtype=torch.bool, device=self._vector.device)
+        for index, elements, target in self._blocks.pieces(span, is_trained):
+            if (has_gradient := self._responses[self._tensors[index]].has_gradient) is not None:
+                target[: elements.stop - elements.start] = read_elements(has_gradient, elements)
+        if self.values is not None:  # a weight has a correction only if some worker trains it
+            is_trained.logical_or_(torch.cat([part.bool() for part in self._parts(self.values, span)]))
+        return is_trained.logical_not_()
 
     def _biases(self, span: Span) -> Tensor:
         """Return the mean magnitude of what is subtracted from the gradients in each block, `(blocks, 1)`."""
         if self.values is None:
             return torch.zeros(span.blocks, 1, device=self._vector.device)
-        parts = self.values[span.first :][: span.blocks], self.values[: self._blocks_after_wrap(span)]
+        parts = self._parts(self.values, span)
         sums = torch.cat([torch.linalg.vector_norm(part, 1, dim=1, keepdim=True) for part in parts])
         return sums.float().div_(BLOCK * self.share)
 
-    def _blocks_after_wrap(self, span: Span) -> int:
-        return max(span.first + span.blocks - self._blocks.count, 0)
+    def _parts(self, values: Tensor, span: Span) -> tuple[Tensor, Tensor]:
+        """Return views of a span's blocks before and after it wraps around."""
+        before_wrap = values[span.first :][: span.blocks]
+        return before_wrap, values[: span.blocks - len(before_wrap)]
 
     def see_answer(self, offer: Offer, stamp: Stamp, appendix: Tensor, increments: Buffer, weight: float) -> None:
         """Keep what `learn` needs of an accepted swap, whose `increments` are `weight * (x_j - x_i)`."""
         change = None
-        if offer.responses is not None and len(appendix) == offer.responses.nbytes:
-            if isinstance(increments, Fragments):
-                values = dict(increments.parts).get(offer.span)  # None if the two codecs disagreed
-            else:
-                values = self._blocks.read(increments.views, offer.span)
-            if values is not None:
-                theirs = appendix.clone().view(torch.bfloat16)[:, None]  # the copy is aligned
-                both = offer.responses.to(values.dtype) + theirs.to(values.dtype)
-                change = values, move(torch.where(both > 0, _GAIN / weight / both, 0.0), values.device)
+        with suppress(ValueError):  # if only this end ignores a damaged message, the ledger notices it
+            change = self._change(offer, appendix, increments, weight)
         self._answers.append(_Answer(offer, stamp, change))
+
+    def _change(
+        self, offer: Offer, appendix: Tensor, increments: Buffer, weight: float
+    ) -> tuple[Tensor, Tensor] | None:
+        if offer.responses is None or offer.is_untrained is None or len(appendix) < offer.responses.nbytes:
+            return None
+        if isinstance(increments, Fragments):
+            values = dict(increments.parts).get(offer.span)
+        else:
+            values = self._blocks.read(increments.views, offer.span)
+        if values is None:  # the two codecs disagreed
+            return None
+        responses, mask = appendix.tensor_split([offer.responses.nbytes])
+        if (is_untrained := untrained.at_both_ends(offer.is_untrained, mask)) is not None:
+            values = values.masked_fill(move(is_untrained, values.device), 0)
+        theirs = responses.clone().view(torch.bfloat16)[:, None]  # the copy is aligned
+        both = offer.responses.to(values.dtype) + theirs.to(values.dtype)
+        return values, move(torch.where(both > 0, _GAIN / weight / both, 0.0), values.device)
 
     def learn(self) -> None:
         """Add the swaps of the exchange that has just finished."""
@@ -290,10 +329,11 @@ class Correction:
                 self.values = torch.zeros(self._blocks.count, BLOCK, dtype=self._blocks.dtype, device=device)
                 self._make_views()
         values, factors = values.to(device), factors.to(device)
-        before_wrap = span.blocks - self._blocks_after_wrap(span)
-        self.values[span.first : span.first + before_wrap].addcmul_(values[:before_wrap], factors[:before_wrap])
-        if before_wrap < span.blocks:
-            self.values[: span.blocks - before_wrap].addcmul_(values[before_wrap:], factors[before_wrap:])
+        before_wrap, after_wrap = self._parts(self.values, span)
+        count = len(before_wrap)
+        before_wrap.addcmul_(values[:count], factors[:count])
+        if len(after_wrap):
+            after_wrap.addcmul_(values[count:], factors[count:])
 
     def _make_views(self) -> None:
         self._views = {}
@@ -302,6 +342,43 @@ class Correction:
                 tensor, part = self._tensors[index], flat[elements]
                 part = torch.view_as_complex(part.view(-1, 2)) if tensor.is_complex() else part
                 self._views[tensor] = part.view(tensor.shape)
+
+    # ---- checkpoints ----
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state on the CPU, with the swaps that `learn` has yet to add; empty if nothing is corrected."""
+        if not self.share:
+            return {}
+        answers = []
+        for offer, stamp, change in self._answers:
+            tensors = change and [part.to(CPU) for part in change]
+            answers.append([offer.neighbor, offer.step, [*offer.stamp], [*offer.span], [*stamp], tensors])
+        return {
+            "values": None if self.values is None else self.values.to(CPU),
+            "ledger": self.ledger.state_dict(),
+            "shares": [self.share, self._largest_share],
+            "steps": self._steps,
+            "by_neighbor": [{**self._offer_steps}, {**self._delay_steps}],
+            "responses": [self._responses[tensor].state_dict() for tensor in self._tensors],
+            "irregular": [index for index, tensor in enumerate(self._tensors) if tensor in self._irregular],
+            "answers": answers,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore a `state_dict` that is not empty, for the same vector."""
+        self.ledger.load_state_dict(state["ledger"])
+        self._generation, self._steps = self.ledger.generation, state["steps"]
+        self.share, self._largest_share = state["shares"]
+        self._offer_steps, self._delay_steps = map(dict, state["by_neighbor"])
+        self.values = None if state["values"] is None else state["values"].to(self._vector.device, copy=True)
+        self._make_views()
+        for tensor, saved in zip(self._tensors, state["responses"], strict=True):
+            self._responses[tensor].load_state_dict(saved, tensor, self._optimizers())
+        self._irregular = {self._tensors[index] for index in state["irregular"]}
+        self._answers = [
+            _Answer(Offer(neighbor, step, Stamp(*own), Span(*span)), Stamp(*theirs), change)
+            for neighbor, step, own, span, theirs, change in state["answers"]
+        ]
 
 
 def _dense_gradient(parameter: Tensor) -> Tensor | None:

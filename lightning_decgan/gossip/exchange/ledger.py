@@ -11,8 +11,8 @@ one generation. No worker waits for another, and there is no tensor, thread or c
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container
-from typing import NamedTuple
+from collections.abc import Container, Mapping
+from typing import Any, NamedTuple
 
 _LEAST_PATIENCE_STEPS = 64  # a partner counts as absent after this many steps without a swap,
 _PATIENCE_INTERVALS = 4  # or after this many of the longest intervals between their swaps, if that is more
@@ -86,6 +86,17 @@ class Ledger:
     def start_again(self, is_forced: bool = False) -> None:
         """Enter the next generation if the correction holds a swap, or in any case if `is_forced`."""
         self._enter(self.generation + (is_forced or bool(self._checksums)))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of the ledger as plain values."""
+        by_neighbor = {**self._checksums}, {**self._last_steps}, {**self._patience_steps}
+        return {"generation": self.generation, "messages": self._messages, "by_neighbor": by_neighbor}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore `state_dict`."""
+        self.generation, self._messages = state["generation"], state["messages"]
+        self._checksums, self._last_steps, patience_steps = map(dict, state["by_neighbor"])
+        self._patience_steps.update(patience_steps)
 
     def _enter(self, generation: int) -> None:
         if generation > self.generation:

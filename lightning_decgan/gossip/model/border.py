@@ -168,6 +168,12 @@ class Border:
         self.name_in_log(staying)
         return selected
 
+    def load_own_part(self, saved: Mapping[str, Any]) -> None:
+        """Load into the model those entries of a state dict that no other worker sends."""
+        module = self.declarations.module
+        if is_incomplete(shared := self.select(module.state_dict())):
+            module.load_state_dict(completed(shared, saved), strict=False)
+
     def _select(self, state: Mapping[Any, Any], path: str, staying: list[str], trusted: Collection[str] = ()) -> Any:
         selected: Any = OrderedDict()
         for key, value in state.items():

@@ -7,7 +7,7 @@ correction for sites (`exchange/correction.py`) needs it to turn a distance betw
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 from torch.optim import Optimizer
 
+from lightning_decgan.gossip.model.device import CPU
 from lightning_decgan.gossip.model.fragments import BLOCK, read_elements
 
 # The names under which optimizers keep what they divide a step by, each with the power that gives the divisor.
@@ -35,10 +36,13 @@ class Response:
     Attributes:
         sign: -1 if the optimizer maximizes, else 1.
         lag_steps: by how many steps momentum delays the effect of a gradient.
+        has_gradient: whether each of the parameter's real numbers has ever had a gradient other than zero. It is None
+            unless the optimizer has a divisor, because only such an optimizer magnifies a tiny gradient.
     """
 
     def __init__(self) -> None:
         self.sign, self.lag_steps = 1, 0.0
+        self.has_gradient: Tensor | None = None
         self._batch_rate = self._rate = self._peak_rate = 0.0
         self._state: Mapping[str, Any] = {}
         self._divisor: str | None = None  # a key of the state
@@ -47,7 +51,10 @@ class Response:
         self._size: Tensor | None = None  # the root mean square of recent gradients, before their correction
 
     def see_gradient(self, gradient: Tensor, loss_scale: Tensor | None) -> None:
-        """Record the size of a gradient that has not been corrected yet."""
+        """Record the size and the zeros of a gradient that has not been corrected yet."""
+        if self._divisor is not None:
+            found = (torch.view_as_real(gradient.resolve_conj()) if gradient.is_complex() else gradient).bool()
+            self.has_gradient = found if self.has_gradient is None else self.has_gradient.logical_or_(found)
         if self._size is None or self._steps % _SIZE_STEPS == 0:
             size = torch.linalg.vector_norm(gradient).float() / math.sqrt(gradient.numel())
             size = (size if loss_scale is None else size / loss_scale).nan_to_num(0.0, 0.0)
@@ -101,6 +108,21 @@ class Response:
         # A correction that swings raises the second moment. Without the limit that would make it swing ever more.
         divisors.clamp_(max=_MOST_DIVISOR * self._size).add_(self._eps)
         return self._rate / torch.hypot(divisors, _BIAS_WEIGHT * biases).clamp_(max=_MOST_RISE * divisors)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return all that was measured, on the CPU."""
+        state = {name: value for name, value in vars(self).items() if name != "_state"}
+        return _on_device(state, CPU)
+
+    def load_state_dict(self, state: Mapping[str, Any], parameter: Tensor, optimizers: Iterable[Optimizer]) -> None:
+        """Restore `state_dict`, after the optimizers have been restored."""
+        vars(self).update(_on_device(state, parameter.device))
+        states = (getattr(optimizer, "state", {}).get(parameter) for optimizer in optimizers)
+        self._state = next(filter(None, states), {})
+
+
+def _on_device(state: Mapping[str, Any], device: torch.device) -> dict[str, Any]:
+    return {name: value.to(device, copy=True) if isinstance(value, Tensor) else value for name, value in state.items()}
 
 
 def _is_like(value: object, parameter: Tensor) -> bool:

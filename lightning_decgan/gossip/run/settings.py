@@ -46,6 +46,7 @@ class Settings:
     shared_attributes: Sequence[str] = ()
     own_attributes: Sequence[str] = ()
     site_correction: bool | None = None
+    site_per_worker: bool = False
 
     def __post_init__(self) -> None:
         options = run_options()
@@ -55,6 +56,13 @@ class Settings:
             raise ValueError(f"a name must be in shared_attributes or in own_attributes, found {both[0]!r} in both")
         self.named_in_log: set[str] = set()  # what the log has named as staying at this site
         self.data = options.get("data", self.data)
+        check_choice("site_per_worker", self.site_per_worker, (True, False))
+        if self.site_per_worker:
+            if self.data == "shared":
+                raise ValueError("data must be 'own' or None with site_per_worker=True, found 'shared'")
+            self.data = "own"
+        self.is_partitioned = False  # whether a sampler gives each worker another kind of data
+        self.resumes_sites = False  # whether a checkpoint of sites is loaded, and the data has yet to be compared
         self.override(options)
 
     def override(self, options: Mapping[str, Any]) -> None:
@@ -83,8 +91,8 @@ class Settings:
         if self.lr_scale is None and not self.overlap:
             self.lr_scale = 1.0
         check_choice("site_correction", self.site_correction, (None, True, False))
-        if self.site_correction is None:  # nor do they have a correction
-            self.site_correction = self.overlap
+        if self.site_correction is None and not self.overlap:  # nor do they have a correction
+            self.site_correction = False
         if self.timeout is not None:
             _check_duration("timeout", self.timeout)
         _check_duration("world_timeout", self.world_timeout)
@@ -109,6 +117,10 @@ class Settings:
             self.pace = "own" if machines_may_differ and self.overlap else "equal"
         if self.mode.is_open and self.may_compress:  # a worker that joins later may have a slow network
             self.compression = Auto()
+
+    def corrects(self, has_sites: bool) -> bool:
+        """Whether gradients are corrected: as the user has said, or else if the workers' data is known to differ."""
+        return (has_sites or self.is_partitioned) if self.site_correction is None else self.site_correction
 
     @property
     def may_compress(self) -> bool:
@@ -144,7 +156,7 @@ class Settings:
 
     def describe(self) -> list[str]:
         """Return one line for each setting that must be the same on all workers, except for the topology."""
-        may_differ = "topology|timeout|min_workers|max_mbit|site_weight|_attributes"
+        may_differ = "topology|timeout|min_workers|max_mbit|site_weight|site_per_worker|_attributes"
         if self.mode.is_open:  # each machine publishes this with the description of its data
             may_differ += "|data"
         names = [field.name for field in fields(self) if not re.search(may_differ, field.name)]

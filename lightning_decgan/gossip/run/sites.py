@@ -3,7 +3,7 @@
 Each worker publishes its number of samples and hashes of a few of them. Every worker derives the same sites from these,
 without a collective. Between sites only what `gossip/model/border.py` lists is sent and nothing is unpickled, and every
 sample has the same weight (`pace.py`). A machine with `data="own"` publishes no hashes, and is a site of its own
-whatever the others say.
+whatever the others say. With `site_per_worker=True` each of its workers is a site.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class Data(NamedTuple):
         weight: a factor on the weight of each of the worker's samples.
         session: the number of the training that this describes, as a script may train several times.
         setting: the worker's setting `data`.
+        is_site: the worker's setting `site_per_worker`.
     """
 
     samples: int = 0
@@ -49,6 +50,7 @@ class Data(NamedTuple):
     weight: float = 1.0
     session: int = -1
     setting: str | None = None
+    is_site: bool = False
 
 
 class Site(NamedTuple):
@@ -76,6 +78,8 @@ def _proof(row: Row) -> Path:
 
 def _have_same_data(one: Row, other: Row, setting: str | None) -> bool:
     one_data, other_data = data_of(one), data_of(other)
+    if one_data.is_site or other_data.is_site:
+        return one.name == other.name
     settings = {setting, one_data.setting, other_data.setting}
     if "shared" in settings and "own" not in settings:
         return True
@@ -124,14 +128,17 @@ class Sites:
     def publish(self, data: Data) -> None:
         """Tell all workers what data this one has."""
         settings, session = self._settings, self._mesh.session
-        self._mesh.tell(data=[*data._replace(weight=settings.site_weight, session=session, setting=settings.data)])
+        data = data._replace(setting=settings.data, is_site=settings.site_per_worker)
+        self._mesh.tell(data=[*data._replace(weight=settings.site_weight, session=session)])
 
     def publish_setting(self) -> None:
         """Tell all workers this one's setting `data`, which they need before it has a loader."""
         if self._needs_proof:
             _proof(self._mesh.members.own).touch()
-        if (data := data_of(self._mesh.members.own)).setting != self._settings.data:
-            self._mesh.tell(data=[*data._replace(setting=self._settings.data, digests=())])
+        before = data_of(self._mesh.members.own)
+        data = before._replace(setting=self._settings.data, is_site=self._settings.site_per_worker)
+        if data != before:
+            self._mesh.tell(data=[*data._replace(digests=())])
 
     @property
     def _needs_proof(self) -> bool:
@@ -190,6 +197,7 @@ class Sites:
             return [worker for worker, data in published().items() if data.session < mesh.session]
 
         mesh.wait(lambda: not missing() or is_over(mesh), missing, "to make its training loader")
+        self._settings.resumes_sites = False
         return published()
 
     def among(self, workers: Iterable[int]) -> list[Site]:
@@ -225,7 +233,7 @@ class Sites:
     @property
     def is_private(self) -> bool:
         """Whether what this worker sends may reach another site, counting workers that are still joining."""
-        if self.has_own_data:
+        if self.has_own_data or self._settings.resumes_sites:
             return True
         if self._settings.mode.has_rounds or self._settings.data == "shared":
             return False
@@ -257,6 +265,8 @@ class Sites:
         sites = find_sites(rows.values(), self._common_setting)
         own_site = next([rows[worker] for worker in site.workers] for site in sites if own_row.number in site.workers)
         texts = [self._explain_sites(sites, rows)] if len(sites) > 1 else []
+        if len(sites) == 1 and self._settings.data == "own":
+            texts.append(self._explain_one_site(len(rows)))
         published, level = [*map(data_of, own_site)], logging.WARNING
         is_guessed = all(data.setting is None and data.session >= 0 for data in published)
         if is_guessed and len({*map(_machine, own_site)}) > 1:
@@ -276,6 +286,16 @@ class Sites:
         if text != self._last_logged and is_first_on_machine:
             self._last_logged = text
             _log.log(level, "%s", text)
+
+    def _explain_one_site(self, workers: int) -> str:
+        text = "data='own' is set, but the run has only one site" + " at present" * self._settings.mode.is_open
+        if workers == 1:
+            return text
+        uncorrected = "" if self._settings.corrects(has_sites=False) else ", so no gradients are corrected"
+        return (
+            f"{text}: the {workers} workers of this machine count as sharing one data set{uncorrected}. If each worker"
+            " has other data, pass site_per_worker=True to the strategy or the Node"
+        )
 
     def _explain_sites(self, sites: Sequence[Site], rows: dict[int, Row]) -> str:
         def describe(site: Site) -> str:

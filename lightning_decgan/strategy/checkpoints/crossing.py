@@ -1,7 +1,8 @@
 """Takes a Lightning checkpoint apart for the list in `gossip/model/border.py`, and completes it where it arrives.
 
 The receiver puts its own hyperparameters, buffers and other state in the place of what has stayed at the sender's site.
-So hooks find all their entries, and a file that was sent loads like any other.
+So hooks find all their entries, and a file that was sent loads like any other. A site that resumes takes that state
+from its own checkpoint (`own_state.py`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_paths
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, with_plain_settings
+from lightning_decgan.strategy.checkpoints.own_state import SITES_KEY
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 from lightning_decgan.strategy.fit_state import Run
 
@@ -29,7 +31,7 @@ HYPERPARAMETER_KEYS = ("hyper_parameters", "hparams_name", "hparams_type")
 # These entries hold the Trainer's counters, and the state of optimizers and schedulers.
 _OF_THE_TRAINER = (
     *("epoch", "global_step", "pytorch-lightning_version", "loops"),
-    *("optimizer_states", "lr_schedulers", internals.REST_KEY),
+    *("optimizer_states", "lr_schedulers", internals.REST_KEY, SITES_KEY),
 )
 _BY_NAME = "callbacks_by_name"  # replaces "callbacks" between sites, as a `state_key` may quote a callback's arguments
 
@@ -46,13 +48,19 @@ def from_other(checkpoint: dict[str, Any], run: Run) -> dict[str, Any]:
         named = checkpoint.pop(_BY_NAME).items()
         checkpoint["callbacks"] = {callbacks[name].state_key: state for name, state in named if name in callbacks}
     checkpoint = _select(checkpoint, run, run.border.between_sites(False))  # the sender may have other declarations
-    states = checkpoint.get("callbacks", {})
+    read, run.read_own_checkpoint = run.read_own_checkpoint, dict  # later copies must not set the state back
+    saved = read() if run.sites.is_private or is_incomplete(checkpoint) else {}
+    states, saved_states = checkpoint.get("callbacks", {}), saved.get("callbacks", {})
     for callback in callbacks.values():
-        if callback.state_key in states:
-            states[callback.state_key] = callback_state_from_other(callback, states[callback.state_key], run)
+        if (key := callback.state_key) in states:
+            states[key] = callback_state_from_other(callback, states[key], run, saved_states.get(key))
+    if (datamodule := type(run.trainer.datamodule).__qualname__) in saved:
+        checkpoint.setdefault(datamodule, saved[datamodule])
     if is_incomplete(checkpoint):
         with run.peers.world.among(Participants.SOLO):  # hooks that save a checkpoint may have collectives
-            completed(checkpoint, _own_entries(run))
+            own = saved or _own_entries(run)
+        never_own = (*_OF_THE_TRAINER, "callbacks", MANIFEST_KEY)
+        completed(checkpoint, {key: value for key, value in own.items() if key not in never_own})
     return checkpoint
 
 
@@ -66,12 +74,14 @@ def callback_state_for_others(callback: Any, state: Any, run: Run, border: Borde
     return border.select(state, name, _keys_of_lightning(callback))
 
 
-def callback_state_from_other(callback: Any, state: Any, run: Run) -> Any:
-    """Return the state of another worker's callback, completed with this worker's own state and paths."""
+def callback_state_from_other(callback: Any, state: Any, run: Run, saved: Any = None) -> Any:
+    """Return another worker's callback state, completed with this worker's paths and its own or `saved` state."""
     if isinstance(callback, ModelCheckpoint):
         state = site_paths.own_state(run, state, callback)
     if not is_incomplete(state):
         return state
+    if saved is not None:
+        return completed(state, saved) if isinstance(saved, Mapping) else saved
     try:
         with run.peers.world.among(Participants.SOLO):
             own = callback.state_dict()
@@ -121,9 +131,9 @@ def _keys_of_lightning(callback: Any) -> set[str]:
 
 
 def _own_entries(run: Run) -> dict[str, Any]:
-    """Return this worker's own checkpoint, without the entries that never stay at a site."""
+    """Return this worker's present state as a checkpoint."""
     try:
-        entries = with_plain_settings(internals.dump_checkpoint(run.trainer))
+        return with_plain_settings(internals.dump_checkpoint(run.trainer))
     except Exception as error:  # a hook may need a batch first
         _log.warning(
             "a checkpoint lacks the entries that have stayed at another site, and this worker cannot save its own yet"
@@ -131,4 +141,3 @@ def _own_entries(run: Run) -> dict[str, Any]:
             error,
         )
         return {"state_dict": run.module.state_dict()}
-    return {key: value for key, value in entries.items() if key not in (*_OF_THE_TRAINER, "callbacks")}

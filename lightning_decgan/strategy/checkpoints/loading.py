@@ -5,15 +5,16 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from lightning_decgan.files import stamp_of
-from lightning_decgan.lightning_api import rank_zero_info
+from lightning_decgan.lightning_api import UNPICKLE_ALL, rank_zero_info
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals
+from lightning_decgan.strategy.checkpoints import crossing, own_files, own_state
 from lightning_decgan.strategy.checkpoints import format as stored
-from lightning_decgan.strategy.checkpoints import own_files
 from lightning_decgan.strategy.checkpoints.catalog import Catalog, renamed
 from lightning_decgan.strategy.checkpoints.disk_tasks import DiskTasks
 from lightning_decgan.strategy.checkpoints.sending import at_hand
@@ -43,8 +44,12 @@ class Loader:
         A worker that has died alone loads the run's newest checkpoint in place of the script's.
         """
         run = self._run
-        if run.is_fitting and run.is_outside:
-            return  # this worker is joining a run, and gets a copy from the others
+        run.read_own_checkpoint, run.settings.resumes_sites = dict, False
+        if run.is_fitting and run.is_outside:  # this worker is joining a run, and gets a copy from the others
+            if path:
+                weights_only = is_weights_only(args[0] if args else kwargs.get("weights_only"))
+                run.read_own_checkpoint = partial(own_state.read, str(path), run, weights_only)
+            return
         open_run = OpenRun.of_this_process()
         is_tuning = any(getattr(callback, "_early_exit", False) for callback in run.trainer.callbacks)
         if open_run and open_run.restart.must_resume and run.is_fitting and not is_tuning:
@@ -57,6 +62,11 @@ class Loader:
 
     def _agree_to_resume(self, path: Any) -> Any:
         """Return `path`, or if only other workers have one, a path that stands for theirs. All must call this."""
+        run = self._run
+        if run.is_fitting and not run.settings.mode.has_rounds:
+            will_compare = run.settings.data is None and not self._catalog.is_private
+            had_sites = will_compare and bool(path) and own_state.is_of_sites(own_state.find(str(path), run))
+            run.settings.resumes_sites = any(run.gather_values(had_sites, "ckpt_path"))
         is_private = self._catalog.is_private
         report = [bool(path), None] if is_private else [path and str(path), self._files.own_folders()]
         for their_path, their_folders in self._run.gather_values(report, "ckpt_path"):
@@ -84,12 +94,16 @@ class Loader:
             path = self._catalog.file_of(first_path) or path
         elif not self._files.own_suffix and not all(are_own_copies):
             path = renamed(path, first_path)
-        source = nullcontext(path) if all(are_own_copies) else at_hand(path, run)
+        source = nullcontext(path) if all(are_own_copies) else at_hand(path, run, completes=not is_private)
         trusted_digests = own_files.of_all_workers(run.peers) if run.connection else own_files.digests
         with stored.explain_unpickling_error(path), source as file:
-            is_of_other_site = file != path and run.peers.collectives.is_between_sites()
+            is_of_other_site = file != path and (is_private or run.peers.collectives.is_between_sites())
             is_trusted = not is_of_other_site and (not weights_only or own_files.is_among(file, trusted_digests))
             checkpoint = read(file, weights_only=not is_trusted)
+        if file != path and is_private:
+            if run.node is None or (run.is_fitting and os.path.isfile(path)):  # else the state in memory is the best
+                run.read_own_checkpoint = partial(own_state.read, path, run, weights_only)
+            checkpoint = crossing.from_other(checkpoint, run)
         if file == path and run.settings.data == "own":
             self._catalog.resumed_paths.update(_kept_paths(checkpoint))
         manifest = stored.verify(path, checkpoint) or {}
@@ -117,6 +131,11 @@ class Loader:
                 " start from its average model, with worker 0's optimizer state."
             )
         return checkpoint
+
+
+def is_weights_only(given: bool | None) -> bool:
+    """Return `weights_only` without relying on torch's default. Only the environment variable allows unpickling."""
+    return os.environ.get(UNPICKLE_ALL, "0").lower() not in ("1", "y", "yes", "true") if given is None else given
 
 
 def _kept_paths(checkpoint: dict[str, Any]) -> Iterator[str]:

@@ -19,7 +19,7 @@ from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.checkpoints import collecting, own_files
+from lightning_decgan.strategy.checkpoints import collecting, own_files, own_state
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints.agreement import Agreement, agree
 from lightning_decgan.strategy.checkpoints.catalog import Catalog, renamed
@@ -120,6 +120,8 @@ class Checkpoints:
     def _write(self, checkpoint: dict[str, Any], path: str | Path, storage_options: Any) -> None:
         run, together = self._run, self._together
         checkpoint = stored.with_plain_settings(checkpoint)
+        if self.catalog.is_private and run.settings.data is None:
+            checkpoint[own_state.SITES_KEY] = True
         write = partial(self._plugin.save_checkpoint, checkpoint, storage_options=storage_options)
         agreed_path = renamed(path, together.name) if together else path
         file = self.catalog.saved_as[str(path)] = self._files.place(agreed_path)

@@ -31,7 +31,7 @@ class StaysAtSite(PeerError):
 
 
 @contextmanager
-def at_hand(path: str, run: Run, is_wanted: bool = True) -> Iterator[str]:
+def at_hand(path: str, run: Run, is_wanted: bool = True, completes: bool = True) -> Iterator[str]:
     """Yield a path at which this worker can read the newest checkpoint of this name. All workers must call this.
 
     A worker that lacks the file receives a temporary copy, which is deleted after the block.
@@ -40,6 +40,7 @@ def at_hand(path: str, run: Run, is_wanted: bool = True) -> Iterator[str]:
         path: the checkpoint's path on this machine.
         run: this worker's `Run`.
         is_wanted: whether this worker needs the file. If not, it gets `path` back unchanged.
+        completes: whether to fill in what has stayed at another site. If not, the caller must use `crossing.py`.
 
     Raises:
         StaysAtSite: in a worker that lacks the file, if it cannot be sent.
@@ -74,7 +75,7 @@ def at_hand(path: str, run: Run, is_wanted: bool = True) -> Iterator[str]:
         copy = os.path.join(folder, "copy.ckpt")
         with open(copy, "wb") as written:
             download(run.peers.mesh, Ticket(*ticket), Content(written), name)
-        if is_of_other_site or run.settings.data == "own":
+        if completes and (is_of_other_site or run.settings.data == "own"):
             torch.save(crossing.from_other(_read(copy), run), copy)
         yield copy
 

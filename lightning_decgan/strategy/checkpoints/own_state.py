@@ -1,0 +1,53 @@
+"""Finds the checkpoint from which a resuming site takes the state that never leaves it, such as its own buffers."""
+
+from __future__ import annotations
+
+import glob
+import logging
+import os
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+from lightning_decgan.lightning_api import ModelCheckpoint, call_loading
+from lightning_decgan.strategy.fit_state import Run
+
+_log = logging.getLogger("lightning_decgan")
+
+SITES_KEY = "decgan_has_sites"
+"""Marks a checkpoint of a run with sites. Workers load a checkpoint before they can compare their data."""
+
+
+def find(path: str, run: Run) -> str:
+    """Return `path`, or if another machine has written that, the newest file that `own_model.py` has left beside it."""
+    if os.path.isfile(path):
+        return path
+    savers = (each for each in run.trainer.checkpoint_callbacks if isinstance(each, ModelCheckpoint))
+    saver = next(savers, ModelCheckpoint)
+    stem = glob.escape(os.path.join(os.path.dirname(path), saver.CHECKPOINT_NAME_LAST))
+    return max(glob.glob(f"{stem}-{'[0-9a-f]' * 6}{saver.FILE_EXTENSION}"), key=os.path.getmtime, default=path)
+
+
+def is_of_sites(path: str) -> bool:
+    """Whether this machine has a checkpoint at `path` that a run with sites has written."""
+    with suppress(Exception):  # loading the file will report what is wrong with it
+        return SITES_KEY in torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+    return False
+
+
+def read(path: str, run: Run, weights_only: bool) -> dict[str, Any]:
+    """Return this site's own checkpoint for `path`. If it has none that opens, warn and return an empty one."""
+    file = find(path, run)
+    load = run.trainer.strategy.checkpoint_io.load_checkpoint
+    try:
+        checkpoint: dict[str, Any] = call_loading(load, file, weights_only=weights_only)
+    except Exception as error:  # a new site has no file, and the others wait for it
+        _log.warning(
+            "the state that stays at this site starts afresh, because %s. To resume that state too, give `ckpt_path`"
+            " a checkpoint that this machine has written",
+            f"{file} does not open ({type(error).__name__})" if os.path.exists(file) else "it has no checkpoint here",
+        )
+        return {}
+    _log.info("the state that stays at this site is resumed from %s", file)
+    return checkpoint
