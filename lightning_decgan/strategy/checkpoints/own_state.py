@@ -26,7 +26,8 @@ def find(path: str, run: Run) -> str:
     savers = (each for each in run.trainer.checkpoint_callbacks if isinstance(each, ModelCheckpoint))
     saver = next(savers, ModelCheckpoint)
     stem = glob.escape(os.path.join(os.path.dirname(path), saver.CHECKPOINT_NAME_LAST))
-    return max(glob.glob(f"{stem}-{'[0-9a-f]' * 6}{saver.FILE_EXTENSION}"), key=os.path.getmtime, default=path)
+    files = glob.glob(f"{stem}-{'[0-9a-f]' * 6}*{saver.FILE_EXTENSION}")  # a worker that has joined adds a suffix
+    return max(files, key=os.path.getmtime, default=path)
 
 
 def is_of_sites(path: str) -> bool:
