@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import keystr, tree_flatten_with_path, tree_unflatten
 
+from lightning_decgan.casting import convert
 from lightning_decgan.gossip.model.border import has_gathered_states, is_single_number, token_for
 from lightning_decgan.gossip.model.names import words_of
 from lightning_decgan.gossip.run.settings import Settings
@@ -90,9 +91,7 @@ class SiteMetrics:
         entries, structure = tree_flatten_with_path(value)
         leaves = {token_for(keystr(path)): leaf for path, leaf in entries}
         scores = {
-            token_for(keystr(path)): torch.as_tensor(leaf, dtype=torch.float64, device="cpu").tolist()
-            for path, leaf in entries
-            if _is_score(metric, value, path, leaf)
+            token_for(keystr(path)): _as_floats(leaf) for path, leaf in entries if _is_score(metric, value, path, leaf)
         }
         reports = self._collectives.gather_values(f"the value of {type(metric).__name__}", [weight, scores]).values()
         for key in scores:
@@ -176,3 +175,10 @@ def _with_average(metric: Any, compute: Callable[..., Any]) -> Callable[..., Any
         return value
 
     return compute_and_average
+
+
+def _as_floats(score: Any) -> Any:
+    """Return a number, an array or a tensor as a float or as nested lists of floats."""
+    if isinstance(score, Tensor):
+        return convert(score, "cpu", torch.float64).tolist()
+    return torch.as_tensor(score, dtype=torch.float64, device="cpu").tolist()
