@@ -103,6 +103,9 @@ class Questions:
         self.first_only_at = self.first_only_at or find_asker()
 
 
+_TESTS: tuple[Callable[..., bool], ...] = eq, ne, lt, le, gt, ge, truth
+
+
 def _reporting(test: Callable[..., bool]) -> Any:
     def report_and_test(rank: WatchedRank, *other: Any) -> bool:
         rank._report()
@@ -122,7 +125,7 @@ class WatchedRank(int):
         watched._report = report
         return watched
 
-    __eq__, __ne__, __lt__, __le__, __gt__, __ge__, __bool__ = map(_reporting, (eq, ne, lt, le, gt, ge, truth))
+    __eq__, __ne__, __lt__, __le__, __gt__, __ge__, __bool__ = map(_reporting, _TESTS)
     __hash__ = int.__hash__
 
     def __reduce_ex__(self, protocol: Any) -> Any:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from enum import Enum
 from functools import cache
 from types import MemberDescriptorType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
 import torch
@@ -87,7 +87,7 @@ def walk(value: Any, has_path: Callable[[Any], bool]) -> Iterator[tuple[Any, lis
         item = waiting.pop()
         if isinstance(item, _ARRAYS):
             cost += (item.nbytes if isinstance(item, np.ndarray) else len(item)) // _BYTES_PER_COST
-        if cost + (len(item) if isinstance(item, CONTAINERS) else 0) > _MOST_COST or _hides_state(type(item)):
+        if cost + (len(item) if isinstance(item, CONTAINERS) else 0) > _MOST_COST or _hides_state(type(item)):  # type: ignore[arg-type]
             raise CannotWatch
         parts = [] if isinstance(item, Tensor) or id(item) in seen or has_path(item) else _parts(item)
         seen.add(id(item))
@@ -108,7 +108,7 @@ def _parts(value: Any) -> list[Any]:
     if isinstance(value, Dataset):  # its settings, but not its samples
         return [part for part in [*vars(value).values()] if isinstance(part, (*PLAIN, Dataset))]
     parts = [*vars(value).values()] if has_state(value) else []
-    for slot in _slots(type(value)):
+    for slot in _slots(type(value)):  # type: ignore[arg-type]
         with suppress(AttributeError):  # it has no value yet
             parts.append(slot.__get__(value))
     return parts
@@ -137,7 +137,7 @@ def _sample(value: Any) -> Any:
     return [id(item) if isinstance(item, _ARRAYS) else _token(item) for item in items]
 
 
-def is_small_tensor(value: Any) -> bool:
+def is_small_tensor(value: Any) -> TypeGuard[Tensor]:
     """Whether a value is a tensor whose numbers can be read in each step, without waiting for a GPU."""
     is_plain = type(value) is Tensor and value.layout == torch.strided and not (value.is_quantized or value.is_nested)
     return is_plain and value.is_cpu and value.nbytes <= _SMALL_BYTES
@@ -173,7 +173,7 @@ def has_state(value: Any) -> bool:
 
 def has_slots(value: Any) -> bool:
     """Whether an object keeps state outside its `__dict__`."""
-    return bool(_slots(type(value)))
+    return bool(_slots(type(value)))  # type: ignore[arg-type]
 
 
 def is_config(cls: type) -> bool:
