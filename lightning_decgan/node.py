@@ -30,7 +30,7 @@ from torch.optim import Optimizer
 from lightning_decgan.gossip import EventLog, Exchange, FlatVector, Gossiper, Neighborhood
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.exchange.bandwidth_check import BandwidthCheck
-from lightning_decgan.gossip.exchange.corrected import CorrectedExchange
+from lightning_decgan.gossip.exchange.corrected import CorrectedExchange, CorrectedRounds
 from lightning_decgan.gossip.exchange.correction import Correction
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.isolation import Isolation
@@ -89,9 +89,9 @@ class Node:
         schedulers: the learning rate schedulers. Your loop steps them; the node does so for the steps that it skips.
         **settings: arguments of `DecentralizedGossipStrategy`: `pace`, `topology`, `compression`, `gossip_every`,
             `outer`, `rounds`, `overlap`, `max_delay`, `buffers`, `seed`, `timeout`, `world_timeout`, `on_failure`,
-            `min_workers`, `max_mbit`, `lr_scale`, `data`, `site_weight`, `site_correction`, `shared_attributes`,
-            `own_attributes`. A node does not see your data: with `data="own"` all machines have equal weight, unless
-            each passes its number of samples as `site_weight`.
+            `min_workers`, `max_mbit`, `lr_scale`, `data`, `site_weight`, `site_per_worker`, `site_correction`,
+            `shared_attributes`, `own_attributes`. A node does not see your data: with `data="own"` all sites have equal
+            weight, unless each passes its number of samples as `site_weight`.
 
     Raises:
         ValueError, TypeError: a setting is not valid.
@@ -164,7 +164,7 @@ class Node:
         self.topology = settings.make_topology(1 if settings.mode.is_open else mesh.place.workers)
         scale = LearningRateScale(settings.lr_scale, should_log=lambda: peers.world.is_first)
         self.optimizers = Optimizers(module, training.optimizers, scale)
-        self.correction = Correction()
+        self.correction = Correction(training.optimizers)
         self.optimizers.correct = self._before_update
         self.interrupt: Callable[[], None] = lambda: None  # called during long waits; may raise
         fixed_border = self.border.between_sites(settings.data == "own")  # the layout must not change when a site joins
@@ -228,7 +228,7 @@ class Node:
         encoding = self._compression, settings.outer, settings.seed
         options = self.peers.swaps, rounds, *encoding, self.drift, self._origin, count_swap, self.optimizers.momentum
         if settings.mode.has_rounds:
-            return Exchange(vector, everybody, *options)
+            return CorrectedRounds(self.correction, vector, everybody, *options)
         fast_workers = Neighborhood(worker, topology, roster.fast)
         return CorrectedExchange(
             self.correction,
@@ -314,9 +314,10 @@ class Node:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from the `state_dict` of any worker; all workers must call this before the first step.
 
-        A worker that has joined a run in progress ignores `state`, because it has received a newer one from the run.
+        A worker that has joined a run in progress has received a newer state, and takes only what stays at its site.
         """
         if self._has_joined:
+            self.border.load_own_part(state["state_dict"])
             return
         self._loop.load_state_dict(state)
         if self.same_start is not None:
@@ -629,8 +630,12 @@ class Node:
     @property
     def _corrected_share(self) -> float:
         """This worker's share in the training if its gradients are corrected for its site's data, else 0."""
-        is_corrected = self.settings.site_correction and self.roster.has_sites
-        return share_of(self.peers.mesh.worker, self.roster.weighting.weights) if is_corrected else 0.0
+        mesh = self.peers.mesh
+        if len(mesh.view.workers) <= 1 or not self.settings.corrects(self.roster.has_sites):
+            return 0.0
+        if self.settings.mode.has_rounds:
+            return 1 / len(mesh.view.workers)
+        return share_of(mesh.worker, self.roster.weighting.weights)
 
     def _before_update(self, optimizer: Optimizer) -> list[Callable[[], None]]:
         """Prepare for an optimizer's step, whose closure has run; returns what to call after the step."""

@@ -244,9 +244,9 @@ class DecentralizedGANModule(LightningModule, Objective):
 
     @override
     def before_clipping(self, optimizer: Optimizer) -> None:
-        """Correct the gradients for this site's data, if sites have data of their own."""
+        """Correct the gradients for this worker's data, if the workers have different data."""
         strategy: Any = None if self._trainer is None else self.trainer.strategy
-        if getattr(strategy, "has_sites", False) and self.schedule != "extragradient":
+        if getattr(strategy, "node", None) is not None and self.schedule != "extragradient":
             strategy.node.correct_gradients(optimizer, self.scaler)
 
     @override

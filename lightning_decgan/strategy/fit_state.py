@@ -48,6 +48,7 @@ class Run:
         questions: records where the user's code has read the epoch length or checked for rank 0.
         reported_length: the epoch length that is reported to the user's code on all sites; None until this `fit` has a
             training loader.
+        read_own_checkpoint: returns the checkpoint that holds this site's own state, while that has yet to be resumed.
         to_do: functions to call before the next batch.
         on_members: called during the training, when workers may have come or gone.
     """
@@ -64,6 +65,7 @@ class Run:
         self.hook_outside_module = ""
         self.questions = Questions()
         self.reported_length: int | None = None
+        self.read_own_checkpoint: Callable[[], dict[str, Any]] = dict
         self.to_do: list[Callable[[], None]] = []
         self.on_members: Callable[[], object] = bool  # does nothing, and can be pickled
 
