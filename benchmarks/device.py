@@ -44,7 +44,7 @@ def train(case: Result, steps: int) -> Result:
     """What one worker sends in a step, how long a step takes, and how often its threads wait for the device."""
     model, optimizer = make_model(16)
     with Node(model, [optimizer], compression="auto", pace=case["pace"]) as node:
-        totals, own_waits, counts = node.gossiper.totals, 0, []
+        totals, own_waits, counts = node.engine.gossiper.totals, 0, []
         while node.progress < WARM_STEPS + steps:
             standin.compute(DEVICE_SECONDS)
             time.sleep(HOST_SECONDS)
@@ -71,7 +71,7 @@ def take_memory(compression: str, millions: int) -> Result:
             optimizer.step()
             standin.sleep_until_done()  # with a host that runs ahead, fragments grow only after a dozen steps
             node.step()
-        node.gossiper.finish()
+        node.engine.gossiper.finish()
         return {"model": model_bytes, "gossip": standin.take_peak_bytes() - model_bytes}
 
 

@@ -108,16 +108,16 @@ def _gossip(millions: int, has_bbr: bool) -> Result:
             time.sleep(STEP_SECONDS)
             optimizer.step()
             node.step()
-        return time.perf_counter(), time.process_time(), node.gossiper.totals.bytes_sent, node.steps
+        return time.perf_counter(), time.process_time(), node.engine.gossiper.totals.bytes_sent, node.engine.steps
 
     before = train(WARM_SECONDS)
     with ThreadPoolExecutor(1) as thread:
         pings = thread.submit(_ping, ShapedNetwork.address(node.world_size), TIMED_SECONDS)
         after = train(TIMED_SECONDS)
     seconds, cpu_seconds, sent_bytes, steps = (end - start for start, end in zip(before, after, strict=True))
-    codec = max((link.auto for link in node.gossiper.exchange._links.values()), key=lambda each: each.size.bytes)
-    node.peers.collectives.gather_values("the end of the benchmark", None)
-    node.release()  # without a last mean
+    codec = max((link.auto for link in node.engine.gossiper.exchange._links.values()), key=lambda each: each.size.bytes)
+    node.engine.peers.collectives.gather_values("the end of the benchmark", None)
+    node.engine.release()  # without a last mean
     return {
         "mbit": 8e-6 * sent_bytes / seconds,
         "pings": pings.result(),

@@ -119,5 +119,5 @@ def gossiping(
     with ExitStack() as stack:
         for site, hooks in zip(sites, all_hooks, strict=True):
             stack.callback(hooks.close)
-            hooks.is_training, hooks.scale.workers, hooks.correct = True, count, site.correction.apply
+            hooks.is_training, hooks.scale.workers, hooks.before_update = True, count, site.correction.apply
         yield gossip if count > 1 else lambda: None

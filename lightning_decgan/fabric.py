@@ -1,6 +1,6 @@
 """The strategy for Lightning Fabric, `Fabric(strategy="decentralized_gossip")`.
 
-After the optimizers have stepped, it calls a `Node` (`node.py`), which averages the parameters with other workers'.
+After the optimizers have stepped, it calls the engine (`engine/driver.py`), which gossips with other workers.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from torch.utils.data import DataLoader
 from typing_extensions import override
 
 from lightning_decgan.checks import check_choice
+from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
+from lightning_decgan.engine.plain_loop import PlainLoop
 from lightning_decgan.gossip.model import sameness
 from lightning_decgan.gossip.model.border import describe_error
 from lightning_decgan.gossip.model.optimizer_state import load_state
 from lightning_decgan.gossip.model.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules
 from lightning_decgan.gossip.run.connection import connect
-from lightning_decgan.gossip.run.plain_loop import PlainLoop
 from lightning_decgan.gossip.run.same_start import SameStart
 from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.sites import Data, Sites
+from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.run.turns import Turns
 from lightning_decgan.lightning_api import PACKAGE, ClusterEnvironment, LightningEnvironment, set_rank_zero
-from lightning_decgan.node import Node
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.rendezvous.meeting import Peers
@@ -82,7 +82,7 @@ class DecentralizedGossipStrategy(Strategy):
     """
 
     all_gather, all_reduce, broadcast = DDPStrategy.all_gather, DDPStrategy.all_reduce, DDPStrategy.broadcast
-    _gossiping: DecentralizedGossipStrategy | None = None  # the strategy whose node is active: one per process
+    _gossiping: DecentralizedGossipStrategy | None = None  # the strategy whose engine is active: one per process
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class DecentralizedGossipStrategy(Strategy):
         self._modules = ModuleList()
         self._loop = PlainLoop(self._modules, [], [])
         self._peers: Peers | None = None
-        self._node: Node | None = None
+        self._driver: LoopDriver | None = None
         self._same_start: SameStart | None = None
         self._turns = Turns()
         self._until_optimizer = ExitStack()  # holds the hook `_refuse_step` until an optimizer is set up
@@ -125,8 +125,8 @@ class DecentralizedGossipStrategy(Strategy):
 
     def average(self) -> None:
         """Give the models the exact mean of all workers. All workers must call this; `fabric.save` calls it too."""
-        if self._node is not None:
-            self._node.average()
+        if self._driver is not None:
+            self._driver.engine.average()
 
     def state_dict(self) -> dict[str, int]:
         """Return the progress. `fabric.save` stores it if the strategy is part of the saved state."""
@@ -134,7 +134,7 @@ class DecentralizedGossipStrategy(Strategy):
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         """Restore the progress from a `state_dict`, before the first step."""
-        if self._node is not None:
+        if self._driver is not None:
             raise RuntimeError("the strategy must be loaded before the first step, and before its progress is read")
         self._loop.steps = state["progress"]
 
@@ -288,25 +288,25 @@ class DecentralizedGossipStrategy(Strategy):
 
     @override
     def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
-        node = self._begin()
+        driver = self._begin()
         output = super().optimizer_step(optimizer, **kwargs)
         # A step that a gradient scaler has skipped counts too: the neighbours wait for the exchange.
         if self._turns.ends_step(optimizer):
-            self._end_step(node)
+            self._end_step(driver)
         return output
 
     @override
     def clip_gradients_norm(
         self, module: Module, optimizer: Optimizer, max_norm: float, *args: Any, **kwargs: Any
     ) -> Any:
-        max_norm *= self._begin().optimizers.scale.limit_factor(optimizer)
-        self._begin().correct_gradients(optimizer, getattr(self.precision, "scaler", None))
+        max_norm *= self._begin().engine.optimizers.scale.limit_factor(optimizer)
+        self._begin().engine.correct_gradients(optimizer, getattr(self.precision, "scaler", None))
         return super().clip_gradients_norm(module, optimizer, max_norm, *args, **kwargs)
 
     @override
     def clip_gradients_value(self, module: Module, optimizer: Optimizer, clip_val: float) -> None:
-        factor = self._begin().optimizers.scale.limit_factor(optimizer)
-        self._begin().correct_gradients(optimizer, getattr(self.precision, "scaler", None))
+        factor = self._begin().engine.optimizers.scale.limit_factor(optimizer)
+        self._begin().engine.correct_gradients(optimizer, getattr(self.precision, "scaler", None))
         super().clip_gradients_value(module, optimizer, clip_val * factor)
 
     def _refuse_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -320,53 +320,42 @@ class DecentralizedGossipStrategy(Strategy):
                 " steps: optimizer = fabric.setup_optimizers(optimizer)"
             )
 
-    def _begin(self) -> Node:
-        """Return the node, creating it on first use, because models and optimizers may be set up one by one."""
-        if self._node is not None:
-            return self._node
+    def _begin(self) -> LoopDriver:
+        """Return the driver, creating it on first use, because models and optimizers may be set up one by one."""
+        if self._driver is not None:
+            return self._driver
         if self._peers is None or not self._loop.optimizers():
             raise RuntimeError("there is no progress yet: call fabric.setup(model, optimizer) first")
         if (earlier := DecentralizedGossipStrategy._gossiping) is not None:
             earlier._end()
         self._peers.begin_session()
-        self._loop.guard(Sites(self._peers, self.settings))
-        node = self._node = Node.of(self._loop, self._peers, self.settings)
+        driver = self._driver = LoopDriver(self._loop, self._peers, self.settings, self._same_start)
         DecentralizedGossipStrategy._gossiping = self
-        if not self._has_published:
-            node.sites.publish(Data())
         # Fabric has no hook for the end of training. `atexit` would run too late, because Python first waits for the
         # gossip thread.
         threading._register_atexit(self._end_process, os.getpid())  # type: ignore[attr-defined]
-        node.same_start = self._same_start
         if self._same_start is not None:
             self._same_start.tell(self._loop.optimizers(), self._loop.steps, waits=True)
         is_late = self._peers.world.is_outside
-        node.begin()
-        self._begin_step(node)
+        driver.begin(self._has_published)
+        steps = driver.engine.steps
+        set_rank_zero(self.global_rank)
         # A worker that joins late has copied its schedulers from a running worker, which was inside `optimizer.step`
         # and had not stepped them yet. So make up for that one scheduler step here.
         if is_late:
-            counts = [count + 1 if count == node.steps - 1 else count for count in self._loop.batch_record().schedules]
+            counts = [count + 1 if count == steps - 1 else count for count in self._loop.batch_record().schedules]
             move_schedules(self._loop.schedulers, [], BatchRecord(schedules=counts))
-        sameness.draw_own_random_numbers(self._peers.mesh.worker, node.steps)
-        return node
+        sameness.draw_own_random_numbers(self._peers.mesh.worker, steps)
+        return driver
 
-    def _begin_step(self, node: Node) -> None:
-        node.begin_step(self._loop)
+    def _end_step(self, driver: LoopDriver) -> None:
+        steps = self._loop.steps + 1
+        # An optimizer that has been idle for some batches is not waited for. When it steps again, this exchange may
+        # fall between two optimizers' steps of one batch.
+        with hidden_from_autograd(held(self._loop.optimizers()) if len(self._turns.idle_steps) > 1 else ()):
+            driver.end_step()
+            driver.begin_step()
         set_rank_zero(self.global_rank)
-
-    def _end_step(self, node: Node) -> None:
-        steps = self._loop.steps = self._loop.steps + 1
-        with ExitStack() as stack:
-            # An optimizer that has been idle for some batches is not waited for. When it steps again, this exchange may
-            # fall between two optimizers' steps of one batch, with a backward pass still to come. So autograd must not
-            # see that gossip changes the parameters.
-            if len(self._turns.idle_steps) > 1:
-                for parameter in held(self._loop.optimizers()):
-                    stack.enter_context(torch.autograd._unsafe_preserve_version_counter(parameter))
-            node.gossip()
-            node.end_batch(samples=1)
-            self._begin_step(node)
         # At equal pace the step count jumps only if this worker was evicted, and the others have continued without it.
         if self._loop.steps != steps and self.settings.pace == "equal":
             self._end(is_over=False)
@@ -408,20 +397,20 @@ class DecentralizedGossipStrategy(Strategy):
             entries.update(optimizers)
 
     def _end(self, is_over: bool = True) -> None:
-        """Release the node. With `is_over`, first tell the others that this worker has finished its training."""
-        node, self._node = self._node, None
-        if node is not None:
+        """Release the engine. With `is_over`, first tell the others that this worker has finished its training."""
+        driver, self._driver = self._driver, None
+        if driver is not None:
             if is_over:
-                node.end()
-            node.release()
+                driver.engine.end()
+            driver.engine.release()
 
     def _end_process(self, pid: int) -> None:
         """End the gossip when process `pid` exits. Except under `decgan run`, its uncaught error fails all workers."""
-        if pid != os.getpid() or self._node is None:  # a loader's forked process runs this at its exit too
+        if pid != os.getpid() or self._driver is None:  # a loader's forked process runs this at its exit too
             return
         error = getattr(sys, "last_value", None)
         if isinstance(error, Exception) and not isinstance(error, PeerError) and not self.settings.mode.is_open:
-            self._node.peers.mesh.fail(describe_error(error, self._node.sites.is_private))
+            self._driver.engine.peers.mesh.fail(describe_error(error, self._driver.engine.sites.is_private))
         self._end(is_over=error is None)
 
 

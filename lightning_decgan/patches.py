@@ -46,7 +46,7 @@ PATCHES = {
     f"{_SIGNALS}._slurm_sigusr_handler_fn": "waits for the end of the batch",
     "torch.multiprocessing.reductions:init_reductions": "sends parameters to a child by value",
     "torch.nn.utils.parametrize:_inject_new_class": "lets a parametrized layer be sent to a child",
-    # ---- on the user's objects, by strategy/data/ and strategy/loop/node_adapter.py ----
+    # ---- on the user's objects, by strategy/data/ and strategy/loop/adapter.py ----
     "torch.utils.data:DataLoader.__iter__": "resumes within an epoch",
     "torch.utils.data:DataLoader.__len__": "notices that the program reads the length of an epoch",
     "torch.utils.data:DistributedSampler.__iter__": "yields a share that fits the worker's pace",

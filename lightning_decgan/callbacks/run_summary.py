@@ -167,7 +167,7 @@ class RunSummary(Callback):
         """The fields of the file but `status` and `error`, as they are now."""
         self._read_clock()
         strategy: Any = trainer.strategy
-        node = getattr(strategy, "node", None)
+        engine = getattr(strategy, "engine", None)
         topology = self._gathered.get("topology", getattr(strategy, "topology", None))
         if topology is not None and self._spectral_gap[0] != tuple(topology.members):
             # Only then: of thousands of workers it takes its time.
@@ -193,7 +193,7 @@ class RunSummary(Callback):
             "images_per_second": round(images / training_seconds, 1) if training_seconds > 0 else None,
             "share_per_worker": self._gathered.get("shares"),
             **{f"{name}_per_worker": self._gathered.get(name) for name in COUNTERS},
-            "machines": [asdict(machine) for machine in node.recorder.machines] if node else None,
+            "machines": [asdict(machine) for machine in engine.recorder.machines] if engine else None,
             "lost_workers": list(getattr(strategy, "lost_workers", ())),
             "events": self._gathered.get("events", [vars(event) for event in getattr(strategy, "events", ())]),
             **{name: getattr(strategy, name, None) for name in ("consensus_distance", "relative_consensus_distance")},

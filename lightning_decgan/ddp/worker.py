@@ -1,8 +1,8 @@
-"""Turns what a script for torchrun does into calls of a `Node`.
+"""Turns what a script for torchrun does into calls of a `LoopDriver`.
 
     init_process_group         connects to the run
     DistributedDataParallel    gives a network the weights of rank 0
-    the first forward pass     compares the weights, and makes one node for all wrapped networks
+    the first forward pass     compares the weights, and makes one engine for all wrapped networks
     optimizer.step             gossips, once all optimizers have stepped
 
 Such a script reads its rank once, and counts its own steps. So nobody joins or skips, and a loss ends the run.
@@ -33,17 +33,18 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from lightning_decgan.ddp.buffers import BufferDrift, Samples, sample_buffers
 from lightning_decgan.ddp.tether import Tether
+from lightning_decgan.engine import plain_loop
+from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.gossip.model import sameness
 from lightning_decgan.gossip.model.codebooks import find_codebooks
 from lightning_decgan.gossip.model.edits import fingerprints
 from lightning_decgan.gossip.model.optimizers import held
-from lightning_decgan.gossip.run import plain_loop
+from lightning_decgan.gossip.run.mode import TORCHRUN_POLICY
 from lightning_decgan.gossip.run.same_start import SameStart, digest_weights, refuse_start
 from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.sites import Data, Sites
+from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.run.turns import Turns
 from lightning_decgan.invitation import FIXED, run_options
-from lightning_decgan.node import Node
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import refuse, report_refusal
@@ -123,10 +124,10 @@ class Worker:
     def average(self) -> None:
         """Give all wrapped networks the exact mean of all workers. A collective."""
         if self._training is not None:
-            self._training.node.average()
+            self._training.engine.average()
 
     def warn_if_unwrapped(self) -> None:
-        """Warn unless a node has been made, by any front end. Call this when the script is seen to train."""
+        """Warn unless an engine has been made, by any front end. Call this when the script is seen to train."""
         if self._peers.mesh.session:
             return
         self._fix_workers()
@@ -173,8 +174,6 @@ class Worker:
             refuse("--pace must be equal for a script that counts its own steps, found own: use Lightning or a Node")
         self._is_fixed = True
         self._peers.collectives.advice = _OTHER_CALLS
-        # To the node this means no barrier in each step. Nobody skips, because nobody reads `Node.progress`.
-        self._settings.pace = "own"
         # `atexit` would run too late, because Python first waits for the gossip thread.
         threading._register_atexit(self.end)  # type: ignore[attr-defined]
         if world.size == 1:
@@ -250,31 +249,25 @@ class _Training:
     ) -> None:
         self._trained, self._tether, self._buffers = trained, tether, buffers
         self._named: dict[str, Tensor] = {name: each for name, each in modules.named_parameters() if each in trained}
-        self._loop = plain_loop.PlainLoop(modules, [], [])  # the node finds the optimizers when they step
+        self._loop = plain_loop.PlainLoop(modules, [], [])  # the engine finds the optimizers when they step
         peers.begin_session()
-        self._loop.guard(Sites(peers, settings))
-        node = self.node = Node.of(self._loop, peers, settings, trained)
-        node.sites.publish(Data())
-        node.same_start = start
-        node.begin()
-        # As under torchrun, collectives are paired by their order and need all workers.
-        peers.collectives.is_by_moment = peers.collectives.outlive_losses = False
-        peers.collectives.only_root_waits = True
+        self._driver = LoopDriver(self._loop, peers, settings, start, TORCHRUN_POLICY, trained)
+        self.engine = self._driver.engine
         peers.collectives.before, peers.collectives.after = self._shared_steps, self._align_steps
-        node.begin_batch((0, 1))
+        self._driver.begin()
         self._turns = Turns()
         self._depth = 0  # the number of steps in progress: one optimizer may wrap another
         self._weights, self._unseen_changes = fingerprints(self._named), 0
-        self._hooks = ExitStack()  # these run after the node's own hooks, which scale the learning rates
+        self._hooks = ExitStack()  # these run after the engine's own hooks, which scale the learning rates
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_step))
         self._hooks.enter_context(register_optimizer_step_post_hook(self._after_step))
 
     def _shared_steps(self) -> int:
-        return self.node.steps + self.node.gossiper.step_offset
+        return self.engine.steps + self.engine.gossiper.step_offset
 
     def _align_steps(self, highest: int) -> None:
         """After a collective, date snapshots by the highest count of any worker. A scaler may have skipped steps."""
-        self.node.gossiper.step_offset = highest - self.node.steps
+        self.engine.gossiper.step_offset = highest - self.engine.steps
 
     def see_forward(self) -> None:
         """Raise a RuntimeError if the weights keep changing although no optimizer has been seen to step."""
@@ -305,25 +298,20 @@ class _Training:
         return dist.is_initialized() and not self._trained.isdisjoint(held([optimizer]))
 
     def _end_step(self) -> None:
-        node = self.node
-        self._loop.steps += 1
-        with ExitStack() as stack:
-            # Another network's backward pass may be still to come, so autograd must not see the parameters change.
-            for parameter in node.gossiper.vector.tensors:
-                stack.enter_context(torch.autograd._unsafe_preserve_version_counter(parameter))
-            node.gossip()
-        node.end_batch(samples=1)
+        engine = self.engine
+        with hidden_from_autograd(engine.gossiper.vector.tensors):
+            self._driver.end_step()
         self._buffers.see_step(self._shared_steps())
         self._tether.step()
-        if node.peers.world.is_outside:
-            raise WorkerLost(f"the others have given this worker up: {node.peers.mesh.members.own.reason}")
-        node.begin_batch((0, self._loop.steps + 1))
+        if engine.peers.world.is_outside:
+            raise WorkerLost(f"the others have given this worker up: {engine.peers.mesh.members.own.reason}")
+        self._driver.begin_step()
 
     def end(self, settle: bool) -> None:
         """Stop gossiping. With `settle`, first apply the swaps that are open, as the neighbours do."""
         self._hooks.close()
         if settle:
-            self.node.peers.swaps.close()
-            self.node.gossiper.settle()
-        self.node.release()
-        self.node.peers.mesh.limits.model_bytes = float("inf")  # the next network may be larger
+            self.engine.peers.swaps.close()
+            self.engine.gossiper.settle()
+        self.engine.release()
+        self.engine.peers.mesh.limits.model_bytes = float("inf")  # the next network may be larger

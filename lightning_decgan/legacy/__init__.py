@@ -25,6 +25,7 @@ _COMPANIONS = {
     "gossip.compression": "compression",
     "gossip.outer": "outer",
     "metrics": "metrics",
+    "node": "node",
     "optim": "optim",
     "strategy.gossip_strategy": "strategy",
     "topology": "topology",

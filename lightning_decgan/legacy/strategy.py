@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from lightning_decgan.checks import check_choice, check_integer
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip import GossipReport, GossipTotals
 from lightning_decgan.legacy import restore
 from lightning_decgan.legacy.codecs import AnyCompression
@@ -83,8 +84,8 @@ def _adapt_parts(setup: Function, self: Strategy, trainer: Any) -> None:
 @restore.method(Strategy, "sys.exit(): the others go on when a worker ends")
 def leave(self: Strategy) -> None:
     """Stop gossiping and tell the others that this worker leaves; after the training there is nothing to leave."""
-    if self.node is not None and self.run.stage is Stage.TRAINING:
-        self.node.gossiper.close()
+    if self.engine is not None and self.run.stage is Stage.TRAINING:
+        self.engine.gossiper.close()
         self.peers.mesh.close()
 
 
@@ -94,3 +95,9 @@ restore.attribute(Strategy, "merge_rounds", _SUCCESSORS["merge_rounds"], lambda 
 restore.attribute(Strategy, "edges", _SUCCESSORS["edges"], lambda self: "gloo")
 for _counts in (GossipReport, GossipTotals):
     restore.attribute(_counts, "bytes_received", "bytes_sent: as many are received", lambda self: self.bytes_sent)
+
+
+# `strategy.node` was a `Node`.
+restore.attribute(Engine, "progress", "strategy.totals.steps", lambda engine: engine.steps)
+restore.attribute(Engine, "rank", "trainer.global_rank", lambda engine: engine.peers.world.rank)
+restore.attribute(Engine, "world_size", "trainer.world_size", lambda engine: engine.peers.world.size)

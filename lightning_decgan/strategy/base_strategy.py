@@ -14,12 +14,12 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_decgan.checks import check_integer
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.model.border import STAYS, describe_error, is_single_number, without_rest_of_storage
 from lightning_decgan.lightning_api import (
     DDPStrategy,
     LightningModule,
 )
-from lightning_decgan.node import Node
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous import meeting
@@ -77,7 +77,7 @@ class WorkerStrategy(DDPStrategy):
     @property
     def lost_workers(self) -> tuple[int, ...]:
         """The IDs of the workers that were lost in the last `fit`."""
-        return self.node.roster.lost if self.node else ()
+        return self.engine.roster.lost if self.engine else ()
 
     @property
     def module(self) -> Any:
@@ -90,9 +90,11 @@ class WorkerStrategy(DDPStrategy):
         return self.module.trainer
 
     @property
-    def node(self) -> Node | None:
-        """The `Node` of the current or last `fit`; None before the first."""
-        return self.run.node
+    def engine(self) -> Engine | None:
+        """The `Engine` of the current or last `fit`; None before the first."""
+        return self.run.engine
+
+    node = engine  # the name by which users call `correct_gradients`
 
     @property
     def peers(self) -> Peers:
@@ -121,7 +123,7 @@ class WorkerStrategy(DDPStrategy):
     @property
     def has_sites(self) -> bool:
         """Whether the workers train as several sites, each with data of its own."""
-        return self.run.stage is not None and self.node is not None and self.node.roster.has_sites
+        return self.run.stage is not None and self.engine is not None and self.engine.roster.has_sites
 
     @property
     def may_have_sites(self) -> bool:

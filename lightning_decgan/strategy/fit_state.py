@@ -7,11 +7,11 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.lightning_api import TrainerFn, set_rank_zero
-from lightning_decgan.node import Node
+from lightning_decgan.lightning_api import SIGTERMException, TrainerFn, set_rank_zero
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.data import own_data
@@ -39,7 +39,7 @@ class Run:
         module: the LightningModule, once the Trainer has one.
         connection: the connections to the other workers; None until this worker has connected.
         topology: the topology for all workers that the launcher starts, once the Trainer knows their number.
-        node: the `Node` of the current or last `fit`.
+        engine: the `Engine` of the current or last `fit`.
         stage: the stage of the current `fit`; None outside of a `fit`.
         is_training: true from `on_train_start` until the `fit` is torn down.
         is_split_in_setup: whether the user's `setup` has read the rank and the world size.
@@ -58,7 +58,7 @@ class Run:
         self.module: Any = None
         self.connection: Peers | None = None
         self.topology: Topology | None = None
-        self.node: Node | None = None
+        self.engine: Engine | None = None
         self.stage: Stage | None = None
         self.is_training = self.is_split_in_setup = False
         self.data_order = DataOrder(seen=int)  # `int()` is 0: no batch is done. Unlike a lambda, it can be pickled.
@@ -70,7 +70,7 @@ class Run:
         self.on_members: Callable[[], object] = bool  # does nothing, and can be pickled
 
     def __getstate__(self) -> dict[str, Any]:
-        left_out = {"connection": None, "node": None, "stage": None}
+        left_out = {"connection": None, "engine": None, "stage": None}
         return vars(self) | left_out | {"data_order": DataOrder(seen=int), "to_do": []}
 
     @property
@@ -128,16 +128,16 @@ class Run:
         if world.participants is not Participants.ALL or self.trainer.state.finished:
             return
         workers_before = world.workers
-        node = self.node if self.stage else None
+        engine = self.engine if self.stage else None
         if self.stage is not Stage.OVER:  # after the last batch, a finished worker may leave at any time
             world.refresh()
-            if node:
-                node.follow_members()
+            if engine:
+                engine.follow_members()
             else:
                 self.peers.collectives.check_losses()
-        if world.workers != workers_before or self.settings.mode.is_open or node:
+        if world.workers != workers_before or self.settings.mode.is_open or engine:
             self.tell_rank()
-        if node and self.is_training and not world.is_outside:
+        if engine and self.is_training and not world.is_outside:
             self.on_members()
 
     def make_loaders(self, original: Callable[[], Any]) -> Any:
@@ -165,7 +165,7 @@ class Run:
             sites.publish(data)
             published = sites.wait_for_all()
             self.reported_length = data.batches
-            if self.settings.mode.has_rounds:  # otherwise the node logs this, as workers come and go
+            if self.settings.mode.has_rounds:  # otherwise the engine logs this, as workers come and go
                 sites.log_changes()
             elif sites.are_several:
                 self.reported_length = own_data.common_length(sites, published, self.is_outside, self.worker)
@@ -186,3 +186,8 @@ class Run:
         value_by_worker = self.connection.collectives.gather_values(what, value)
         self.follow_members()
         return [*value_by_worker.values()]
+
+    def check_signal(self) -> None:
+        """Raise if this worker has received SIGTERM. No broadcast is needed, as the launcher forwards it to all."""
+        if self.trainer.received_sigterm:
+            raise SIGTERMException

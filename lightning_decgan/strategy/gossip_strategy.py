@@ -1,4 +1,4 @@
-"""`DecentralizedGossipStrategy`, which turns Lightning's hooks into calls of a `Node`.
+"""`DecentralizedGossipStrategy`, which turns Lightning's hooks into calls of an `Engine`.
 
 There is one method per phase, in the order of a run. Ranks, devices and collectives are in the base class
 (`base_strategy.py`), the training loop is in `steps.py`, and checkpoints are in `saving.py`.
@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader
 from typing_extensions import override
 
 from lightning_decgan.checks import check_choice
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip import OuterNesterov
 from lightning_decgan.gossip.compression import Compression
 from lightning_decgan.gossip.exchange.rounds import Tamper
@@ -42,7 +43,6 @@ from lightning_decgan.lightning_api import (
     call_loading,
     reset_seed,
 )
-from lightning_decgan.node import Node
 from lightning_decgan.peers.backend import BACKEND
 from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
@@ -59,8 +59,8 @@ from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.questions import Questions
 from lightning_decgan.strategy.launchers import ScriptLauncher, SpawnLauncher
+from lightning_decgan.strategy.loop.adapter import TrainerAdapter
 from lightning_decgan.strategy.loop.equal_pace import EqualSteps
-from lightning_decgan.strategy.loop.node_adapter import TrainerAdapter
 from lightning_decgan.strategy.loop.steps import Steps
 from lightning_decgan.strategy.outputs.gossip_stats import Monitoring
 from lightning_decgan.strategy.outputs.metric_sync import Logs
@@ -330,14 +330,14 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if self.is_fitting:
             border.declarations.check()
         SiteMetrics.declare(border.is_shared_metric)
-        lines = self.run.sites.describe_module(model, with_buffers=self.is_fitting and not self.node)
+        lines = self.run.sites.describe_module(model, with_buffers=self.is_fitting and not self.engine)
         sameness.compare_workers(collectives, [*lines, f"launch {self.launches} of the script"])
         # Each worker keeps the tensors that it has restored, and gets the other buffers from worker 0.
         kept: set[int] = set()
         if self.checkpoints.loader.restored is not None:
             saved = model.state_dict()  # users may override `state_dict`
             kept = {id(value) for name, value in Module.state_dict(model, keep_vars=True).items() if name in saved}
-        if self.is_fitting or self.evaluate == "consensus" or self.node is None:
+        if self.is_fitting or self.evaluate == "consensus" or self.engine is None:
             sameness.start_from_first(collectives, model, border, kept)
         if self.is_fitting and self.checkpoints.loader.restored is None:
             for average in internals.averaged_modules(self.trainer)[1:]:  # callbacks have copied the module already
@@ -381,12 +381,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self.run.data_order.load_state_dict(self.checkpoints.loader.restored["data_order"])
         run = self.run
         adapter = TrainerAdapter(run, self.files, self.evaluate)
-        node = run.node = Node.of(adapter, self.peers, self.settings)
+        engine = run.engine = Engine(adapter, self.peers, self.settings, interrupt=run.check_signal)
         steps_class = EqualSteps if self.settings.mode.has_rounds else OwnSteps
         run.stage = Stage.SETUP
         self._adapter = adapter
-        self.steps = steps_class(run, node, adapter, self.logs, self.evaluations, self.checkpoints)
-        node.interrupt = self.steps.check_signal
+        self.steps = steps_class(run, engine, adapter, self.logs, self.evaluations, self.checkpoints)
         self.trainer.callbacks.insert(0, rerouting.FirstHooks())
 
     @override
@@ -416,9 +415,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def on_train_start(self) -> None:
-        trainer, run, node, steps = self.trainer, self.run, self.node, self.steps
+        trainer, run, engine, steps = self.trainer, self.run, self.engine, self.steps
         restored = self.checkpoints.loader.restored
-        assert node is not None
+        assert engine is not None
         assert steps is not None
         assert self._adapter is not None
         steps.edits.close()
@@ -430,25 +429,25 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         run.is_training = True
         self.checkpoints.loader.restored = None  # Free the shard, which is larger than the model.
         if restored is not None:
-            node.resume(restored["gossip"], restored["average"])
+            engine.exchanges.resume(restored["gossip"], restored["average"])
         # If a different number of workers saved the checkpoint, the gossip's step count was not restored.
-        if trainer.ckpt_path and not node.steps:
+        if trainer.ckpt_path and not engine.steps:
             batches = trainer.fit_loop.total_batch_idx + 1
             self.totals.steps = trainer.global_step if self.module.automatic_optimization else batches
         if run.stage is Stage.TRAINING:
             self._adapter.begin_training()
-            node.begin(is_resumed=restored is not None)
+            engine.begin(is_resumed=restored is not None)
             steps.begin_training()
         if not run.data_order.go_on():  # reseed only here, as all workers must first split their data alike
-            sameness.draw_own_random_numbers(self.worker if self.is_open else self.global_rank, node.steps)
+            sameness.draw_own_random_numbers(self.worker if self.is_open else self.global_rank, engine.steps)
         steps.edits.open()
 
     # ---- a batch ----
 
     @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        if self.node and self.steps:
-            self.node.consensus.forget()  # free the copies of the model, as the batch needs the memory
+        if self.engine and self.steps:
+            self.engine.consensus.forget()  # free the copies of the model, as the batch needs the memory
             self.steps.before_training_step()
         output = super().training_step(*args, **kwargs)
         # With manual optimization, all optimizers have stepped by this point.
@@ -467,9 +466,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         return output
 
     def _gossip(self) -> None:
-        if self.node is not None and self.steps is not None:
-            self.node.gossiper.tamper = self.tamper
-            self.node.gossip()
+        if self.engine is not None and self.steps is not None:
+            self.engine.gossiper.tamper = self.tamper
+            self.engine.gossip()
 
     @override
     def process_dataloader(self, dataloader: object) -> object:
@@ -514,9 +513,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             warn_of_old_torch()
         read = partial(call_loading, super().load_checkpoint)
         checkpoint = self.checkpoints.loader.load(checkpoint_path, read, weights_only)
-        if self.node is not None:  # the model gets other weights, as it does after a learning rate search
-            self.node.consensus.forget()
-            self.node.gossiper.forget()
+        if self.engine is not None:  # the model gets other weights, as it does after a learning rate search
+            self.engine.consensus.forget()
+            self.engine.gossiper.forget()
         return checkpoint
 
     @override
@@ -538,8 +537,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def teardown(self) -> None:
-        run, node, steps = self.run, self.node, self.steps
-        if node is not None and steps is not None:
+        run, engine, steps = self.run, self.engine, self.steps
+        if engine is not None and steps is not None:
             trainer = self.trainer
             # If a resumed run had nothing left to train, Lightning has skipped the final hooks.
             if run.stage is Stage.TRAINING and trainer.fit_loop.max_batches and not trainer.interrupted:
@@ -554,7 +553,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self.evaluations.last_state = resume.get_random_state()
             run.questions = Questions()
             steps.close()
-            node.release()
+            engine.release()
         self.evaluations.end()
         self.evaluations.end_predictions()
         run.is_training = False  # the hooks that follow may save more checkpoints
@@ -565,7 +564,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             # Collectives are matched by their position in the training. Those that follow get one after the last epoch.
             self._peers.world.enter_after_training((LAST, LAST, 1))
         super().teardown()
-        if self.node is not None:
-            self.node.consensus.follow()
+        if self.engine is not None:
+            self.engine.consensus.follow()
             assert self.accelerator is not None
             self.accelerator.teardown()  # frees the GPU memory that the copies of the model took

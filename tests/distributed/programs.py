@@ -266,7 +266,7 @@ def first_worker_of_each_machine_writes(folder):
 def record_of_a_change_is_lost(folder):
     class Model(Pull):
         def on_train_start(self):
-            hear = (clock := self.trainer.strategy.node.clock).hear
+            hear = (clock := self.trainer.strategy.engine.clock).hear
             clock.hear = lambda session, records: hear(session, [each for each in records if each[3] != 50])
 
         def on_train_batch_end(self, *_):

@@ -61,7 +61,7 @@ def train(make, settings=None, steps=60, first_step=0, state=None, save_at=None,
     return {
         "history": history,
         "mean": state_of(layer),
-        "events": [event.kind for event in node.events.events],
+        "events": [event.kind for event in node.engine.events.events],
         "is_as_before": "replace" not in vars(getattr(layer, "_codebook", layer)),
         "saved": torch.load(io.BytesIO(file.getvalue())) if save_at else None,
     }
@@ -105,7 +105,7 @@ def fit(folder, settings, checkpoint=None):
     trainer = make_trainer(strategy, 4, max_epochs=4, callbacks=[saver], enable_checkpointing=True)
     trainer.fit(module, ckpt_path=checkpoint and Path(folder, checkpoint))
     found = {"start": start, "own": module.own, "mean": module.state_dict(), "errors": module.errors}
-    return found | {"names": [*strategy.node.gossiper.vector.names], "events": [e.kind for e in strategy.events]}
+    return found | {"names": [*strategy.engine.gossiper.vector.names], "events": [e.kind for e in strategy.events]}
 
 
 SETTINGS = {

@@ -39,7 +39,7 @@ class Climber:
     error: BaseException | None = None
     wants_to_stop: bool = False
     batches: list[Batch] = field(default_factory=list)
-    node: Node | None = None
+    node: Node | DecentralizedGossipStrategy | None = None
 
     def start(self, join=None, machine=None, **line):
         """Start under `decgan run`, and join the run of the climber `join`."""
@@ -68,7 +68,9 @@ class Climber:
     def compute(self, node):
         self.node = node
         now = self.lab.kernel.now
-        self.batches.append(Batch(now, node.steps, self.height, node.world_size, node.freshness.is_stale))
+        self.batches.append(
+            Batch(now, node.engine.steps, self.height, node.engine.peers.world.size, node.engine.freshness.is_stale)
+        )
         time.sleep(self.seconds * self.lab.random.uniform(0.97, 1.03))
         if self.error:
             raise self.error
@@ -82,7 +84,7 @@ class Slope(LightningModule):
         climber.module = self
 
     def training_step(self, batch, number):
-        self.climber().compute(self.trainer.strategy.node)
+        self.climber().compute(self.trainer.strategy)
         self.trainer.should_stop |= self.climber().wants_to_stop
         return -self.climber().slope * self.weight.sum()
 

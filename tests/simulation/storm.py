@@ -163,7 +163,7 @@ class Storm:
             is_told = any(climber.worker.said(words) for words in ("set_back", "lost all others", "dropped"))
             assert not last or climber.height > last[0].height - LAG_STEPS, f"the last mean has set {name} back"
             # While a worker is silent and not yet evicted, the others' steps are scaled as if it still took part.
-            is_whole = not last or climber.height > 0.85 * climber.node.steps - LAG_STEPS
+            is_whole = not last or climber.height > 0.85 * climber.node.engine.steps - LAG_STEPS
             assert is_whole or is_told, f"{name} ends with {climber.height:.0f} steps of training"
         for one, other in itertools.combinations([climber for climber in finished if climber.batches], 2):
             names = f"{one.worker.name} and {other.worker.name}"
@@ -172,7 +172,7 @@ class Storm:
             is_told = any(each.worker.said(words) for each in (one, other) for words in ("worker_lost", "may differ"))
             if could_meet or not is_told:
                 assert torch.equal(one.module.weight, other.module.weight), f"{names} end with different weights"
-                assert one.node.steps == other.node.steps, f"{names} end at different steps"
+                assert one.node.engine.steps == other.node.engine.steps, f"{names} end at different steps"
 
 
 def storm(lab, seed, devices=(1,)):

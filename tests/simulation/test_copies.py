@@ -66,7 +66,7 @@ class Tuner(LightningModule):
 
     @property
     def node(self):
-        return self.notes().get("node") or self.trainer.strategy.node
+        return self.notes().get("node") or self.trainer.strategy
 
     def state(self):
         return copy.deepcopy(self.state_dict() | self.optimizer.state.get(self.weight, {}))
@@ -99,8 +99,8 @@ def begin(lab, **program):
     """Return a first worker, its states whenever it is copied, and `count_sent_bytes`."""
     first, copied, sent = Tuner(lab, **program), [], count_sent_bytes(lab)
     lab.wait(5)
-    make_copy = first.node._training.copy
-    first.node._training.copy = lambda: copied.append(first.state()) or make_copy()
+    make_copy = first.node.engine._training.copy
+    first.node.engine._training.copy = lambda: copied.append(first.state()) or make_copy()
     return first, copied, sent
 
 
@@ -126,14 +126,14 @@ def test_a_slow_line_carries_six_bits_for_each_number_that_training_changes(lab,
     assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table", "step"))
     assert_is_rounded(got, state, first.initial, "weight", "average")
     assert torch.allclose(got["exp_avg_sq"], state["exp_avg_sq"], rtol=1e-3, atol=0)
-    assert friend.node.freshness.is_stale
-    assert friend.node.clock.furthest.steps >= first.node.steps - 1
+    assert friend.node.engine.freshness.is_stale
+    assert friend.node.engine.clock.furthest.steps >= first.node.engine.steps - 1
 
 
 @simulated
 def test_a_copy_is_small_right_after_a_mean_too(lab):
     consensus.WORTH_ASKING_BYTES = 100 * NUMBERS  # so that one worker takes a mean as several would
-    Tuner.on_train_batch_end = lambda self, *_: self.trainer.world_size == 1 and self.node.take_average()
+    Tuner.on_train_batch_end = lambda self, *_: self.trainer.world_size == 1 and self.node.engine.take_average()
     first, _, sent = begin(lab, has_trainer=True)
     first_state(lab, Tuner(lab, first, has_trainer=True))
     assert sent[first.machine] < 1.8 * NUMBERS
@@ -146,7 +146,7 @@ def test_a_single_worker_saves_a_large_model_without_copying_it(lab):
     def save(self, *_):
         self.trainer.save_checkpoint("own.ckpt")
         saved = torch.load("own.ckpt", weights_only=True)["state_dict"]
-        found.append((len(self.node.consensus.means), torch.equal(saved["weight"], self.weight)))
+        found.append((len(self.node.engine.consensus.means), torch.equal(saved["weight"], self.weight)))
 
     Tuner.on_train_batch_end = save
     Tuner(lab, has_trainer=True)
@@ -173,7 +173,7 @@ def test_a_newcomer_gets_the_initial_weights_and_the_frozen_tensors_that_it_lack
     got, (state,) = first_state(lab, friend), copied
     assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table"))
     assert_is_rounded(got, state, first.initial, "weight")
-    assert friend.node._origin.digest() == first.node._origin.digest()
+    assert friend.node.engine.exchanges.origin.digest() == first.node.engine.exchanges.origin.digest()
     assert sent[first.machine] < (1.6 + 2 + 4.2 + 1 / 8) * NUMBERS
 
 
@@ -231,16 +231,16 @@ def test_gossip_catches_a_sleeper_up_and_the_other_loses_nothing(lab, has_traine
     Tuner.rate = 1e-6  # the missed steps are less than bfloat16 resolves
     first, _, sent = begin(lab, **program)
     first_state(lab, friend := Tuner(lab, first, **program))
-    lab.until(lambda: not friend.node.freshness.is_stale)
+    lab.until(lambda: not friend.node.engine.freshness.is_stale)
     sent.clear()
     lab.suspend(friend.machine, 25)
-    first.node.peers.mesh.later(5, lambda: first.optimizer.param_groups[0].update(eps=1e-9))
-    lab.until(lambda: friend.node.freshness.is_stale)
-    lost_before = first.node.steps - first.steps_in_weights()
-    lab.until(lambda: not friend.node.freshness.is_stale, 60)
+    first.node.engine.peers.mesh.later(5, lambda: first.optimizer.param_groups[0].update(eps=1e-9))
+    lab.until(lambda: friend.node.engine.freshness.is_stale)
+    lost_before = first.node.engine.steps - first.steps_in_weights()
+    lab.until(lambda: not friend.node.engine.freshness.is_stale, 60)
     assert friend.steps_in_weights() == pytest.approx(first.steps_in_weights(), abs=2)
     lab.wait(10)
-    assert first.node.steps - first.steps_in_weights() < lost_before + 1
+    assert first.node.engine.steps - first.steps_in_weights() < lost_before + 1
     assert sent[first.machine] < NUMBERS / 10
     assert friend.optimizer.param_groups[0]["eps"] == 1e-9
 
@@ -252,8 +252,10 @@ def test_a_checkpoint_reaches_a_machine_that_lacks_it_in_spite_of_a_break(lab):
 
     def load():
         node = Node(torch.nn.Linear(1, 1), [])
-        run = SimpleNamespace(worker=node.rank, peers=node.peers, sites=node.sites, settings=node.settings)
-        run.gather_values = lambda value, what: [*node.peers.collectives.gather_values(what, value).values()]
+        run = SimpleNamespace(
+            worker=node.rank, peers=node.engine.peers, sites=node.engine.sites, settings=node.engine.settings
+        )
+        run.gather_values = lambda value, what: [*node.engine.peers.collectives.gather_values(what, value).values()]
         with at_hand(f"{node.rank}.ckpt", run) as file:
             return Path(file).read_bytes()
 

@@ -34,8 +34,8 @@ class Idlers:
                 optimizer.step()
                 node.step()
                 self.between_steps(node)
-            node.peers.swaps.close()
-            node.gossiper.settle()
+            node.engine.peers.swaps.close()
+            node.engine.gossiper.settle()
             kernel.sleep(60)
 
         self._lab = lab
@@ -43,16 +43,19 @@ class Idlers:
         lab.wait(8)
 
     def mbits(self, seconds):
-        before = {rank: node.gossiper.totals.bytes_sent for rank, node in sorted(self.nodes.items())}
+        before = {rank: node.engine.gossiper.totals.bytes_sent for rank, node in sorted(self.nodes.items())}
         self._lab.wait(seconds)
-        return [8e-6 * (self.nodes[rank].gossiper.totals.bytes_sent - sent) / seconds for rank, sent in before.items()]
+        return [
+            8e-6 * (self.nodes[rank].engine.gossiper.totals.bytes_sent - sent) / seconds
+            for rank, sent in before.items()
+        ]
 
     def end(self):
         """Finish all swaps, and return the two ends of the link."""
         self.is_over = True
         self._lab.wait(5)
         assert not any(worker.error for worker in self._lab.workers)
-        return [self.nodes[rank].gossiper.exchange._link(1 - rank) for rank in (0, 1)]
+        return [self.nodes[rank].engine.gossiper.exchange._link(1 - rank) for rank in (0, 1)]
 
 
 @pytest.mark.parametrize("offset", [0.0, 0.5])
@@ -80,9 +83,9 @@ def test_both_ends_read_the_same_swaps_and_keep_their_point_when_some_are_refuse
 
     def refuse_now_and_then(node):
         if lab.random.random() < 0.2:
-            node.peers.swaps.close()
+            node.engine.peers.swaps.close()
             kernel.sleep(lab.random.uniform(0, 2 * STEP_SECONDS))
-            node.peers.swaps.open(has_rounds=False)
+            node.engine.peers.swaps.open(has_rounds=False)
 
     Link.read_difference = read_and_note
     idlers = Idlers(lab)
@@ -108,9 +111,9 @@ def test_a_link_with_two_open_swaps_recovers(lab, fault):
         if fault == "the connection breaks":
             lab.network.reset(idlers.machines[0])
         elif fault == "one end forgets":
-            node.gossiper.forget()
+            node.engine.gossiper.forget()
         else:
-            node.gossiper.exchange._link(1 - node.rank).auto._public.add_(1)
+            node.engine.gossiper.exchange._link(1 - node.rank).auto._public.add_(1)
 
     idlers = Idlers(lab)
     for _ in range(3):
@@ -129,10 +132,10 @@ def test_a_sleeper_with_two_open_swaps_catches_up_and_sets_nobody_back(lab):
     for climber in climbers:
         climber.start(awake, mbit=MBIT / 2)
     lab.until(lambda: len(sleeper.batches) > 40 and not sleeper.batches[-1].is_stale)
-    assert awake.node.gossiper.exchange._link(1).auto.ahead
+    assert awake.node.engine.gossiper.exchange._link(1).auto.ahead
     lab.suspend(sleeper.machine, 8)
     lab.wait(40)
     assert min(after.height - before.height for before, after in itertools.pairwise(awake.batches)) > -3
     assert not sleeper.batches[-1].is_stale
     assert sleeper.height == pytest.approx(awake.height, abs=5)
-    assert sleeper.node.freshness.amount == pytest.approx(awake.node.freshness.amount, abs=5)
+    assert sleeper.node.engine.freshness.amount == pytest.approx(awake.node.engine.freshness.amount, abs=5)

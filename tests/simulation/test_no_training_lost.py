@@ -65,7 +65,7 @@ def test_a_newcomers_old_copy_counts_neither_in_gossip_nor_in_the_last_mean(lab,
     lab.until(lambda: friend.batches)
     assert friend.batches[0].step - friend.batches[0].height > 15
     if line == "the run ends":
-        first.steps = friend.steps = first.node.steps + 2
+        first.steps = friend.steps = first.node.engine.steps + 2
     if line == "widens":
         first.machine.mbit = friend.machine.mbit = 1000
     lab.finish()
@@ -120,7 +120,7 @@ def test_an_error_is_not_reported_as_a_good_end(lab, epoch_samples):
 @simulated
 def test_a_machine_with_a_thin_uplink_stays_until_all_have_the_last_mean(lab):
     first, friend = together(lab, 0.5, 0.5, steps=15, size=100_000)
-    lab.until(lambda: first.node.steps == 15)
+    lab.until(lambda: first.node.engine.steps == 15)
     first.machine.mbit = 0.1
     lab.finish()
     assert first.module.weight.equal(friend.module.weight)
@@ -143,7 +143,7 @@ def test_an_interrupt_in_the_last_mean_leaves_a_model_though_the_script_has_save
         raise KeyboardInterrupt
 
     first, _ = together(lab, 0.5, 0.5, steps=15, epoch_samples=50)
-    first.node.take_average = interrupt
+    first.node.engine.take_average = interrupt
     lab.finish()
     (file,) = lab.folder.glob("last-*.ckpt")
     assert torch.load(file)["global_step"] == 15
@@ -153,7 +153,7 @@ def test_an_interrupt_in_the_last_mean_leaves_a_model_though_the_script_has_save
 def test_a_machine_removes_its_copies_of_the_files_that_the_script_has_removed(lab):
     def train_and_save(climber):
         climber.train()
-        peers = climber.node.peers
+        peers = climber.node.engine.peers
         (folder := lab.folder / f"disk {peers.mesh.worker}").mkdir()
         for name in ("best", "old", "new"):
             write = partial((folder / name).write_text, str(folder) * (1 + peers.mesh.worker))

@@ -32,15 +32,15 @@ def test_both_machines_report_what_each_has_trained_and_warn_of_nothing(lab, epo
     logging.getLogger("lightning_decgan").addHandler(handler)
     climbers = two_homes(lab, delay_seconds=20.0, steps=60, epoch_samples=epoch_samples, settings={"data": "shared"})
     lab.wait(30)
-    assert "Training together pays" in "".join(status.describe(climbers[0].node.peers.mesh.members.table()))
+    assert "Training together pays" in "".join(status.describe(climbers[0].node.engine.peers.mesh.members.table()))
     lab.finish()
     for climber in climbers:
-        machines = climber.node.recorder.machines
+        machines = climber.node.engine.recorder.machines
         assert [machine.batches for machine in machines] == [len(each.batches) for each in climbers]
         for machine in machines:
             assert machine.own_rate == pytest.approx(1 / SECONDS, rel=0.03)
             assert machine.run_rate == pytest.approx(2 / SECONDS, rel=0.08)
-            assert machine.models == pytest.approx(climber.node.gossiper.totals.swaps, abs=2)
+            assert machine.models == pytest.approx(climber.node.engine.gossiper.totals.swaps, abs=2)
         assert "Training together pays" in last_words(climber)
     assert not warnings
 
@@ -49,7 +49,7 @@ def test_both_machines_report_what_each_has_trained_and_warn_of_nothing(lab, epo
 def test_waiting_for_a_slower_machine_is_measured_and_does_not_pay(lab):
     first, second = two_homes(lab, 3 * SECONDS, steps=30, settings={"pace": "equal"})
     lab.finish()
-    fast, slow = second.node.recorder.machines
+    fast, slow = second.node.engine.recorder.machines
     assert fast.waits["other workers"] == pytest.approx(2 * SECONDS * len(second.batches), rel=0.1)
     assert slow.waits["other workers"] < 3 * SECONDS
     assert fast.run_rate / fast.own_rate == pytest.approx(2 / 3, rel=0.08)
@@ -105,13 +105,13 @@ def test_gossip_within_a_machine_is_no_exchange_and_a_machine_that_left_is_liste
     lab.wait(1)
     sibling = Climber(lab, 60, SECONDS).start(first, first.machine)
     lab.wait(15)
-    (machine,) = first.node.recorder.machines
-    assert machine.models == 0 < first.node.gossiper.totals.swaps
+    (machine,) = first.node.engine.recorder.machines
+    assert machine.models == 0 < first.node.engine.gossiper.totals.swaps
     guest = Climber(lab, 60, SECONDS).start(first)
     lab.wait(30)
     guest.error = SystemExit(143)
     lab.finish()
-    here, there = first.node.recorder.machines
+    here, there = first.node.engine.recorder.machines
     assert here.own_rate == pytest.approx(2 / SECONDS, rel=0.03)
     assert here.run_rate == pytest.approx(3 / SECONDS, rel=0.1)
     assert there.batches == len(guest.batches) - 1

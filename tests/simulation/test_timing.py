@@ -55,7 +55,7 @@ def test_four_workers_that_begin_together_on_a_thin_line_all_count_and_swap_ever
         climber.start(climbers[0], mbit=0.4, latency_seconds=0.025)
     lab.finish()
     assert not any(batch.is_stale for climber in climbers for batch in climber.batches)
-    assert min(climber.node.gossiper.totals.swaps for climber in climbers) > 30
+    assert min(climber.node.engine.gossiper.totals.swaps for climber in climbers) > 30
 
 
 @pytest.mark.slow
@@ -102,12 +102,12 @@ def test_messages_shrink_only_where_they_do_not_fit_and_one_line_says_so(lab, mb
     machines = [lab.network.add(mbit=mbits[0], latency_seconds=0.001) for _ in climbers]
     workers = lab.torchrun(lambda: climbers[int(os.environ["RANK"])].train(), machines)
     lab.until(lambda: len(climbers[0].batches) > 3)
-    assert (climbers[0].node.gossiper.totals.bytes_sent < 1_000_000) == (shrinks and mbits[0] == 13)
+    assert (climbers[0].node.engine.gossiper.totals.bytes_sent < 1_000_000) == (shrinks and mbits[0] == 13)
     machines[0].mbit = machines[1].mbit = mbits[1]
     lab.finish()
     assert [len(worker.said("compressed from now on (compression='auto')")) for worker in workers] == [shrinks, 0]
     for climber in climbers:
-        sent_bytes = climber.node.gossiper.last_report.bytes_sent
+        sent_bytes = climber.node.engine.gossiper.last_report.bytes_sent
         assert sent_bytes < 300_000 if shrinks else sent_bytes == 1_000_000
         assert climber.height == pytest.approx(16), "the change has left the mean alone"
 
@@ -130,6 +130,8 @@ def test_a_slow_worker_that_may_skip_only_a_few_steps_at_a_time_does_not_fall_ev
 
     Slope.on_train_batch_end = note_phase
     slow, fast = together(lab, 2.5, 0.25, steps=250, epoch_samples=10_000)
-    lab.until(lambda: fast.node.steps > 200)
-    assert fast.node.steps - slow.node.steps < 45, "the usual lag of 26 steps, and two steps of the slow worker"
+    lab.until(lambda: fast.node.engine.steps > 200)
+    assert fast.node.engine.steps - slow.node.engine.steps < 45, (
+        "the usual lag of 26 steps, and two steps of the slow worker"
+    )
     assert fast.worker.said("they change phase")

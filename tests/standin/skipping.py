@@ -17,14 +17,14 @@ def count_newcomer_as_slower():
 
 def steps(node, count):
     """Yield the steps that this worker trains. The workers meet before `SKIPPED`, and in each step afterwards."""
-    mesh, _, collectives, _ = node.peers
+    mesh, _, collectives, _ = node.engine.peers
     trained = []
     while (step := node.progress) < count:
         if step == SKIPPED.start - 1 or step >= SKIPPED.stop:
             dist.barrier()
         if step == SKIPPED.start - 1 and node.rank == 1:
-            node.pacing.let_others_go_ahead()
-            mesh.wait(lambda: node.clock.furthest.steps == SKIPPED.stop, list, "to train on", 120.0)
+            node.engine.pacing.let_others_go_ahead()
+            mesh.wait(lambda: node.engine.clock.furthest.steps == SKIPPED.stop, list, "to train on", 120.0)
             mesh.wait(lambda: collectives.awaited, list, "to meet", 120.0)
         trained.append(step)
         yield step

@@ -59,7 +59,7 @@ class Waits(Callback):
             self.counts.append((standin.waits(), trainer.strategy.totals.swaps))
 
     def on_train_epoch_end(self, trainer, module):
-        gossiper = trainer.strategy.node.gossiper
+        gossiper = trainer.strategy.engine.gossiper
         gossiper.wait()
         self.of_gossip = [gossiper._thread.submit(standin.waits).result()]
 
@@ -129,9 +129,9 @@ def train_on_one_thread(settings):
             optimizer.step()
             time.sleep(0.01)
             node.step()
-        node.gossiper.wait()
-        others.append(node.gossiper._thread.submit(standin.kernels).result())
-    return others, node.gossiper.totals.swaps
+        node.engine.gossiper.wait()
+        others.append(node.engine.gossiper._thread.submit(standin.kernels).result())
+    return others, node.engine.gossiper.totals.swaps
 
 
 @pytest.mark.parametrize("settings", [{"compression": "exact"}, {"max_mbit": 1}], ids=str)

@@ -174,7 +174,7 @@ def join(devices):
             optimizer.step()
             time.sleep(0.01)
             node.step()
-    return layer.weight.cpu().tolist(), node.gossiper.totals.swaps
+    return layer.weight.cpu().tolist(), node.engine.gossiper.totals.swaps
 
 
 @pytest.mark.parametrize("devices", [("cpu", "standin"), ("standin", "cpu")])

@@ -4,7 +4,7 @@ import pytest
 import torch
 from lightning.fabric import Fabric
 
-from lightning_decgan.gossip.run.plain_loop import PlainLoop
+from lightning_decgan.engine.plain_loop import PlainLoop
 
 OWN = {"fused": None, "capturable": False, "foreach": True}
 

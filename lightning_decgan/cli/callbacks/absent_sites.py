@@ -53,7 +53,7 @@ class AbsentSites:
         self.follow(strategy)
         if self._others and _is_first_of_site(strategy) and not strategy.is_outside:
             self._spare = _save(strategy, self._folder / "with-other-sites.ckpt")
-            self._spare_step, self._in_spare = strategy.node.steps, {*self._others}
+            self._spare_step, self._in_spare = strategy.engine.steps, {*self._others}
 
     def remove_spare(self) -> None:
         """Remove the spare checkpoint, at the end of the training."""
@@ -67,7 +67,7 @@ class AbsentSites:
             with replaced(kept) as temporary:
                 shutil.copyfile(self._spare, temporary)
         else:
-            kept = _save(strategy, self._path(strategy.node.steps))
+            kept = _save(strategy, self._path(strategy.engine.steps))
             which = "No checkpoint was saved while that site took part, so the current model"
         host, _, _ = site
         text = "the site on %s has left, so the GAN no longer learns from its images. %s is kept as %s"

@@ -1,6 +1,5 @@
-"""How a new or evicted worker joins a run that is in progress.
+"""How a new or evicted worker joins a run that is in progress. Read `engine/joiner.py` first, which has the steps.
 
-joiner.py               the steps of joining, in order. Read this first
 entry.py                compares the worker with the run, ranks the workers to copy from, and announces a first batch
 fetching.py, server.py  the two ends of a copy of the training state
 packing.py              makes that copy small, and restores it

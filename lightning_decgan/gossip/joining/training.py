@@ -1,4 +1,4 @@
-"""What a `Node` needs from its front end: a Trainer, Fabric or a hand-written loop."""
+"""What the engine needs from its front end: a Trainer, Fabric or a hand-written loop."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lightning_decgan.gossip.run.clock import BatchRecord
 
 
 class Training(Protocol):
-    """The interface through which a `Node` reaches the model, the optimizers and the progress of its front end."""
+    """The interface through which the engine reaches the model, the optimizers and the progress of its front end."""
 
     def modules(self) -> list[Module]:
         """Return the model, followed by other modules that are averaged with it."""

@@ -98,7 +98,7 @@ class Optimizers:
         copies: the optimizers' copies of the weights, by parameter. A parameter's second copy is in a second mapping.
         pace_factor: scales the whole step of every optimizer, so that a slow worker makes up for taking fewer steps.
         scale: provides a second factor, which applies to learning rates but not to weight decay.
-        correct: corrects an optimizer's gradients for a site's data, and returns the callbacks that undo that.
+        before_update: is called when an optimizer has its gradients, and returns what to call after its step.
         momentum: sees each step, and predicts the next ones.
         is_training: whether a batch is in progress; optimizer steps outside a batch are ignored.
         steps: the number of batches so far.
@@ -106,13 +106,17 @@ class Optimizers:
     """
 
     def __init__(
-        self, module: Module, given: Callable[[], Sequence[Optimizer]], scale: LearningRateScale | None = None
+        self,
+        module: Module,
+        given: Callable[[], Sequence[Optimizer]],
+        scale: LearningRateScale | None = None,
+        before_update: Callable[[Optimizer], list[Callable[[], None]]] = lambda optimizer: [],
     ) -> None:
         self._module, self._given, self.scale = module, given, scale or LearningRateScale(1.0)
         self.found: list[Optimizer] = []
         self.copies: list[dict[Tensor, Tensor]] = []
         self.pace_factor = 1.0
-        self.correct: Callable[[Optimizer], list[Callable[[], None]]] = lambda optimizer: []
+        self.before_update = before_update
         self.momentum = Momentum()
         self.is_training = False
         self.steps = 0
@@ -240,7 +244,7 @@ class Optimizers:
                 if behaviour.has_decoupled_decay and group.get(name):
                     step.set(group, name, group[name] / divisor, 1 / divisor)
         self.momentum.see_step(optimizer)
-        step.undo += self.correct(optimizer)
+        step.undo += self.before_update(optimizer)
         if self.steps == _WATCHED_STEP and optimizer in self._finders:
             self._watch_for_overwriting(step)
 

@@ -1,7 +1,7 @@
 """The run: who takes part, how fast each worker is, and how far the training has come.
 
 settings.py, mode.py    the user's settings, and the mode of the run that follows from them
-connection.py           connects a worker to the others, for all front ends; plain_loop.py is the simplest of those
+connection.py           connects a worker to the others, for all front ends
 roster.py, pace.py      the workers, their speeds and their weights; sites.py groups them by their data
 site_metrics.py         computes at each site the metrics whose states may hold samples
 clock.py                the progress of the run, as a record of each completed batch

@@ -1,8 +1,9 @@
-"""The three modes in which a run can be. `Settings.mode` says which one applies."""
+"""The three modes of a run, and how its workers keep in step. `Settings.mode` and `Settings.policy` choose them."""
 
 from __future__ import annotations
 
 import enum
+from typing import NamedTuple
 
 
 class Mode(enum.Enum):
@@ -41,3 +42,28 @@ class Mode(enum.Enum):
     def has_rounds(self) -> bool:
         """Whether all workers go through the same batches and the same rounds of gossip."""
         return self is Mode.ROUNDS
+
+
+class PacePolicy(NamedTuple):
+    """How the workers of one training keep in step.
+
+    Attributes:
+        has_barrier: whether all workers meet before each batch. Runs with rounds keep in step without that.
+        weights_by_speed: whether a worker's speed decides how much it counts.
+        pairs_by_moment: whether workers can miss batches, by skipping them or by joining late. Their collectives are
+            then paired by their position in the program, and otherwise by their order.
+        outlives_losses: whether the training goes on without a worker that is lost.
+        only_root_waits: whether the other ranks go on at once after a `reduce`.
+    """
+
+    has_barrier: bool
+    weights_by_speed: bool
+    pairs_by_moment: bool
+    outlives_losses: bool
+    only_root_waits: bool = False
+
+
+TORCHRUN_POLICY = PacePolicy(
+    has_barrier=False, weights_by_speed=True, pairs_by_moment=False, outlives_losses=False, only_root_waits=True
+)
+"""The policy of a script for torchrun, which reads its rank once and counts its own steps."""

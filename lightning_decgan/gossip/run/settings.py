@@ -13,7 +13,7 @@ from lightning_decgan.gossip.compression import Auto, BFloat16, Exact, build_com
 from lightning_decgan.gossip.model.declarations import Declared, check_names
 from lightning_decgan.gossip.model.lr_scale import Setting
 from lightning_decgan.gossip.outer import OuterNesterov
-from lightning_decgan.gossip.run.mode import Mode
+from lightning_decgan.gossip.run.mode import Mode, PacePolicy
 from lightning_decgan.invitation import RUN_OPTIONS, check_workers, is_open_run, run_options
 from lightning_decgan.topology import Topology, build_topology
 
@@ -134,6 +134,17 @@ class Settings:
     def mode(self) -> Mode:
         """The mode of the run, which follows from the launcher, `pace` and `data`."""
         return Mode.choose(self._is_open, self.pace, self.data)
+
+    @property
+    def policy(self) -> PacePolicy:
+        """How the workers keep in step with these settings."""
+        mode = self.mode
+        return PacePolicy(
+            has_barrier=self.pace == "equal" and not mode.has_rounds,
+            weights_by_speed=self.pace == "own",
+            pairs_by_moment=not mode.has_rounds,
+            outlives_losses=self.on_failure == "continue" or mode.is_open,
+        )
 
     @property
     def waits(self) -> tuple[float, float]:

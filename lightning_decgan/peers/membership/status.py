@@ -33,7 +33,7 @@ class Status(TypedDict, total=False):
     #: Whether some member has no secret key.
     is_public: bool
 
-    # ---- what the worker trains: node.py, gossip/run/sites.py, strategy/elastic/loaders.py ----
+    # ---- what the worker trains: engine/core.py, gossip/run/sites.py, strategy/elastic/loaders.py ----
     #: A hash of the model's description and the settings.
     work: str
     #: The fields of `gossip.run.sites.Data`, which describe the worker's training data.
@@ -81,7 +81,7 @@ class Status(TypedDict, total=False):
     #: The session and the epoch in which it has run out of data, at equal pace.
     idle: Sequence[int]
 
-    # ---- the end: stop.py, node.py, mesh.py ----
+    # ---- the end: stop.py, engine/core.py, mesh.py ----
     #: Which request to stop it answers, and the first moment of the program at which it can stop.
     stop: Sequence[Any]
     #: The last session whose training it has finished.

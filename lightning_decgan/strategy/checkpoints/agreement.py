@@ -41,17 +41,17 @@ class Agreement:
 
 def agree(run: Run, evaluations: Evaluations, path: str | Path, is_users_call: bool) -> Agreement | None:
     """Agree with the others on the checkpoint's name, model and writer. Return None if this worker saves alone."""
-    node, trainer, world = run.node, run.trainer, run.peers.world
+    engine, trainer, world = run.engine, run.trainer, run.peers.world
     # The workers cannot meet after an interrupt, so the first one saves its own state.
     if trainer.interrupted and world.size > 1:
         world.participants = Participants.ECHO
     if run.peers.collectives.is_alone:
         return None
-    if node and node.consensus.is_applied and not trainer.state.finished and node.consensus.is_changed():
-        node.consensus.restore()
-    is_recent = not node or node.consensus.is_recent()
-    is_evaluating = bool(node and node.consensus.is_applied)
-    skips = bool(node and (node.roster.skips or node.freshness.is_stale))
+    if engine and engine.consensus.is_applied and not trainer.state.finished and engine.consensus.is_changed():
+        engine.consensus.restore()
+    is_recent = not engine or engine.consensus.is_recent()
+    is_evaluating = bool(engine and engine.consensus.is_applied)
+    skips = bool(engine and (engine.roster.skips or engine.freshness.is_stale))
     vote = evaluations.means.vote()
     name = os.path.basename(path)
     offer = [
@@ -75,14 +75,14 @@ def agree(run: Run, evaluations: Evaluations, path: str | Path, is_users_call: b
     names, tokens, workers, do_skip, are_recent, votes, are_users_calls = zip(*offers, strict=True)
     if all(names):  # otherwise there are sites
         name = names[0]
-    if node and not all(are_recent):  # the model may have changed on only one worker
-        node.consensus.restore()
-        node.consensus.forget()
+    if engine and not all(are_recent):  # the model may have changed on only one worker
+        engine.consensus.restore()
+        engine.consensus.forget()
         *_, writer = min(zip(means.are_behind(votes), do_skip, workers, strict=True))
         # The user's next line may read the file on the first worker, so that worker must write it.
         if not means.is_taken(votes) and not (are_users_calls[0] and means.is_first_outdated(votes)):
             return Agreement(name, tokens[0], workers[0] if are_users_calls[0] else writer, has_mean=False)
         evaluations.means.take(is_evaluated=evaluations.model == "consensus")
         if is_evaluating:
-            node.consensus.apply()
+            engine.consensus.apply()
     return Agreement(name, tokens[0], writer=workers[0])

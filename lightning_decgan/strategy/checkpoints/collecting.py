@@ -52,7 +52,7 @@ def bring_to_first(run: Run, files: Files, catalog: Catalog) -> None:
 
 def _way_to_first(run: Run, file: str) -> tuple[float, str]:
     """Return how long a file would take to the first worker if that lacks it, and a host that has it."""
-    speed = run.node.roster.line_speed() if run.node else None
+    speed = run.engine.roster.line_speed() if run.engine else None
     report = (
         stamp_of(file)[:1],
         run.peers.mesh.members.own.endpoint.host,

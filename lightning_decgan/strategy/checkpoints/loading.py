@@ -101,7 +101,7 @@ class Loader:
             is_trusted = not is_of_other_site and (not weights_only or own_files.is_among(file, trusted_digests))
             checkpoint = read(file, weights_only=not is_trusted)
         if file != path and is_private:
-            if run.node is None or (run.is_fitting and os.path.isfile(path)):  # else the state in memory is the best
+            if run.engine is None or (run.is_fitting and os.path.isfile(path)):  # else the state in memory is the best
                 run.read_own_checkpoint = partial(own_state.read, path, run, weights_only)
             checkpoint = crossing.from_other(checkpoint, run)
         if file == path and run.settings.data == "own":

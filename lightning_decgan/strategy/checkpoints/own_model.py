@@ -75,18 +75,18 @@ class OwnModel:
 
     def save_on_leaving(self, error: BaseException) -> None:
         """Save this worker's model if it leaves in good order. After an error its state cannot be trusted."""
-        node = self._run.node
+        engine = self._run.engine
         is_signal = isinstance(error, SystemExit) and self._run.trainer.received_sigterm
         is_leaving = is_signal or isinstance(error, KeyboardInterrupt | RunEnded)
-        if self._open_run is None or node is None or not (is_leaving and self.has_trained):
+        if self._open_run is None or engine is None or not (is_leaving and self.has_trained):
             return
         if self._before_validation:
-            node.consensus.restore()
-            node.consensus.forget()
+            engine.consensus.restore()
+            engine.consensus.forget()
             with torch.no_grad():
                 for weight, values in self._before_validation.items():
                     weight.copy_(values)
-        self._save_unless_there(node.steps)
+        self._save_unless_there(engine.steps)
 
     def _save_unless_there(self, step: int) -> None:
         """Save a checkpoint, unless this machine has one of `step` or later."""

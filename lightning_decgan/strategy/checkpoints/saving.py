@@ -100,13 +100,13 @@ class Checkpoints:
 
     def state_dict(self, own: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Return the average model's state dict if the workers have taken it and it is current, otherwise `own()`."""
-        node = self._run.node
-        if node is None:
+        engine = self._run.engine
+        if engine is None:
             return own()
-        has_mean = self._together.has_mean if self._together else node.consensus.is_recent()
+        has_mean = self._together.has_mean if self._together else engine.consensus.is_recent()
         if not has_mean:
             return own()
-        average = node.consensus.state_dict(self._run.module)
+        average = engine.consensus.state_dict(self._run.module)
         if self._together:
             self._together.average = average
         return average
@@ -166,7 +166,7 @@ class Checkpoints:
 
     @property
     def _step(self) -> int:
-        return self._run.node.steps if self._run.node else 0
+        return self._run.engine.steps if self._run.engine else 0
 
     def _note_on_disk(self, checkpoint: dict[str, Any], file: str) -> None:
         """Tell `decgan run` that this machine has a checkpoint."""
@@ -187,8 +187,8 @@ class Checkpoints:
         self, checkpoint: dict[str, Any], file: str, write: Callable[[str], None], together: Agreement
     ) -> list[dict[str, Any]]:
         """Write the shards and then the file, and return the shards' manifest entries. All workers must call this."""
-        run, node = self._run, self._run.node
-        has_shards = node is not None and "optimizer_states" in checkpoint and node.settings.mode.has_rounds
+        run, engine = self._run, self._run.engine
+        has_shards = engine is not None and "optimizer_states" in checkpoint and engine.settings.mode.has_rounds
         only_shard = None  # a single worker's shard, which goes into the manifest instead of a file of its own
         shards = []
         writer = together.writer
@@ -207,7 +207,9 @@ class Checkpoints:
             last_writer = writer
             try:
                 if run.worker == last_writer:
-                    with node.consensus.averages(checkpoint) if node else nullcontext():  # callbacks may add tensors
+                    with (
+                        engine.consensus.averages(checkpoint) if engine else nullcontext()
+                    ):  # callbacks may add tensors
                         if has_shards:
                             manifest = stored.make_manifest(checkpoint["state_dict"], shards, only_shard)
                             checkpoint[stored.MANIFEST_KEY] = manifest
@@ -237,11 +239,11 @@ class Checkpoints:
 
         If any worker could not write its shard, every worker raises a `CheckpointError`.
         """
-        assert self._run.node is not None
+        assert self._run.engine is not None
         entry = stored.shard_entry(self._run.worker, together.mark)
         problem = ""
         try:
-            with self._run.node.consensus.own_values():
+            with self._run.engine.consensus.own_values():
                 stored.write_shard(file, entry, make_shard(self._run, self._evaluations, checkpoint, together.average))
             own_files.remember(stored.shard_path(file, entry))
         except Exception as error:  # the others wait for this worker and must learn of the error

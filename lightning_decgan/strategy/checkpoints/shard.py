@@ -17,7 +17,7 @@ def make_shard(
 
     `average` is the averaged state dict that Lightning was given for `checkpoint`.
     """
-    assert run.node is not None
+    assert run.engine is not None
     own_state = run.module.state_dict()
     # Apart from the average, the checkpoint is already this worker's own. A callback may have moved the weights to
     # another key, and put a moving average in their place.
@@ -44,6 +44,6 @@ def make_shard(
         "worker": run.worker,
         "in_file": in_file,
         "checkpoint": kept,
-        "gossip": run.node.gossiper.state_dict(),
+        "gossip": run.engine.gossiper.state_dict(),
         "data_order": run.data_order.state_dict(evaluations.state_of_training),
     }

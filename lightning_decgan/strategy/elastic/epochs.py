@@ -21,8 +21,8 @@ import math
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.run.clock import BatchRecord
-from lightning_decgan.node import Node
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import deal
 from lightning_decgan.strategy.data.deal import Capacity, Share
@@ -112,10 +112,10 @@ class Epochs:
         batches_trained: how many batches this worker has trained in this epoch.
     """
 
-    def __init__(self, run: Run, node: Node, loaders: Loaders) -> None:
-        self._run, self._node, self._loaders = run, node, loaders
+    def __init__(self, run: Run, engine: Engine, loaders: Loaders) -> None:
+        self._run, self._engine, self._loaders = run, engine, loaders
         self._trainer = run.trainer
-        self._mesh, self._world = node.peers.mesh, node.peers.world
+        self._mesh, self._world = engine.peers.mesh, engine.peers.world
         self.plan = Plan()
         self.reason = ""
         self.batches_trained = 0
@@ -150,7 +150,7 @@ class Epochs:
     @property
     def is_called(self) -> bool:
         """Whether another worker is waiting in a meeting that this worker can attend at its current batch."""
-        collectives, plan = self._node.peers.collectives, self.plan
+        collectives, plan = self._engine.peers.collectives, self.plan
         batches = internals.batches_done(self._trainer)
         is_new_epoch = plan.epoch != self._trainer.current_epoch
         may_meet = is_new_epoch or (self._is_meeting_point(batches) and plan.met_after < batches)
@@ -194,7 +194,7 @@ class Epochs:
 
     def _meet(self, group: str) -> dict[int, _Report]:
         """Exchange reports with the other workers and return them by worker; empty if only some workers have come."""
-        loaders, roster, this_worker = self._loaders, self._node.roster, self._mesh.worker
+        loaders, roster, this_worker = self._loaders, self._engine.roster, self._mesh.worker
         present = self._world.present()
         report = _Report(
             present=present,
@@ -211,7 +211,7 @@ class Epochs:
             site=self._run.sites.own.workers[0],
             drawn=self.batches_trained * loaders.batch_size,
         )
-        gathered = self._node.peers.collectives.gather_values(_MEETING, report, group)
+        gathered = self._engine.peers.collectives.gather_values(_MEETING, report, group)
         reports = {worker: _Report(*fields) for worker, fields in gathered.items()}
         self._run.follow_members()
         have_all_come = group == "all" or all(theirs.present == [*reports] for theirs in reports.values())
@@ -232,7 +232,7 @@ class Epochs:
 
     def _is_outdated(self) -> bool:
         """Whether the plan was made for other workers, or for other paces."""
-        paces = {worker: self._node.roster.pace_of(worker) for worker in self._world.workers}
+        paces = {worker: self._engine.roster.pace_of(worker) for worker in self._world.workers}
         if paces.keys() != self.plan.paces.keys():
             return True
         if not self.plan.shares and not self.plan.has_sites:  # the plan does not depend on the paces
@@ -420,17 +420,17 @@ class Epochs:
         epoch, samples = self.plan.epoch, sampler.num_samples
         rank = self._world.rank
         # The shares rotate among the workers, so that a slower one does not miss the same samples in every epoch.
-        rotation = epoch if self._node.roster.slower else 0
+        rotation = epoch if self._engine.roster.slower else 0
         start = 0 if workers == sampler.num_replicas else workers * samples * epoch
         done = batches * self._loaders.batch_size if len(self._loaders.samplers) == 1 else 0
         return deal.in_turn(samples, (rank + rotation) % workers, workers, start, done)
 
     def _say_passes(self) -> None:
         """Tell the user if an epoch is clearly more or less than one pass through the data."""
-        plan, loaders, works = self.plan, self._loaders, self._node.roster.works
+        plan, loaders, works = self.plan, self._loaders, self._engine.roster.works
         if not self._counts_epochs or loaders.is_limited or math.isinf(plan.length) or self._mesh.worker not in works:
             return
-        site, pace_of = self._run.sites.own, self._node.roster.pace_of
+        site, pace_of = self._run.sites.own, self._engine.roster.pace_of
         if plan.has_sites or site.workers[0] != self._mesh.worker:
             return
         samples = sum(pace_of(worker) * work.samples for worker, work in works.items() if worker in site.workers)
@@ -452,7 +452,7 @@ class Epochs:
                 f"with the present workers and their speeds, an epoch makes {passes:.2f} passes through the data."
                 f" The epoch stays at {plan.length} batches because {reason}{advice}"
             )
-            self._node.events.add("epoch", self._node.steps, None, detail)
+            self._engine.events.add("epoch", self._engine.steps, None, detail)
 
     # ---- newcomers and checkpoints ----
 
@@ -475,7 +475,7 @@ class Epochs:
     def state_dict(self) -> dict[str, Any] | None:
         """Return the epoch's remaining samples for a checkpoint, or None if the batch count determines them."""
         plan, this_worker = self.plan, self._mesh.worker
-        is_as_told = not plan.first and plan.length == self._loaders.length and not self._node.roster.skipping
+        is_as_told = not plan.first and plan.length == self._loaders.length and not self._engine.roster.skipping
         if not plan.is_exact or is_as_told:
             return None
         rest_of_others = (span for worker in plan.shares.keys() - {this_worker} for span in self._guess_rest(worker))

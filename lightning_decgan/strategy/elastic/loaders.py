@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves
 
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.lightning_api import MisconfigurationException, extract_batch_size
-from lightning_decgan.node import Node
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
@@ -44,9 +44,9 @@ class Loaders:
         samples: the number of samples in the last batch.
     """
 
-    def __init__(self, run: Run, node: Node) -> None:
-        self._run, self._node = run, node
-        self._trainer, self._world = run.trainer, node.peers.world
+    def __init__(self, run: Run, engine: Engine) -> None:
+        self._run, self._engine = run, engine
+        self._trainer, self._world = run.trainer, engine.peers.world
         self.length = math.inf
         self.batch_size = 0
         self.samples = 1.0
@@ -121,7 +121,7 @@ class Loaders:
         self._run.data_order.goes_on = False
         for sampler in self.samplers:
             size = len(sampler.dataset)
-            start = int(GOLDEN * size * (self._node.peers.mesh.worker + 1)) + self._fetched * self.batch_size
+            start = int(GOLDEN * size * (self._engine.peers.mesh.worker + 1)) + self._fetched * self.batch_size
             share = deal.in_turn(max(size, self.batch_size), start=start)
             give_share(sampler, share, keeps_order=bool(sampler.kept_order))
         internals.fetch_anew(self._trainer, is_endless=bool(self.samplers))
@@ -141,7 +141,7 @@ class Loaders:
         self.samplers = samplers if None not in samplers else []
         self.drops_last = bool(self.samplers) and loaders[0].batch_sampler.drop_last
         self.is_limited = bool(self.samplers) and self.length < len(loaders[0])
-        self._node.roster.expect(self.batch_size * trainer.accumulate_grad_batches)
+        self._engine.roster.expect(self.batch_size * trainer.accumulate_grad_batches)
 
     def _make_anew(self) -> None:
         """Recreate the loaders for the current ranks, keeping the epoch's length and its validation interval."""
@@ -165,7 +165,7 @@ class Loaders:
 
     def _compare_first_batches(self, batch: Any) -> None:
         """Warn if another worker began with the same batch: then the data is not split, or is split by an old rank."""
-        mesh = self._node.peers.mesh
+        mesh = self._engine.peers.mesh
         if self.samplers or self._fetched > _COMPARED_BATCHES or self._run.sites.is_private:
             return
         if self._fetched == 1:
@@ -181,8 +181,8 @@ class Loaders:
 
     def _say(self, text: str) -> None:
         """Log `text` as an event, unless it has been logged before."""
-        if all(event.detail != text for event in self._node.events.events):
-            self._node.events.add("data", self._node.steps, None, text)
+        if all(event.detail != text for event in self._engine.events.events):
+            self._engine.events.add("data", self._engine.steps, None, text)
 
 
 def _count_samples(batch: Any) -> int:

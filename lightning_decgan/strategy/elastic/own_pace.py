@@ -38,14 +38,14 @@ class OwnSteps(Steps):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._loaders = Loaders(self._run, self._node)
-        self._epochs = Epochs(self._run, self._node, self._loaders)
-        self._skipping = Skipping(self._run, self._node, self._adapter, self._epochs, self._evaluations.means)
-        self._welcomes = Welcomes(self._node, self._describe)
+        self._loaders = Loaders(self._run, self._engine)
+        self._epochs = Epochs(self._run, self._engine, self._loaders)
+        self._skipping = Skipping(self._run, self._engine, self._adapter, self._epochs, self._evaluations.means)
+        self._welcomes = Welcomes(self._engine, self._describe)
         self._welcome: dict[str, Any] | None = None  # kept until this joining worker reaches the epoch that it names
         self._until_first_batch = ExitStack()  # holds what is undone before a joining worker's first batch
         self._stream_has_ended = False  # whether this worker's stream has ended in this epoch
-        self._rates = RunsRates(self._node)
+        self._rates = RunsRates(self._engine)
 
     @override
     def close(self) -> None:
@@ -92,8 +92,8 @@ class OwnSteps(Steps):
             self.follow_stop()  # this comes first, so that a worker that skips to this batch knows of the stop
             is_urgent = self._batches.is_last_batch or internals.is_ending(trainer)
             record = self._rates.after_batch(self._skipping.end_batch())
-            self._node.end_batch(self._loaders.samples, record, is_urgent)
-            self._node.roster.may_skip &= self._skipping.is_possible
+            self._engine.end_batch(self._loaders.samples, record, is_urgent)
+            self._engine.roster.may_skip &= self._skipping.is_possible
             if not record.is_within_step:
                 self._adapter.handover.warn_of_other_objects(self._say)
 
@@ -102,14 +102,14 @@ class OwnSteps(Steps):
         self._rates.apply()
 
     def _say(self, kind: str, detail: str) -> None:
-        self._node.events.add(kind, self._node.steps, None, detail)
+        self._engine.events.add(kind, self._engine.steps, None, detail)
 
     @override
     def _before_batch(self) -> None:
         """Return if this worker should train the next batch; otherwise skip ahead and raise `NotTrained`."""
         self._loaders.follow()
         while True:
-            self._node.between_batches()
+            self._engine.between_batches()
             self._follow_welcome()
             batches = self._batches.current.ready
             # The position that matches collectives across workers. The -1 sorts it before the batch itself.
@@ -123,7 +123,7 @@ class OwnSteps(Steps):
                 self._mesh.join_again("it has trained apart from the others, in epochs of another length")
                 continue
             self._epochs.meet_if_due(batches)
-            was_furthest = self._node.clock.furthest.position <= self._position
+            was_furthest = self._engine.clock.furthest.position <= self._position
             if records := self._skipping.choose():
                 self._skip(records)
                 raise NotTrained
@@ -137,7 +137,7 @@ class OwnSteps(Steps):
         That can happen when `training_step` fetches batches itself, for example.
         """
         epoch, batches = self._position
-        end = self._node.clock.end
+        end = self._engine.clock.end
         if end.epoch == epoch and end.batch <= batches and self._epochs.plan.epoch == epoch:
             self._adapter.move_to(end)
             raise NotTrained
@@ -149,32 +149,32 @@ class OwnSteps(Steps):
         in the meantime was never evicted by the other, and so would go on with the epochs of its side.
         """
         is_settled = not self._world.is_outside and not self._welcomes.is_due
-        records = self._node.clock.furthest, self._node.clock.end
+        records = self._engine.clock.furthest, self._engine.clock.end
         return self._run.settings.mode.is_open and is_settled and any(map(self._epochs.contradicts, records))
 
     def _wait_for_others(self, was_furthest: bool) -> bool:
         """Wait if this worker may not begin the next batch yet; return whether it must check the records again."""
-        node, position = self._node, self._position
+        engine, position = self._engine, self._position
         epoch, _ = position
 
         def has_news() -> bool:
             # Another idle worker may have got the record first, and may already wait in a collective after the batch.
-            is_in_batch = not node.peers.collectives.awaited.keys().isdisjoint(self._workers_to_follow())
+            is_in_batch = not engine.peers.collectives.awaited.keys().isdisjoint(self._workers_to_follow())
             is_awaited = is_in_batch or self._epochs.is_called or self._early_ends.is_told(epoch)
-            return is_awaited or node.clock.furthest.position > position or self._welcomes.is_due
+            return is_awaited or engine.clock.furthest.position > position or self._welcomes.is_due
 
         if not (was_furthest and self._workers_to_follow()):
-            node.wait_for_stragglers(or_until=self._has_other_epochs)
+            engine.wait_for_stragglers(or_until=self._has_other_epochs)
             return False
-        node.wait(lambda: has_news() or not self._workers_to_follow(), self._workers_to_follow, "to train on")
-        return node.clock.furthest.position > position or self._epochs.is_called
+        engine.wait(lambda: has_news() or not self._workers_to_follow(), self._workers_to_follow, "to train on")
+        return engine.clock.furthest.position > position or self._epochs.is_called
 
     def _workers_to_follow(self) -> list[int]:
         """Return the workers whose record of the next batch this worker must wait for.
 
         It needs that record if it has no data left, or if it must learn whether the batch is a stream's last.
         """
-        if math.isinf(self._epochs.plan.length) and self._node.roster.skips:
+        if math.isinf(self._epochs.plan.length) and self._engine.roster.skips:
             return self._workers_that_do_not_skip()
         if self._skipping.is_within_step:
             return []
@@ -195,8 +195,8 @@ class OwnSteps(Steps):
         epoch = self._trainer.current_epoch
         others = self._workers_that_do_not_skip  # a function, because workers may be lost during the wait
         self._stream_has_ended |= has_run_out
-        if self._node.roster.skips and others():
-            record = self._node.clock.at((epoch, batch))
+        if self._engine.roster.skips and others():
+            record = self._engine.clock.at((epoch, batch))
             return record.is_last if record else all(self._stream_ends.have_ended(epoch, batch, others()))
         if has_run_out or not self._stream_has_ended or not self._stream_ends.has_noted(epoch):
             self._stream_ends.note(epoch, batch, self._stream_has_ended)
@@ -209,17 +209,17 @@ class OwnSteps(Steps):
 
     @override
     def _follow_others(self, batch: int) -> None:
-        node = self._node
+        engine = self._engine
         position = self._trainer.current_epoch, batch
 
         def others() -> list[int]:
             return [worker for worker in self._world.present() if worker != self._mesh.worker]
 
         def is_done_waiting() -> bool:
-            return bool(node.clock.at(position) or node.peers.collectives.awaited or not others())
+            return bool(engine.clock.at(position) or engine.peers.collectives.awaited or not others())
 
         self._mesh.wait(is_done_waiting, others, "to train on")
-        self._skip([node.clock.at(position) or self._adapter.batch_record()])
+        self._skip([engine.clock.at(position) or self._adapter.batch_record()])
 
     def _skip(self, records: list[BatchRecord]) -> None:
         """Count the batches of these records as done, and adopt the shared values that have changed in them."""
@@ -235,7 +235,7 @@ class OwnSteps(Steps):
         moment = (*last.position, 0)
         if self._world.moment != moment:
             self._world.enter(moment)
-        self._node.pacing.note_progress(last.steps)
+        self._engine.pacing.note_progress(last.steps)
 
     @property
     def _position(self) -> tuple[int, int]:
@@ -286,7 +286,7 @@ class OwnSteps(Steps):
         if (welcome := self._welcomes.wait()) is not None:
             return welcome
         own_record = self._adapter.batch_record()
-        furthest = self._node.clock.furthest
+        furthest = self._engine.clock.furthest
         record = furthest if furthest.position > own_record.position else own_record
         if record.is_last:
             record = record._replace(epoch=record.epoch + 1, batch=0, is_last=False)
@@ -343,12 +343,12 @@ class OwnSteps(Steps):
         if self._run.stage is not Stage.TRAINING:
             validate()
             return
-        evaluations, roster = self._evaluations, self._node.roster
+        evaluations, roster = self._evaluations, self._engine.roster
         loaders, batches = internals.loaders_and_batches(internals.validation_loop(self._trainer))
         # A loader that cannot be given a share has None in place of its batch size.
         own_sizes = [samplers.sampler_of(loader) and samplers.batch_size_of(loader) for loader in loaders]
         report = [evaluations.means.vote(), evaluations.has_collectives, roster.pace_of(self._mesh.worker), own_sizes]
-        reports = self._node.peers.collectives.gather_values("a validation", report)
+        reports = self._engine.peers.collectives.gather_values("a validation", report)
         reports.setdefault(self._mesh.worker, report)  # the others may have evicted this worker, and met without it
         self._run.follow_members()
         self._skipping.note_hooks()

@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.run.clock import BatchRecord, Position, set_rates
-from lightning_decgan.node import Node
 
 _KEPT_BATCHES = 256
 _TOLERANCE = 1e-4
@@ -20,8 +20,8 @@ _TOLERANCE = 1e-4
 class RunsRates:
     """Publishes this worker's learning rates, and replaces them if they are not the run's."""
 
-    def __init__(self, node: Node) -> None:
-        self._node, self._mesh = node, node.peers.mesh
+    def __init__(self, engine: Engine) -> None:
+        self._engine, self._mesh = engine, engine.peers.mesh
         self._own: dict[Position, Sequence[float]] = {}
         self._heard: dict[Position, Sequence[float]] = {}
         self._followed: Sequence[float] = ()  # empty while the script's own rates are used
@@ -39,7 +39,7 @@ class RunsRates:
 
     def apply(self) -> None:
         """Overwrite the rates that the script has set, if they have been found to differ."""
-        set_rates(self._node.optimizers.given, self._followed)
+        set_rates(self._engine.optimizers.given, self._followed)
 
     def _compare(self, record: BatchRecord) -> None:
         mesh, view = self._mesh, self._mesh.view
@@ -51,7 +51,7 @@ class RunsRates:
         session, epoch, batch, rates = mesh.statuses([oldest]).get(oldest, {}).get("rates") or (None, 0, 0, ())
         if session == mesh.session:
             self._heard[epoch, batch] = rates
-        if (known := self._node.clock.at(record.position)) is not None:
+        if (known := self._engine.clock.at(record.position)) is not None:
             self._heard.setdefault(record.position, known.rates)
         latest = max((position for position in self._heard if position <= record.position), default=None)
         if latest is not None:
@@ -63,7 +63,7 @@ class RunsRates:
                     f"this machine's script has planned the learning rates {[*own]} where the run has {[*heard]}, so"
                     " it follows the run's while an older worker is there"
                 )
-                self._node.events.add_once("rates", record.steps, None, detail)
+                self._engine.events.add_once("rates", record.steps, None, detail)
         for kept in (self._own, self._heard):
             while len(kept) > _KEPT_BATCHES:
                 del kept[next(iter(kept))]

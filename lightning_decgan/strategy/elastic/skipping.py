@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.model.behaviour import behaviours
 from lightning_decgan.gossip.run.clock import BatchRecord
-from lightning_decgan.node import Node
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.elastic.epochs import Epochs
 from lightning_decgan.strategy.elastic.waiting import Reason, Waiting
@@ -20,7 +20,7 @@ from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.program import has_hook, users_objects
 from lightning_decgan.strategy.introspection.step_changes import Changes
 from lightning_decgan.strategy.introspection.variables import is_variable, name_of
-from lightning_decgan.strategy.loop.node_adapter import TrainerAdapter
+from lightning_decgan.strategy.loop.adapter import TrainerAdapter
 
 _MOST_ACCUMULATED = 256  # after this many batches without any optimizer step, a step counts as complete
 _ONE_PACE = "let all workers keep one pace: --pace equal"
@@ -44,15 +44,15 @@ _EPOCH = Reason("the hooks at the end of each epoch need a batch", "Make the epo
 class Skipping:
     """Decides which batches this worker skips in one `fit`, and makes the records of those that it trains."""
 
-    def __init__(self, run: Run, node: Node, adapter: TrainerAdapter, epochs: Epochs, means: Means) -> None:
-        self._run, self._node, self._adapter = run, node, adapter
+    def __init__(self, run: Run, engine: Engine, adapter: TrainerAdapter, epochs: Epochs, means: Means) -> None:
+        self._run, self._engine, self._adapter = run, engine, adapter
         self._epochs, self._means = epochs, means
-        self._trainer, self._world = run.trainer, node.peers.world
+        self._trainer, self._world = run.trainer, engine.peers.world
         self._has_just_skipped = False  # after a skip, the worker trains a batch before it skips again
         self._has_run_hooks = True  # whether epoch or validation hooks have run since the last batch
         self._shares_buffers = False  # whether they wrote to buffers, which workers take from the first in this batch
         self._accumulated = 0  # batches since the last step
-        self._waiting = Waiting(node)
+        self._waiting = Waiting(engine)
         self._reasons: dict[Reason, None] = {}  # why the current step may not be skipped
         self._has_trained = self._has_said_skipping = False
         # The global step and the state of the checkpoint callbacks before the batch.
@@ -64,19 +64,19 @@ class Skipping:
 
     def choose(self) -> list[BatchRecord]:
         """Return the records of the batches that this worker should skip next; empty if it should not skip."""
-        node, position = self._node, self._position
+        engine, position = self._engine, self._position
         _, batches = position
         if self._accumulated or self._epochs.must_train(batches):
             return []
         is_idle = bool(self._epochs.workers_with_samples(batches))  # this worker has no samples left, but others have
-        if self._has_just_skipped and not is_idle and not node.peers.collectives.awaited:
+        if self._has_just_skipped and not is_idle and not engine.peers.collectives.awaited:
             return []
-        records = node.pacing.choose(position, self._may_skip, is_idle)
+        records = engine.pacing.choose(position, self._may_skip, is_idle)
         self._waiting.note_skipped(sum(not record.is_within_step for record in records))
         self._has_just_skipped |= bool(records)
         if records and is_idle:
-            node.gossip_while_idle()
-        if records and not self._has_said_skipping and node.roster.is_slower:
+            engine.gossip_while_idle()
+        if records and not self._has_said_skipping and engine.roster.is_slower:
             self._say_skipping()
         return records
 
@@ -92,7 +92,7 @@ class Skipping:
     @property
     def is_possible(self) -> bool:
         """Whether this worker can skip enough steps to count as slower, which makes its own steps larger."""
-        clock, (epoch, batches) = self._node.clock, self._position
+        clock, (epoch, batches) = self._engine.clock, self._position
         following = (epoch + 1, 1) if self._last.is_last else (epoch, batches + 1)
         has_lost_records = following < clock.furthest.position and clock.at(following) is None
         return self._waiting.is_worth_skipping and not has_lost_records
@@ -100,7 +100,7 @@ class Skipping:
     def _may_skip(self, record: BatchRecord) -> bool:
         """Whether this worker may skip the batch of `record`, if it may skip those of all records before."""
         before = record.epoch, record.batch - 1
-        is_after_gap = before != self._position and self._node.clock.at(before) is None
+        is_after_gap = before != self._position and self._engine.clock.at(before) is None
         if record.epoch != self._trainer.current_epoch or is_after_gap:
             return False
         if record.is_last and not self._epochs.batches_trained and self._has_epoch_results():
@@ -132,20 +132,20 @@ class Skipping:
         self._shares_buffers = not batches and any(attribute and attribute.is_buffer for attribute in changed)
         self._has_run_hooks = self._has_just_skipped = False
         self._run.questions.rank_read_at = self._run.questions.first_only_at = ""
-        self._node.optimizers.stepped.clear()
+        self._engine.optimizers.stepped.clear()
         self._step_before = self._trainer.global_step
         self._savers_before = self._adapter.savers()
 
     def end_batch(self) -> BatchRecord:
         """Return the record of the batch just trained, with what it changed and who must train it too."""
         record = self._adapter.batch_record()
-        has_stepped = self._trainer.global_step > self._step_before or bool(self._node.optimizers.stepped)
+        has_stepped = self._trainer.global_step > self._step_before or bool(self._engine.optimizers.stepped)
         self._accumulated = 0 if has_stepped else (self._accumulated + 1) % _MOST_ACCUMULATED
         self._follow_length(record, has_stepped)
         self._has_trained = True
         self._last = record
         is_within_step = bool(self._accumulated)
-        changes = self._adapter.changes.look(bool(self._node.roster.skipping), is_within_step)
+        changes = self._adapter.changes.look(bool(self._engine.roster.skipping), is_within_step)
         reasons = [*self._reasons_in_batch(), *self._reasons_in_state(changes)]
         self._reasons |= dict.fromkeys(reasons)
         if not is_within_step:
@@ -175,7 +175,7 @@ class Skipping:
     def _reasons_in_batch(self) -> Iterator[Reason]:
         """Yield what forbids skipping the batch just trained, apart from changes to attributes."""
         trainer, questions = self._trainer, self._run.questions
-        call, moment = self._node.peers.collectives.last
+        call, moment = self._engine.peers.collectives.last
         if self._adapter.savers() != self._savers_before:
             yield _CHECKPOINT
         elif moment == self._world.moment:
@@ -186,7 +186,7 @@ class Skipping:
             yield Reason(f"they read the rank ({questions.rank_read_at})", _TEST_STEP_FIRST)
         elif questions.first_only_at:
             yield Reason(f"they check for rank 0 ({questions.first_only_at})", _CALL_RARELY, is_for_first=True)
-        for optimizer in self._node.optimizers.stepped:  # such a schedule may count the optimizer's own steps
+        for optimizer in self._engine.optimizers.stepped:  # such a schedule may count the optimizer's own steps
             if any(behaviour.changes_rate for behaviour in behaviours(optimizer)):
                 yield Reason(f"{type(optimizer).__name__} changes its own learning rate", "Use a scheduler for that")
         _, _, logging_steps = internals.read_counts(trainer)
@@ -207,7 +207,7 @@ class Skipping:
     def _say_skipping(self) -> None:
         """Tell the user that this worker skips batches, and what that means for the user's code."""
         self._has_said_skipping = True
-        events, steps = self._node.events, self._node.steps
+        events, steps = self._engine.events, self._engine.steps
         if users_objects(self._trainer):
             detail = (
                 "this worker is slower than others, so it skips some batches and their hooks, and its `global_step`"

@@ -7,8 +7,8 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.run.pace import is_clearly_slower
-from lightning_decgan.node import Node
 
 _RECENT_STEPS, _MOST_FORCED = 8, 0.75  # a worker that must train a larger part of its recent steps trains all
 _COUNTED_STEPS, _LOOK_STEPS = 128, 16  # the cost is estimated over the first number of steps, as often as the second
@@ -27,8 +27,8 @@ class Reason(NamedTuple):
 class Waiting:
     """Remembers the reasons of the run's recent steps."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
         self._steps = deque[Sequence[Reason]](maxlen=_COUNTED_STEPS)
         self._trained_steps = 0
         self._said: set[Reason] = set()
@@ -41,25 +41,25 @@ class Waiting:
         """Count a step that this worker has trained."""
         self._steps.append(reasons)
         self._trained_steps += 1
-        if self._trained_steps % _LOOK_STEPS == 0 and self._node.settings.pace == "own":
+        if self._trained_steps % _LOOK_STEPS == 0 and self._engine.settings.pace == "own":
             self._say_cost()
 
     @property
     def is_worth_skipping(self) -> bool:
         """Whether this worker may skip enough steps. If not, it gets as much data and weight as the fastest."""
-        is_first = self._node.peers.world.is_first
+        is_first = self._engine.peers.world.is_first
         recent = [*itertools.islice(reversed(self._steps), _RECENT_STEPS)]
         forced = sum(bool(_binding(reasons, is_first)) for reasons in recent)
         return forced <= max(_MOST_FORCED * len(recent), 1)
 
     def _say_cost(self) -> None:
         """Name each worker that needs clearly longer for the steps that it must train than this one needs for all."""
-        node = self._node
-        own_seconds = node.roster.stopwatch.work.seconds
-        for worker, work in sorted(node.roster.works.items(), key=lambda item: -item[1].seconds):
-            if node.roster.is_slower or not own_seconds or not is_clearly_slower(work.seconds, own_seconds, False):
+        engine = self._engine
+        own_seconds = engine.roster.stopwatch.work.seconds
+        for worker, work in sorted(engine.roster.works.items(), key=lambda item: -item[1].seconds):
+            if engine.roster.is_slower or not own_seconds or not is_clearly_slower(work.seconds, own_seconds, False):
                 return
-            is_first = worker == node.peers.world.workers[0]
+            is_first = worker == engine.peers.world.workers[0]
             forced = [binding for reasons in self._steps if (binding := _binding(reasons, is_first))]
             counts = Counter(itertools.chain(*forced)).most_common(_MOST_REASONS)
             reasons = [reason for reason, count in counts if count > 1]
@@ -72,7 +72,7 @@ class Waiting:
                     + "; ".join(reason.text for reason in reasons)
                 )
                 advice = dict.fromkeys(reason.advice for reason in reasons if reason.advice)
-                node.events.add("waits", node.steps, None, ". ".join([cause, *advice]))
+                engine.events.add("waits", engine.steps, None, ". ".join([cause, *advice]))
 
 
 def _binding(reasons: Sequence[Reason], is_first: bool) -> list[Reason]:

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from lightning_decgan.node import Node
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.protocols.transfer import is_over
@@ -30,13 +30,13 @@ class Welcomes:
     """Sends welcomes to joining workers, and waits for this worker's own welcome.
 
     Args:
-        node: this worker's node, which must not have joined yet.
+        engine: this worker's engine, which must not have joined yet.
         describe: returns what a newcomer needs, as plain values and tensors.
     """
 
-    def __init__(self, node: Node, describe: Callable[[], dict[str, Any]]) -> None:
-        self._node, self._describe = node, describe
-        self._mesh, self._world = node.peers.mesh, node.peers.world
+    def __init__(self, engine: Engine, describe: Callable[[], dict[str, Any]]) -> None:
+        self._engine, self._describe = engine, describe
+        self._mesh, self._world = engine.peers.mesh, engine.peers.world
         self._since = self._mesh.members.own.since  # a worker announces a new first batch each time it joins
         self._known = self._members()
         self._sent: dict[int, tuple[Any, np.ndarray]] = {}  # the head and body of the message to each newcomer
@@ -89,16 +89,16 @@ class Welcomes:
                 return False
             asked = time.perf_counter()
             mesh.send_all("welcome again", None)
-            return any(worker in self._node.peers.collectives.awaited for worker in earlier_workers())
+            return any(worker in self._engine.peers.collectives.awaited for worker in earlier_workers())
 
-        self._node.between_batches()  # this pauses while there are too few workers
+        self._engine.between_batches()  # this pauses while there are too few workers
         while not is_done_waiting():
             purpose = "to come to this worker's first batch"
-            self._node.wait(lambda: is_done_waiting() or is_in_vain(), earlier_workers, purpose)
+            self._engine.wait(lambda: is_done_waiting() or is_in_vain(), earlier_workers, purpose)
             if not is_done_waiting():
-                self._node.announce_first_batch()
+                self._engine.joiner.announce_first_batch()
         if not inbox and is_over(mesh):
-            self._node.end()
+            self._engine.end()
             raise RunEnded("the training has ended before this worker could take part")
         self._since = mesh.members.own.since
         return unpack(inbox.popleft().body) if inbox else None

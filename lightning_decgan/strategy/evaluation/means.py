@@ -72,43 +72,47 @@ class Means:
 
     def vote(self) -> Vote:
         """Return this worker's vote. The cost is judged once per batch, so a validation and its checkpoints agree."""
-        run, node = self._run, self._run.node
-        if node is None or run.stage is not Stage.TRAINING or run.settings.pace == "equal":
+        run, engine = self._run, self._run.engine
+        if engine is None or run.stage is not Stage.TRAINING or run.settings.pace == "equal":
             return Vote()
         voted_batch, voted_at, is_cheap = self._last
-        now, seconds = time.perf_counter(), node.roster.average_seconds(node.gossiper.vector.size_bytes)
+        now, seconds = time.perf_counter(), engine.roster.average_seconds(engine.gossiper.vector.size_bytes)
         if voted_batch != run.trainer.fit_loop.total_batch_idx:
             is_cheap = seconds <= _PART * (now - voted_at)
             self._last = run.trainer.fit_loop.total_batch_idx, now, is_cheap
         return Vote(
-            is_cheap, internals.is_ending(run.trainer), seconds <= _BRIEF_SECONDS, node.lag, len(self._averages())
+            is_cheap,
+            internals.is_ending(run.trainer),
+            seconds <= _BRIEF_SECONDS,
+            engine.averager.lag,
+            len(self._averages()),
         )
 
     def take(self, is_evaluated: bool) -> None:
         """Compute the mean; all workers must call this. `is_evaluated` says whether `fit` ends with the mean model."""
-        run, node = self._run, self._run.node
-        assert node is not None
+        run, engine = self._run, self._run.engine
+        assert engine is not None
         is_last = run.peers.world.moment[:1] == (LAST,) or (
             run.stage is Stage.TRAINING and internals.is_ending(run.trainer)
         )
         # With rounds a checkpoint also holds each worker's own weights.
-        with changed(node.consensus, is_for_good=is_last and is_evaluated and not run.settings.mode.has_rounds):
-            node.take_average()
+        with changed(engine.consensus, is_for_good=is_last and is_evaluated and not run.settings.mode.has_rounds):
+            engine.take_average()
 
     def moving_average(self) -> str:
         """Return the name of a weight that has changed although no optimizer holds it; "" if there is none."""
         return next(iter(self._averages()), "")
 
     def _averages(self) -> list[str]:
-        assert self._run.node is not None
+        assert self._run.engine is not None
         layers = (layer for module in internals.averaged_modules(self._run.trainer) for layer in module.modules())
         # A network with this flag is updated once for each step of the run, including the skipped ones.
         kept_up = {
             each for layer in layers if getattr(layer, "counts_skipped_steps", False) for each in layer.parameters()
         }
-        updated = self._run.node.consensus.updated().items()
+        updated = self._run.engine.consensus.updated().items()
         # An average in buffers has the shapes of trained matrices, unlike the statistics of a normalization layer.
-        shapes = {tensor.shape for tensor in self._run.node.gossiper.vector.tensors if tensor.ndim > 1}
+        shapes = {tensor.shape for tensor in self._run.engine.gossiper.vector.tensors if tensor.ndim > 1}
         return [
             name
             for name, each in updated

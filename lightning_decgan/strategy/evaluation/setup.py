@@ -62,11 +62,11 @@ class Evaluations:
 
     def prepare_validation(self) -> None:
         """Save the random state and update the loaders, when a validation is due after this batch."""
-        assert self._run.node is not None
+        assert self._run.engine is not None
         self._state_before_validation = resume.get_random_state()  # restored after the validation
         if self._run.settings.mode.has_rounds:
             # An exchange from an earlier step may still be in flight. Apply it now, before hooks swap in other weights.
-            self._run.node.gossiper.settle()
+            self._run.engine.gossiper.settle()
         self._follow_ranks()
 
     def begin(self) -> None:
@@ -115,26 +115,26 @@ class Evaluations:
     def end(self) -> None:
         """Restore this worker's own weights and the random state after an evaluation."""
         run = self._run
-        if run.stage is None or run.node is None:
+        if run.stage is None or run.engine is None:
             before, self.scripts_state = self.scripts_state, {}
             if before:
                 resume.go_on_from(before)  # all workers must agree on the script's next draws, such as a data split
             return
-        run.node.consensus.restore()
+        run.engine.consensus.restore()
         if not run.trainer.sanity_checking:
             resume.set_random_state(self._state_before_validation)
 
     def apply_mean(self) -> None:
         """Give the model the average of all workers, unless evaluation is local. All workers must call this."""
-        run, node = self._run, self._run.node
-        if node is None or node.peers.collectives.is_alone:
+        run, engine = self._run, self._run.engine
+        if engine is None or engine.peers.collectives.is_alone:
             return
-        if self.model == "local" and node.settings.mode.has_rounds and node.gossiper.may_be_late:
-            node.gossiper.settle()
+        if self.model == "local" and engine.settings.mode.has_rounds and engine.gossiper.may_be_late:
+            engine.gossiper.settle()
             run.gather_values(None, "barrier")  # after the barrier, all workers continue with the same exchange
-        elif self.model == "consensus" and not node.consensus.is_applied:
+        elif self.model == "consensus" and not engine.consensus.is_applied:
             self.means.take(is_evaluated=True)
-            node.consensus.apply()
+            engine.consensus.apply()
         run.follow_members()
 
     def _follow_ranks(self) -> bool:

@@ -73,7 +73,7 @@ class Questions:
 
     Attributes:
         length_read_at: where the code read the length of an epoch, or the number of training steps.
-        rank_read_at: where the code read a global, local or node rank, whatever it then did with it.
+        rank_read_at: where the code read a global, local or engine rank, whatever it then did with it.
         first_only_at: where it called something that Lightning runs only on rank 0, such as `logger.experiment`.
         is_in_batch: whether reads of a rank are recorded now.
     """

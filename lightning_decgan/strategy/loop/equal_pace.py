@@ -33,7 +33,7 @@ class EqualSteps(Steps):
 
     @override
     def _enter_epoch(self) -> None:
-        self._node.clock.is_shared = False  # batch records are not sent until a worker has to follow the others
+        self._engine.clock.is_shared = False  # batch records are not sent until a worker has to follow the others
         super()._enter_epoch()
 
     @override
@@ -42,19 +42,19 @@ class EqualSteps(Steps):
             self._compare_lengths()
         with suppress(NotTrained):
             train()
-        self._node.end_batch(0.0)
+        self._engine.end_batch(0.0)
         self.follow_stop()
 
     def _compare_lengths(self) -> None:
         """Compare the lengths of all workers' data, and make the epoch as long as the longest."""
         self._fetcher = internals.fetcher(self._trainer)
         self._own_length = self._trainer.fit_loop.max_batches
-        lengths = self._node.peers.collectives.gather_values("a comparison of epochs", self._own_length).values()
+        lengths = self._engine.peers.collectives.gather_values("a comparison of epochs", self._own_length).values()
         self._shortest_length, longest = min(lengths), max(lengths)
         self._has_streams = longest == math.inf and len(lengths) > 1
         takes_batches_itself = internals.takes_batches_itself(self._trainer)
         self._is_even = takes_batches_itself or (self._shortest_length == longest and not self._has_streams)
-        self._node.gossiper.may_be_late |= takes_batches_itself
+        self._engine.gossiper.may_be_late |= takes_batches_itself
         if not self._is_even and self._own_length != longest:
             internals.set_length(self._trainer, longest)
 
@@ -70,7 +70,7 @@ class EqualSteps(Steps):
             raise NotTrained
         fetched = next(fetcher)
         if not self._has_streams:
-            self._node.clock.is_shared |= batch > self._shortest_length
+            self._engine.clock.is_shared |= batch > self._shortest_length
             return fetched, batch >= self._trainer.fit_loop.max_batches
         self._stream_ends.note(self._trainer.current_epoch, batch, fetcher.done)
         is_last = fetcher.done and not self._stream_ends.goes_on(batch, self._world.present)
@@ -79,7 +79,7 @@ class EqualSteps(Steps):
     @override
     def has_trained(self) -> None:
         if (not self._is_even or self._may_end_early) and self._run.stage is Stage.TRAINING:
-            self._node.clock.publish(self._adapter.batch_record(), is_urgent=True)
+            self._engine.clock.publish(self._adapter.batch_record(), is_urgent=True)
 
     def _say_ran_out(self, batches: int) -> None:
         """Tell the other workers that this worker's data has ended after `batches` batches of the epoch."""
@@ -97,16 +97,16 @@ class EqualSteps(Steps):
 
     @override
     def _follow_others(self, batch: int) -> None:
-        trainer, node = self._trainer, self._node
+        trainer, engine = self._trainer, self._engine
         if not trainer.lightning_module.automatic_optimization or batch % trainer.accumulate_grad_batches == 0:
-            node.gossip()  # this comes first: with overlap=False the others cannot finish the batch without it
+            engine.gossip()  # this comes first: with overlap=False the others cannot finish the batch without it
         # When each worker was first seen waiting in a collective. Its batch record may still be on its way then.
         waiting_since: dict[int, float] = {}
 
         def is_done_waiting() -> bool:
-            if node.clock.at((trainer.current_epoch, batch)) is not None:
+            if engine.clock.at((trainer.current_epoch, batch)) is not None:
                 return True
-            for worker, what in node.peers.collectives.awaited.items():
+            for worker, what in engine.peers.collectives.awaited.items():
                 waited_seconds = time.perf_counter() - waiting_since.setdefault(worker, time.perf_counter())
                 if waited_seconds > self._mesh.members.timeout:
                     raise RuntimeError(
@@ -116,12 +116,12 @@ class EqualSteps(Steps):
             return not self._workers_with_data()
 
         self._mesh.wait(is_done_waiting, self._workers_with_data, "to train on their longer data")
-        record = node.clock.at((trainer.current_epoch, batch))
+        record = engine.clock.at((trainer.current_epoch, batch))
         if record is None:  # The workers that had more data are lost.
             self._batches.is_last_batch = True
             return
-        if record.steps > node.steps:
-            node.gossip()
+        if record.steps > engine.steps:
+            engine.gossip()
         self._adapter.move_to(record)
         for callback in internals.stop_and_save_callbacks(trainer):  # checkpoint callbacks may save by steps or by time
             callback.on_train_batch_end(trainer, self._run.module, None, None, batch - 1)

@@ -6,8 +6,8 @@ import math
 import time
 from typing import Any
 
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.model.edits import Edits
-from lightning_decgan.node import Node
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import Lane
@@ -27,10 +27,10 @@ class Notices:
         is_due: whether the next batch is the first of an epoch.
     """
 
-    def __init__(self, node: Node, edits: Edits, trainer: Any) -> None:
-        self._mesh, self._world = node.peers.mesh, node.peers.world
-        self._edits, self._trainer, self._border = edits, trainer, node.border
-        self._may_wait = node.settings.mode.has_rounds and node.settings.max_delay == 0
+    def __init__(self, engine: Engine, edits: Edits, trainer: Any) -> None:
+        self._mesh, self._world = engine.peers.mesh, engine.peers.world
+        self._edits, self._trainer, self._border = edits, trainer, engine.border
+        self._may_wait = engine.settings.mode.has_rounds and engine.settings.max_delay == 0
         # The worker that has promised a notice for the next epoch, if any.
         self._promised_by = None if self._world.is_outside else self._world.workers[0]
         self._is_joining = self._world.is_outside  # then the notice of its first epoch may have been sent without it

@@ -16,9 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.model.edits import Edits
-from lightning_decgan.lightning_api import SIGTERMException
-from lightning_decgan.node import Node
 from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.stop import Stop
@@ -28,8 +27,8 @@ from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.program import has_hook
+from lightning_decgan.strategy.loop.adapter import TrainerAdapter
 from lightning_decgan.strategy.loop.hook_edits import Notices
-from lightning_decgan.strategy.loop.node_adapter import TrainerAdapter
 from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
 from lightning_decgan.strategy.loop.uneven_inputs import Ends
 from lightning_decgan.strategy.outputs.metric_sync import Logs
@@ -52,28 +51,28 @@ class Steps:
     def __init__(
         self,
         run: Run,
-        node: Node,
+        engine: Engine,
         adapter: TrainerAdapter,
         logs: Logs,
         evaluations: Evaluations,
         checkpoints: Checkpoints,
     ) -> None:
-        self._run, self._node, self._adapter = run, node, adapter
+        self._run, self._engine, self._adapter = run, engine, adapter
         self._trainer = run.trainer
         self._logs, self._evaluations, self._checkpoints = logs, evaluations, checkpoints
-        self._mesh, self._world = node.peers.mesh, node.peers.world
+        self._mesh, self._world = engine.peers.mesh, engine.peers.world
         self._batches = self._trainer.fit_loop.epoch_loop.batch_progress
-        self._stop = Stop(node.peers)
+        self._stop = Stop(engine.peers)
         self._is_stop_agreed = False
         self._time_limits = TimeLimits(self._trainer)
         # For streams, which are loaders without a length.
-        self._stream_ends = Ends("fetched", node.peers, node.clock)
+        self._stream_ends = Ends("fetched", engine.peers, engine.clock)
         # For epochs that `on_train_batch_start` ends by returning -1.
-        self._early_ends = Ends("begun", node.peers, node.clock)
+        self._early_ends = Ends("begun", engine.peers, engine.clock)
         self._may_end_early = has_hook(self._trainer, "on_train_batch_start")
         self.own_model = OwnModel(run, checkpoints)
         self.edits = Edits(run.module)
-        self._notices = Notices(node, self.edits, self._trainer)
+        self._notices = Notices(engine, self.edits, self._trainer)
         self.edits.open()
         show_progress(self._trainer)
 
@@ -91,7 +90,7 @@ class Steps:
     # ---- what differs with the pace ----
 
     def begin_training(self) -> None:
-        """Start the timers and enter the first epoch. Call this after `Node.begin` has started or joined the run."""
+        """Start the timers and enter the first epoch. Call this after `Engine.begin` has started or joined the run."""
         self._time_limits.begin_timing()
         self._evaluations.means.begin_training()
         self._enter_epoch()
@@ -139,7 +138,7 @@ class Steps:
         """Replace the epoch loop's `advance`: train the next batch, or skip it, or end the epoch."""
         while self._run.to_do:
             self._run.to_do.pop()()
-        self.check_signal()
+        self._run.check_signal()
         is_training = self._run.stage is Stage.TRAINING
 
         def train() -> None:
@@ -172,7 +171,7 @@ class Steps:
             return Steps._fetch(self)
         self.edits.close()
         self._before_batch()
-        self._node.begin_batch((self._trainer.current_epoch, self._batches.current.ready + 1))
+        self._engine.begin_batch((self._trainer.current_epoch, self._batches.current.ready + 1))
         self._run.follow_members()
         fetched = self._fetch()
         if not self._batches.total.ready:  # latent diffusion models set their scale in the first `on_train_batch_start`
@@ -214,8 +213,8 @@ class Steps:
             # With manual optimization and a scaler, only the program knows whether the gradients are still scaled.
             has_scaler = getattr(self._trainer.precision_plugin, "scaler", None) is not None
             if self._trainer.lightning_module.automatic_optimization or not has_scaler:
-                self._node.correct_gradients(inner)
-            clip_val = clip_val * self._node.optimizers.scale.limit_factor(inner)
+                self._engine.correct_gradients(inner)
+            clip_val = clip_val * self._engine.optimizers.scale.limit_factor(inner)
         original(optimizer, clip_val, *args, **kwargs)
 
     def run_batch_end_hook(self, callback: Any, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
@@ -261,23 +260,23 @@ class Steps:
 
     def before_last_hooks(self) -> None:
         """End the gossip and give the model the average, before the `on_train_end` hooks run."""
-        run, node = self._run, self._node
+        run, engine = self._run, self._engine
         if run.stage is not Stage.TRAINING:  # this is the end of a Tuner's search
             self._evaluations.apply_mean()
             return
         with busy_with("ending the training", run.settings.mode.is_open, has_parts=True):
-            node.end()
+            engine.end()
             self._checkpoints.wait_for_all()  # the training is not over while other workers still train
             self._finish_training()
             self._evaluations.apply_mean()
             if not run.settings.mode.has_rounds:
                 self._checkpoints.bring_to_first()
         run.stage = Stage.OVER
-        node.drift.see_end(node.steps)
+        engine.drift.see_end(engine.steps)
 
     def after_last_hooks(self) -> None:
         """Average again if the `on_train_end` hooks have changed the weights, for example to a moving average."""
-        consensus, peers = self._node.consensus, self._node.peers
+        consensus, peers = self._engine.consensus, self._engine.peers
         is_changed = not consensus.is_applied or consensus.is_changed()
         are_changed = peers.collectives.gather_values("the end", is_changed)
         if are_changed.keys() < {*peers.world.workers}:  # a worker that was lost in the hooks may have been rank 0
@@ -301,8 +300,3 @@ class Steps:
             self._is_stop_agreed = self._stop.is_due(wants_to_stop)
             trainer.should_stop = self._is_stop_agreed or (trainer.should_stop and not wants_to_stop)
         return self._is_stop_agreed
-
-    def check_signal(self) -> None:
-        """Raise if this worker has received SIGTERM. No broadcast is needed, as the launcher forwards it to all."""
-        if self._trainer.received_sigterm:
-            raise SIGTERMException

@@ -28,7 +28,7 @@ class Monitoring:
     @property
     def events(self) -> list[GossipEvent]:
         """The events that this worker has noticed, such as lost workers and rejected messages."""
-        return self.run.node.events.events if self.run.node else []
+        return self.run.engine.events.events if self.run.engine else []
 
     def gather_events(self) -> list[dict[str, Any]]:
         """Return the events of all workers, sorted by time. All workers must call this."""
@@ -38,19 +38,19 @@ class Monitoring:
     @property
     def last_report(self) -> GossipReport | None:
         """The costs and measurements of this worker's last finished exchange."""
-        return self.run.node.gossiper.last_report if self.run.node else None
+        return self.run.engine.gossiper.last_report if self.run.engine else None
 
     @property
     def totals(self) -> GossipTotals:
         """Sums over this worker's finished exchanges."""
-        return self.run.node.gossiper.totals if self.run.node else GossipTotals()
+        return self.run.engine.gossiper.totals if self.run.engine else GossipTotals()
 
     @property
     def consensus_distance(self) -> float | None:
         """How far apart the workers were when the average was last taken: `sqrt(mean_i |x_i - x_mean|^2)`."""
-        return self.run.node.consensus.distance if self.run.node else None
+        return self.run.engine.consensus.distance if self.run.engine else None
 
     @property
     def relative_consensus_distance(self) -> float | None:
         """The consensus distance divided by the norm of the average."""
-        return self.run.node.consensus.relative_distance if self.run.node else None
+        return self.run.engine.consensus.relative_distance if self.run.engine else None

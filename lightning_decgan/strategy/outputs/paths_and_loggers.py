@@ -133,10 +133,10 @@ class Files:
 
     def follow_members(self) -> None:
         """Update the file names and the logging worker for the current members, and log each change as an event."""
-        run, node = self._run, self._run.node
-        assert node is not None
+        run, engine = self._run, self._run.engine
+        assert engine is not None
         for kind, detail in self.follow(run.peers.mesh.view, run.peers.world.is_first):
-            node.events.add(kind, node.steps, run.worker, detail)
+            engine.events.add(kind, engine.steps, run.worker, detail)
 
     def follow(self, view: View, is_first: bool) -> list[tuple[str, str]]:
         """Adapt to the workers in `view`; return the kind and the text of each change that the user should hear of."""

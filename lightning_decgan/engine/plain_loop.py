@@ -1,4 +1,4 @@
-"""The front end of a `Node` for a hand-written loop: it finds the other workers, and holds the loop's state."""
+"""Finds the other workers for a hand-written loop, and holds the loop's state."""
 
 from __future__ import annotations
 

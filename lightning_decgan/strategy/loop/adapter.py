@@ -1,4 +1,4 @@
-"""The adapter through which a `Node` reads and sets a Trainer's counters, and copies its state to a joining worker."""
+"""Lets the engine read and set a Trainer's counters, and copy its state to a joining worker."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class TrainerAdapter:
         self.first_missed_epoch = 0
 
     def begin_training(self) -> None:
-        """Start watching the user's state. Call this after the start hooks, before the node begins or joins."""
+        """Start watching the user's state. Call this after the start hooks, before the engine begins or joins."""
         if not self._run.settings.mode.has_rounds:
             self.program = ProgramState(self._trainer, self._run.border)
             self.changes, self.handover = StepChanges(self.program), Handover(self.program)
@@ -109,7 +109,7 @@ class TrainerAdapter:
             trainer.current_epoch,
             batches.current.ready,
             bool(batches.is_last_batch),
-            steps=self._run.node.steps if self._run.node else 0,
+            steps=self._run.engine.steps if self._run.engine else 0,
             counts=internals.read_counts(trainer),
             length=trainer.fit_loop.max_batches,
             **read_schedules(self.schedulers(), self.optimizers()),
@@ -117,10 +117,10 @@ class TrainerAdapter:
 
     def move_to(self, record: BatchRecord) -> None:
         """Advance the counters and schedules to a record of this epoch, as if the batches up to it had been trained."""
-        assert self._run.node is not None
+        assert self._run.engine is not None
         internals.set_counts(self._trainer, record.batch, record.is_last, record.counts)
         move_schedules(self.schedulers(), self.optimizers(), record)
-        self._run.node.gossiper.totals.steps = record.steps
+        self._run.engine.gossiper.totals.steps = record.steps
 
     # ---- a copy for a newcomer ----
 

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
+from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
 from lightning_decgan.gossip.joining import entry
@@ -22,12 +23,13 @@ from lightning_decgan.gossip.joining.server import Age, CopyServer
 from lightning_decgan.gossip.joining.training import Training
 from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.consensus import Consensus
-from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.malloc import release_freed_memory
+from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import Participants
@@ -41,36 +43,37 @@ _FRESH_STEPS = 4  # a copy is stale if the run has advanced by more steps before
 _RECENT_SECONDS = 120.0  # after a longer absence a worker's moments and moving averages are too old to keep
 
 
-class Worker(Protocol):
-    """The parts of a `Node` that joining uses."""
+class EngineParts(Protocol):
+    """The parts of an `Engine` that joining uses."""
 
     peers: Peers
     border: Border
     clock: Clock
     consensus: Consensus
     events: EventLog
+    exchanges: Exchanges
     freshness: Freshness
     gossiper: Gossiper
     pacing: Pacing
+    recorder: Recorder
     roster: Roster
+    sites: Sites
     interrupt: Callable[[], None]
 
-    def _publish_status(self) -> None: ...
+    def publish_status(self) -> None:
+        """Publish this worker's speed, and read the others'."""
 
-    def _see_line(self, bytes_a_second: float) -> None: ...
-
-    def _watch_updates(self) -> None: ...
-
-    def _renew_exchange(self) -> None: ...
+    def watch_updates(self) -> None:
+        """Start anew to look for tensors that change without gossiping."""
 
 
 class Joiner:
     """Lets a worker join the run, and lets others join through it."""
 
-    def __init__(self, worker: Worker, training: Training, origin: Origin, watch: FreshnessWatch) -> None:
-        self._worker, self._training, self._origin, self._watch = worker, training, origin, watch
+    def __init__(self, worker: EngineParts, training: Training, watch: FreshnessWatch) -> None:
+        self._worker, self._training, self._origin, self._watch = worker, training, worker.exchanges.origin, watch
         self._mesh = worker.peers.mesh
-        self._server = CopyServer(self._mesh, training, origin, worker.border)
+        self._server = CopyServer(self._mesh, training, self._origin, worker.border)
 
     @property
     def _steps(self) -> int:
@@ -104,9 +107,9 @@ class Joiner:
             raise
         worker.peers.swaps.open(has_rounds=False)
         worker.roster.note_changes(self._steps)
-        worker._watch_updates()
+        worker.watch_updates()
         worker.roster.is_new = True
-        worker._publish_status()
+        worker.publish_status()
         others = len(mesh.view.workers) - 1
         noun = "other" if others == 1 else "others"
         detail = f"worker {mesh.worker} has joined {others} {noun}, which took {time.perf_counter() - began:.1f} s"
@@ -123,7 +126,7 @@ class Joiner:
         worker, freshness, clock = self._worker, self._worker.freshness, self._worker.clock
         clock.begin_anew()
         worker.pacing.let_others_go_ahead()
-        worker._publish_status()
+        worker.publish_status()
         worker.gossiper.forget()
         steps_apart = 0 if is_new else freshness.steps - self._mesh.members.shared_steps
         step_before = self._steps
@@ -132,8 +135,8 @@ class Joiner:
         freshness.is_stale = True
         self._watch.publish()
         worker.peers.world.refresh()  # this worker may have another number
-        worker._renew_exchange()
-        worker._publish_status()
+        worker.exchanges.renew()
+        worker.publish_status()
         self.announce_first_batch()
         freshness.is_stale = age is None or age.is_stale or clock.furthest.steps > age.step + _FRESH_STEPS
         self._watch.compare(self._steps)
@@ -153,7 +156,7 @@ class Joiner:
         if members.own.run and away_seconds <= members.timeout / 2 + 3 * own_step_seconds:
             return None
         is_recent = bool(members.own.run) and not is_new and away_seconds <= _RECENT_SECONDS
-        fetcher = Fetcher(self._mesh, self._training, self._origin, worker.border, worker.interrupt, worker._see_line)
+        fetcher = Fetcher(self._mesh, self._training, self._origin, worker.border, worker.interrupt, self._see_line)
         if (taken := fetcher.take(is_new, is_recent)) is None:
             return None
         age, form = taken
@@ -162,3 +165,12 @@ class Joiner:
         release_freed_memory()
         worker.pacing.has_skipped = True  # so its moving averages do not count in the next mean, which replaces them
         return age._replace(is_stale=True) if form == "small" else None
+
+    def _see_line(self, bytes_a_second: float) -> None:
+        """Let all machines judge this joining worker's line, unless its data is reason enough to take part."""
+        worker = self._worker
+        worker.publish_status()  # this also reads the others' speeds
+        weights = sum(tensor.numel() for tensor in worker.gossiper.vector.tensors)
+        if weights and worker.roster.step_seconds and not worker.sites.is_private:
+            bits = 8 * bytes_a_second * worker.roster.step_seconds / weights
+            worker.recorder.publish_line(bits, mbit=8e-6 * bytes_a_second)

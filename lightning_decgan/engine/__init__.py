@@ -1,0 +1,9 @@
+"""The engine: all that one worker does, whichever front end calls it. It knows nothing of Lightning.
+
+core.py         `Engine`, with one method for each phase of a training. Read this first
+exchanges.py    builds the exchange with the neighbours, and replaces it when the model or the compression changes
+averager.py     takes the average of all workers
+joiner.py       joins a run that has begun, and lets others join
+driver.py       calls the engine for a hand-written loop: a `Node`, Fabric, or a script for torchrun
+plain_loop.py   finds the other workers for such a loop, and holds its state
+"""

@@ -1,0 +1,84 @@
+"""Takes the average of all workers: it pauses the gossip, and decides how much this worker's weights count."""
+
+from __future__ import annotations
+
+import logging
+
+from lightning_decgan.engine.exchanges import Exchanges
+from lightning_decgan.gossip.exchange.drift import Drift
+from lightning_decgan.gossip.model.codebooks import correct_means
+from lightning_decgan.gossip.model.consensus import Consensus, Lag
+from lightning_decgan.gossip.run.freshness import STALE_MASS, FreshnessWatch
+from lightning_decgan.gossip.run.pacing import Pacing
+from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.peers.protocols.busy import busy_with
+from lightning_decgan.peers.protocols.world import LAST
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.transport.waits import Wait, waiting
+
+_log = logging.getLogger("lightning_decgan")
+
+
+class Averager:
+    """Computes one worker's `consensus`, which holds the average and can swap it into the model."""
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        peers: Peers,
+        settings: Settings,
+        *,
+        exchanges: Exchanges,
+        roster: Roster,
+        pacing: Pacing,
+        freshness_watch: FreshnessWatch,
+        drift: Drift,
+    ) -> None:
+        self._consensus, self._peers, self._settings = consensus, peers, settings
+        self._exchanges, self._gossiper, self._layout = exchanges, exchanges.gossiper, exchanges.layout
+        self._roster, self._pacing, self._freshness_watch, self._drift = roster, pacing, freshness_watch, drift
+
+    @property
+    def lag(self) -> Lag:
+        """How many steps this worker has missed since the last mean."""
+        if not self._settings.mode.has_rounds and not self._freshness_watch.counts_in_mean():
+            return Lag.STALE
+        if not self._pacing.has_skipped:
+            return Lag.NONE
+        return Lag.STEADY if self._roster.skips else Lag.PAST
+
+    @waiting(Wait.MEANS)
+    def take(self, mass: float) -> None:
+        """Compute the average, in which this worker has the weight `mass`. All workers must call this."""
+        steps = self._gossiper.totals.steps
+        swaps, has_rounds = self._peers.swaps, self._settings.mode.has_rounds
+        if not has_rounds:
+            swaps.close()
+        self._gossiper.settle()
+        if not has_rounds:
+            self._freshness_watch.compare(steps)
+        lag, self._pacing.has_skipped = self.lag, False
+        if lag is Lag.STALE:
+            mass *= STALE_MASS
+            _log.warning(
+                "this worker's weights have not caught up with the others', so the mean replaces them, and what it has"
+                " trained since it joined or woke does not count"
+            )
+        self._consensus.gossiped = {*map(id, self._layout.tensors().values())}
+        world, bytes_a_second = self._peers.world, self._roster.bandwidth_for(self._gossiper.vector.size_bytes)
+        with busy_with("averaging the models of all workers", self._settings.mode.is_open):
+            is_new = self._consensus.take(
+                self._peers.collectives, mass, lag, bytes_a_second, self._exchanges.references()
+            )
+        if is_new:
+            correct_means(self._layout.codebooks.values(), self._consensus.means, self._peers.collectives)
+        if world.moment == (LAST, LAST, 0) and (world.is_outside or {*world.workers} - {*world.present()}):
+            _log.warning("workers were disconnected during the last mean, so their final weights may differ")
+        if not has_rounds:
+            swaps.open(has_rounds)
+        if world.is_first and is_new:
+            distances = self._consensus.distances()
+            not_gossiped = distances.keys() - {*self._gossiper.vector.names, *self._layout.names_of_codebooks()}
+            self._drift.see_average(steps, self._consensus.relative_distance or 0.0, distances, not_gossiped)
+        self._consensus.settle()

@@ -1,0 +1,452 @@
+"""`Engine`: one worker of a decentralized run, and the heart of the package.
+
+A front end makes these calls:
+
+    begin            start the run, or join it                                       joiner.py
+    between_batches  send the state to joining workers, and rejoin after an eviction
+    begin_batch      update the list of workers, and weight them by their speed      gossip/run/roster.py
+    gossip           apply the last exchange, and send the neighbours a snapshot     gossip/exchange/gossiper.py
+    end_batch        publish this worker's progress                                  gossip/run/clock.py
+    end              announce that the last batch is done
+    take_average     compute the average of all workers                              averager.py
+    release          stop the gossip
+
+The strategy makes these calls from Lightning's hooks, and `driver.py` makes them for hand-written loops.
+
+A run "has rounds" if all workers exchange parameters after the same batches. With `pace="own"`, `data="own"` or `decgan
+run` it is asynchronous instead: two neighbours exchange whenever both are ready (`gossip/run/mode.py`).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.optim import Optimizer
+
+from lightning_decgan.engine.averager import Averager
+from lightning_decgan.engine.exchanges import Exchanges
+from lightning_decgan.engine.joiner import Joiner
+from lightning_decgan.gossip import EventLog
+from lightning_decgan.gossip.exchange.drift import Drift
+from lightning_decgan.gossip.exchange.isolation import Isolation
+from lightning_decgan.gossip.joining.training import Training
+from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model.codebooks import start_together
+from lightning_decgan.gossip.model.consensus import Consensus
+from lightning_decgan.gossip.model.layout import Layout
+from lightning_decgan.gossip.model.lr_scale import LearningRateScale
+from lightning_decgan.gossip.model.optimizers import Optimizers
+from lightning_decgan.gossip.model.weight_copies import moving_along
+from lightning_decgan.gossip.run.clock import BatchRecord, Clock, Position
+from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
+from lightning_decgan.gossip.run.mode import PacePolicy
+from lightning_decgan.gossip.run.pace import share_of
+from lightning_decgan.gossip.run.pacing import Pacing
+from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.gossip.run.same_start import SameStart
+from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.payoff.recorder import Recorder
+from lightning_decgan.peers import WorkerLost
+from lightning_decgan.peers.membership.members import State
+from lightning_decgan.peers.protocols.transfer import is_over
+from lightning_decgan.peers.protocols.world import LAST
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.transport.waits import Wait, waiting
+from lightning_decgan.temporary import changed
+
+_log = logging.getLogger("lightning_decgan")
+
+_LOCKSTEP_BATCHES = 2  # after this many consecutive batches with a collective, workers count as running in lockstep
+_PAUSE_POLL_SECONDS = 0.25  # how often a paused worker checks whether it can continue
+
+
+class Engine:
+    """Builds the parts of one worker, and checks that all workers train the same model with the same settings.
+
+    Args:
+        training: the front end's model, optimizers and progress. The model must have the first worker's weights.
+        peers: the connections to the other workers.
+        settings: the user's settings.
+        policy: how the workers keep in step; by default as the settings say.
+        trained: parameters that gossip from the start, although their optimizers are not known yet.
+        interrupt: is called during long waits, and may raise.
+        same_start: compares what the workers have loaded. A Trainer needs none, as it sends its checkpoint to all.
+    """
+
+    def __init__(
+        self,
+        training: Training,
+        peers: Peers,
+        settings: Settings,
+        *,
+        policy: PacePolicy | None = None,
+        trained: Iterable[Tensor] = (),
+        interrupt: Callable[[], None] = lambda: None,
+        same_start: SameStart | None = None,
+    ) -> None:
+        self.peers, self.settings, self._training = peers, settings, training
+        self.policy, self.interrupt, self.same_start = policy or settings.policy, interrupt, same_start
+        self._open_run = OpenRun.of_this_process()  # None unless `decgan run` has started this process
+        mesh, world, collectives, swaps = peers
+        module = training.modules()[0]
+
+        # What is reported to the user.
+        self.events = EventLog(mesh.worker)
+        self.recorder = Recorder(mesh)
+        self.drift = Drift(self.events)
+        self._isolation = Isolation(peers, self.events, settings.gossip_every)
+
+        # Who takes part, and how far each has come.
+        self.sites = Sites(peers, settings)
+        self.roster = Roster(mesh, self.events, self.sites.among)
+        self.clock = Clock(mesh, is_shared=False)
+        self.pacing = Pacing(peers, self.clock, self.roster)
+        self.freshness = Freshness()
+        self._freshness_watch = FreshnessWatch(self.freshness, mesh, self.roster, self.events, settings.gossip_every)
+        self._batches_with_collectives = 0  # counts consecutive batches only
+        self._steps_before_batch = 0
+        self._collective_seconds_before_batch = 0.0
+
+        # The model, and what moves it.
+        self.border = self.sites.border(module)
+        self.consensus = Consensus(training.modules, self.border.kept_buffers)
+        scale = LearningRateScale(settings.lr_scale, should_log=lambda: world.is_first)
+        self.optimizers = Optimizers(module, training.optimizers, scale, self._before_update)
+        fixed_border = self.border.between_sites(settings.data == "own")  # the layout must not change when a site joins
+        self._layout = Layout(module, self.optimizers, settings.buffers, fixed_border)
+        self._layout.trained.update(trained)
+        try:
+            self.exchanges = Exchanges(
+                training,
+                peers,
+                settings,
+                layout=self._layout,
+                roster=self.roster,
+                freshness=self.freshness,
+                momentum=self.optimizers.momentum,
+                drift=self.drift,
+                recorder=self.recorder,
+            )
+            self.gossiper, self.correction = self.exchanges.gossiper, self.exchanges.correction
+            self._about = self._compare_workers(module)
+        except BaseException:
+            self.optimizers.close()
+            raise
+        self.averager = Averager(
+            self.consensus,
+            peers,
+            settings,
+            exchanges=self.exchanges,
+            roster=self.roster,
+            pacing=self.pacing,
+            freshness_watch=self._freshness_watch,
+            drift=self.drift,
+        )
+        self.joiner = Joiner(self, training, self._freshness_watch)
+
+        collectives.outlive_losses = self.policy.outlives_losses
+        collectives.only_root_waits = self.policy.only_root_waits
+        collectives.before, collectives.after = self._before_collective, self.gossiper.go_on
+        swaps.open(settings.mode.has_rounds)
+
+    def _compare_workers(self, module: Module) -> dict[str, Any]:
+        """Raise an error if the workers differ; returns the description with which a joining worker compares itself."""
+        training, settings = self._training, self.settings
+        lines = [*self.sites.describe_module(module), *(f"gossips {name}" for name in self.gossiper.vector.names)]
+        lines += [f"topology: {self.exchanges.topology.describe()}", *settings.describe(), *training.describe()]
+        lines += [f"optimizer {type(optimizer).__name__}" for optimizer in training.optimizers()]
+        code_digests = sameness.digest_code(module) if settings.mode.is_open else {}
+        sameness.compare_workers(self.peers.collectives, lines, code_digests)
+        self.peers.mesh.tell(work=sameness.digest_lines(lines))
+        return {"description": lines, "code": code_digests}
+
+    @property
+    def steps(self) -> int:
+        """The number of steps that the run has done, including those that this worker has skipped."""
+        return self.gossiper.totals.steps
+
+    def begin(self, is_resumed: bool = False) -> None:
+        """Start the training; a worker that arrives after the run has begun joins it here."""
+        mesh, session = self.peers.mesh, self.peers.mesh.session
+        module = self._training.modules()[0]
+        self.consensus.trained = {id(parameter) for parameter in module.parameters() if parameter.requires_grad}
+        self.peers.collectives.is_by_moment = self.policy.pairs_by_moment
+        self.clock.is_shared = not self.settings.mode.has_rounds
+        self.recorder.begin()
+        mesh.on("about", lambda message: message.head == session and self._about)
+        if self._open_run is not None:
+            self._open_run.note_end(False)
+        if self.exchanges.may_use_auto and not is_resumed:  # hooks may have set the weights since this engine was made
+            self.exchanges.origin.take(self.gossiper.vector)
+        if mesh.members.own.state is State.JOINING:
+            self.joiner.join(self._about)
+        if not is_resumed:
+            self.gossiper.exchange.begin_outer_step()
+        # An outer step moves the mean when its exchange is applied, and `Auto` may let exchanges finish late.
+        self.gossiper.may_be_late |= self.settings.outer is not None or self.exchanges.may_use_auto
+        self.watch_updates()
+        self.gossiper.begin_timing()
+
+    # ---- a batch ----
+
+    def begin_batch(self, position: Position) -> None:
+        """Start a batch; `position` is its epoch and its number within that epoch, counted from 1."""
+        world, collectives = self.peers.world, self.peers.collectives
+        world.enter((*position, 0))
+        self.follow_members()
+        self.exchanges.assign_codebook_restarts()
+        if self.policy.has_barrier:
+            collectives.gather_values("the beginning of a batch", None)
+        self.optimizers.is_training, self.optimizers.steps = True, self.steps
+        self.optimizers.scale.steps = self.steps
+        if self._has_weights:
+            self.optimizers.pace_factor = self.roster.weight.factor
+            self.optimizers.scale.workers = self.roster.effective_workers
+        else:
+            self.optimizers.pace_factor = 1.0
+            self.optimizers.scale.workers = len(world.workers)
+        self.roster.stopwatch.start(self.gossiper.vector.device)
+        self._steps_before_batch = self.steps
+        self._collective_seconds_before_batch = collectives.seconds
+
+    def correct_gradients(self, optimizer: Optimizer, scaler: Any = None) -> None:
+        """Correct the gradients for this site's data now, and not in the step. See `Node.correct_gradients`."""
+        if self._is_correction_valid():
+            one = torch.ones((), device=self.gossiper.vector.device)
+            self.correction.subtract(optimizer, None if scaler is None else scaler.scale(one))
+
+    def gossip(self) -> None:
+        """Apply the last exchange and start the next one. Call this when all optimizers have stepped."""
+        if self.same_start is not None:  # a scaler may have skipped the step, or the loop updates the weights itself
+            self.same_start.tell(self._training.optimizers(), has_trained=True)
+        self.optimizers.look_for_copies()
+        if self.exchanges.follow_layout():
+            self.consensus.gossiped = {*map(id, self.gossiper.vector.tensors)}
+        if not self.steps:
+            start_together(self._layout.codebooks.values(), self.peers.collectives)
+        self.exchanges.follow_bandwidth()
+        self.correction.end_batch(self._corrected_share, self.peers.mesh.view.workers)
+        self.freshness.count_step(self.optimizers.pace_factor)
+        self.gossiper.step()
+        if self.same_start is not None:
+            self.same_start.check()
+        self.optimizers.momentum.end_batch()
+        self._freshness_watch.follow(self.steps)
+        self._isolation.see_batch(self.steps, self.gossiper.totals.swaps)
+        # A failure of any worker must stop all, and a wait checks only the workers that it waits for.
+        self.peers.mesh.check()
+
+    def end_batch(self, samples: float, record: BatchRecord | None = None, is_urgent: bool = False) -> None:
+        """Record the time of a batch and publish this worker's progress. Call this after all hooks of the batch.
+
+        Args:
+            samples: the size of the batch.
+            record: the progress to publish, if the front end has more to report than `Training.batch_record` returns.
+            is_urgent: send the batch record at once, because this worker is about to wait for the others.
+        """
+        collectives, roster = self.peers.collectives, self.roster
+        self.optimizers.is_training = False
+        if self._open_run is not None:
+            self._open_run.note_batch(self.steps)
+        has_stepped = self.steps > self._steps_before_batch
+        waited_seconds = collectives.seconds - self._collective_seconds_before_batch
+        roster.stopwatch.stop(samples, self.steps if has_stepped else None, waited_seconds)
+        self.recorder.count_batch(samples, has_stepped)
+        call, moment = collectives.last
+        if moment == self.peers.world.moment:  # the last collective was called in this batch
+            self._batches_with_collectives += 1
+        else:
+            self._batches_with_collectives = 0
+        roster.may_skip = self._batches_with_collectives < _LOCKSTEP_BATCHES
+        enters_lockstep = self._batches_with_collectives == _LOCKSTEP_BATCHES
+        if enters_lockstep and self.policy.weights_by_speed and self.peers.world.is_first:
+            detail = f"the program calls {call} in its batches, so all workers wait for the slowest"
+            self.events.add_once("pace", self.steps, None, detail)
+        if not self.settings.mode.has_rounds and not self.peers.world.is_outside:
+            self.clock.publish(record or self._training.batch_record(), is_urgent)
+
+    def gossip_while_idle(self) -> None:
+        """Keep this worker's weights near the others' while it has no data to train on."""
+        steps = self.steps
+        self.gossiper.step()
+        self.gossiper.totals.steps = steps  # no batch was trained
+
+    # ---- between batches ----
+
+    def between_batches(self) -> None:
+        """Send the state to joining workers, and rejoin after an eviction.
+
+        Call this between two batches if the run is asynchronous (`pace="own"`, `data="own"` or `decgan run`).
+        """
+        self._serve_and_pause()
+        if self.peers.mesh.members.own.state is State.JOINING:
+            self.same_start = None  # this worker takes the run's state
+            self.joiner.join()
+        self.pacing.note_progress(self.steps)
+
+    def wait(self, ready: Callable[[], object], missing: Callable[[], Iterable[int]], purpose: str) -> None:
+        """Wait between two batches, calling `between_batches` when needed; see `Mesh.wait` for the arguments."""
+        mesh = self.peers.mesh
+
+        def has_work() -> bool:
+            """Whether this worker must rejoin the run, or a joining worker has asked it for the training state."""
+            self.interrupt()
+            row = mesh.members.own
+            return row.state is State.JOINING or (row.state is State.ACTIVE and bool(mesh.inbox["copy"]))
+
+        while mesh.wait(lambda: "ready" if ready() else has_work(), missing, purpose) != "ready":
+            self.between_batches()
+
+    def wait_for_stragglers(self, or_until: Callable[[], bool] = lambda: False) -> None:
+        """Wait until no worker that must train every step is too far behind this one, or until `or_until()` is true."""
+        self.pacing.note_progress(self.steps)
+        if self.pacing.stragglers():
+            self.clock.flush()
+            self.wait(lambda: not self.pacing.stragglers() or or_until(), self.pacing.stragglers, "to catch up")
+
+    def follow_members(self) -> None:
+        """Record which workers have joined or left; raises `WorkerLost` if the run cannot continue after a loss."""
+        mesh, _, collectives, _ = self.peers
+        collectives.check_losses()
+        has_changed = self.roster.note_changes(self.steps)
+        remaining = len(mesh.view.workers)
+        if has_changed and remaining < self.settings.min_workers and not self.settings.mode.is_open:
+            raise WorkerLost(f"{remaining} workers are left, fewer than min_workers={self.settings.min_workers}")
+        if self.roster.is_due and not self.settings.mode.has_rounds:
+            self.publish_status()
+        if self._open_run is not None:
+            self._open_run.follow(mesh)
+
+    def publish_status(self) -> None:
+        """Publish this worker's speed and distance from its neighbours, and recompute the averaging weights."""
+        report = self.gossiper.last_report
+        if report is not None and report.neighbor_distance is not None:
+            self.peers.mesh.note(distance=report.neighbor_distance)
+        self.roster.report(self.steps)
+        self.sites.log_changes()
+
+    # ---- averages, and the end ----
+
+    def watch_updates(self) -> None:
+        """Start anew to look for tensors that change without gossiping, such as moving averages."""
+        self.consensus.gossiped = {*map(id, self.gossiper.vector.tensors)}
+        self.consensus.watch()
+
+    def take_average(self) -> None:
+        """Compute the mean of all workers and store it in `consensus`; all workers must call this."""
+        self.averager.take(self.roster.weight.mass if self._has_weights else 1.0)
+        self.recorder.flush()
+
+    def average(self) -> None:
+        """Give the module the mean of all workers; all must call this at the same step."""
+        if self.same_start is not None:
+            self.same_start.tell(self._training.optimizers())
+        with self.gossiper.reloads.updating():
+            with changed(self.consensus, is_for_good=True):
+                self.take_average()
+            # On a thin line the mean reaches some workers much later. They would not get it from one that has exited.
+            self.peers.collectives.gather_values("the end of an average", None)
+            if self.same_start is not None:
+                self.same_start.check()
+            with moving_along(self.optimizers.copies):
+                self.consensus.apply()
+        self.consensus.forget()
+
+    def end(self) -> None:
+        """Announce that this worker has trained its last batch, so that no further worker joins."""
+        self.optimizers.is_training = False
+        if self.clock.is_shared:
+            self.clock.flush()
+            self.pacing.let_others_go_ahead()
+        self.peers.world.enter((LAST, LAST, 0))
+        self.recorder.flush()
+        self.peers.mesh.tell(over=self.peers.mesh.session)
+        if self._open_run is not None:
+            self._open_run.note_end(True)
+
+    def release(self) -> None:
+        """Stop gossiping, also after an error."""
+        self.optimizers.close()
+        self.pacing.let_others_go_ahead()
+        self.clock.close()
+        for codebook in self._layout.codebooks.values():
+            codebook.follow(is_first=True)
+        self.gossiper.close()
+        self.correction.begin_anew()  # frees its memory
+        self.peers.swaps.close()
+        self.gossiper.vector.leave_device()
+        self.peers.collectives.forget_gossip()
+        self.recorder.close()
+
+    # ---- internals ----
+
+    @property
+    def _has_weights(self) -> bool:
+        """Whether workers are weighted by their speeds or their sites, rather than equally."""
+        return self.policy.weights_by_speed or self.roster.has_sites
+
+    @property
+    def _corrected_share(self) -> float:
+        """This worker's share in the training if its gradients are corrected for its site's data, else 0."""
+        mesh = self.peers.mesh
+        if len(mesh.view.workers) <= 1 or not self.settings.corrects(self.roster.has_sites):
+            return 0.0
+        if self.settings.mode.has_rounds:
+            return 1 / len(mesh.view.workers)
+        return share_of(mesh.worker, self.roster.weighting.weights)
+
+    def _before_update(self, optimizer: Optimizer) -> list[Callable[[], None]]:
+        """Prepare for an optimizer's step, whose closure has run; returns what to call after the step."""
+        if torch.compiler.is_compiling():
+            return [*map(torch.compiler.disable, torch.compiler.disable(self._before_update)(optimizer))]
+        if self.same_start is not None:
+            self.same_start.tell([*self._training.optimizers(), optimizer])
+        self.gossiper.reloads.begin_update()
+        undo = self.correction.apply(optimizer) if self._is_correction_valid() else []
+        return [*undo, self.gossiper.reloads.end_update]
+
+    def _is_correction_valid(self) -> bool:
+        """Whether gradients are corrected, and the program has not replaced the weights that this was learned from."""
+        return bool(self.correction.share) and not self.gossiper.has_seen_reload()
+
+    def _before_collective(self) -> int:
+        """Prepare for a collective, and return the number of the next exchange."""
+        if self.clock.is_shared:
+            self.clock.flush()  # a worker that skips batches needs these records to know how far it may skip
+        return self.gossiper.pause()
+
+    @waiting(Wait.JOINING)
+    def _serve_and_pause(self) -> None:
+        """Send the training state to joining workers, and pause without a timeout while there are too few workers."""
+        mesh = self.peers.mesh
+        is_paused = False
+        while True:
+            if mesh.members.own.state is State.ACTIVE:
+                self.joiner.serve()
+            has_enough_workers = len({*mesh.view.workers, mesh.worker}) >= self.settings.min_workers
+            if has_enough_workers or not self.settings.mode.is_open:
+                break
+            if self.peers.collectives.awaited or is_over(mesh):
+                break  # another worker is waiting in a collective or has finished, and needs this one to get there
+            self.peers.swaps.close()  # a neighbour may wait for an answer
+            if not is_paused:
+                self.gossiper.finish()
+                self.pacing.let_others_go_ahead()
+                is_paused = True
+                wanted = self.settings.min_workers
+                _log.warning("training pauses until there are %d workers; so far: %d", wanted, len(mesh.view.workers))
+            self.interrupt()
+            self.follow_members()
+            if mesh.members.own.state is State.JOINING:
+                self.joiner.join()
+            with mesh.changed:
+                mesh.changed.wait(_PAUSE_POLL_SECONDS)
+        if is_paused:
+            self.peers.swaps.open(has_rounds=False)

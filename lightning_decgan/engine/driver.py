@@ -1,0 +1,88 @@
+"""Calls the engine for a hand-written loop. `Node`, Fabric and scripts for torchrun all train through this driver."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import ExitStack
+
+import torch
+from torch import Tensor
+
+from lightning_decgan.engine.core import Engine
+from lightning_decgan.engine.plain_loop import PlainLoop
+from lightning_decgan.gossip.run.mode import PacePolicy
+from lightning_decgan.gossip.run.same_start import SameStart
+from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.run.sites import Data, Sites
+from lightning_decgan.peers.rendezvous.meeting import Peers
+
+
+class LoopDriver:
+    """Builds the engine of a loop, and turns the end of each of its steps into the engine's calls.
+
+    Create it after `Peers.begin_session`, when the loop's module has the first worker's weights. `Engine` describes
+    the arguments. Then call `begin`, and after each step `end_step` and `begin_step`.
+    """
+
+    def __init__(
+        self,
+        loop: PlainLoop,
+        peers: Peers,
+        settings: Settings,
+        same_start: SameStart | None,
+        policy: PacePolicy | None = None,
+        trained: Iterable[Tensor] = (),
+    ) -> None:
+        loop.guard(Sites(peers, settings))
+        self._loop = loop
+        self.engine = Engine(loop, peers, settings, policy=policy, trained=trained, same_start=same_start)
+        self._is_progress_read = False
+
+    @property
+    def progress(self) -> int:
+        """The steps of the run so far. Only a loop that reads this, and so does not count for itself, may skip any."""
+        self._is_progress_read = True
+        return self.engine.steps
+
+    def begin(self, has_described_data: bool = False) -> None:
+        """Start the run or join it, and begin the first step."""
+        if not has_described_data:
+            self.engine.sites.publish(Data())
+        self.engine.begin()
+        self.begin_step()
+
+    def begin_step(self) -> None:
+        """Skip steps or wait for stragglers, and then begin the next step."""
+        engine, loop = self.engine, self._loop
+        engine.gossiper.totals.steps = loop.steps
+        if engine.policy.pairs_by_moment:
+            engine.between_batches()
+            if skipped_records := engine.pacing.choose((0, loop.steps)):  # the loop has a single epoch, number 0
+                loop.move_to(skipped_records[-1])
+                engine.gossiper.totals.steps = loop.steps
+            engine.wait_for_stragglers()
+            if engine.roster.stays_slower and not self._is_progress_read:
+                detail = (
+                    "all workers wait for this slower one, which cannot skip steps because the training loop counts"
+                    " them itself. Read the step count from `node.progress` (or `fabric.strategy.progress`) instead"
+                )
+                engine.events.add_once("pace", engine.steps, None, detail)
+        engine.begin_batch((0, loop.steps + 1))
+
+    def end_step(self, samples: int = 1) -> None:
+        """Count a step of this many samples, and gossip. Call this when all optimizers have stepped."""
+        self._loop.steps += 1
+        self.engine.gossip()
+        self.engine.end_batch(samples)
+        self.engine.roster.may_skip &= self._is_progress_read
+
+
+def hidden_from_autograd(parameters: Iterable[Tensor]) -> ExitStack:
+    """Return a context manager within which autograd does not see that these parameters change.
+
+    A front end that sees only the optimizers' steps may gossip while another network's backward pass is still to come.
+    """
+    stack = ExitStack()
+    for parameter in parameters:
+        stack.enter_context(torch.autograd._unsafe_preserve_version_counter(parameter))
+    return stack

@@ -1,0 +1,193 @@
+"""Builds a worker's exchange with its neighbours, and replaces it when the tensors or the compression change."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from lightning_decgan.gossip import Exchange, FlatVector, Gossiper, Neighborhood
+from lightning_decgan.gossip.compression import Auto
+from lightning_decgan.gossip.exchange.bandwidth_check import BandwidthCheck
+from lightning_decgan.gossip.exchange.corrected import CorrectedExchange, CorrectedRounds
+from lightning_decgan.gossip.exchange.correction import Correction
+from lightning_decgan.gossip.exchange.drift import Drift
+from lightning_decgan.gossip.exchange.own_pace import OwnPaceGossiper
+from lightning_decgan.gossip.exchange.rounds import uses_fragments
+from lightning_decgan.gossip.joining.training import Training
+from lightning_decgan.gossip.model.layout import Layout, caches
+from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, whole_model_bytes
+from lightning_decgan.gossip.model.momentum import Momentum
+from lightning_decgan.gossip.model.origin import Origin
+from lightning_decgan.gossip.run.freshness import Freshness
+from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.payoff.recorder import Recorder
+from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.topology import PowerTopology, merges_well
+
+_log = logging.getLogger("lightning_decgan")
+
+
+class Exchanges:
+    """Keeps the `Gossiper` supplied with an exchange that fits the model and the network.
+
+    Creating it raises a MemoryError if the machine or the device has no room for gossip.
+
+    Attributes:
+        layout: decides which tensors gossip.
+        origin: the initial weights, from which compressed messages start.
+        topology: the topology of the workers that begin the run.
+        correction: the correction of the gradients for this worker's data, which learns from the exchanges.
+        gossiper: runs the exchanges between the batches.
+    """
+
+    def __init__(
+        self,
+        training: Training,
+        peers: Peers,
+        settings: Settings,
+        *,
+        layout: Layout,
+        roster: Roster,
+        freshness: Freshness,
+        momentum: Momentum,
+        drift: Drift,
+        recorder: Recorder,
+    ) -> None:
+        self._training, self._peers, self._settings, self.layout = training, peers, settings, layout
+        self._roster, self._freshness, self._momentum = roster, freshness, momentum
+        self._drift, self._recorder = drift, recorder
+        mesh = peers.mesh
+        self.origin, self.correction = Origin(), Correction(training.optimizers)
+        self.topology = settings.make_topology(1 if settings.mode.is_open else mesh.place.workers)
+        self._compression = settings.compression
+        self._bandwidth_check: BandwidthCheck | None = None  # set while the run may still switch to `Auto`
+        is_on_several_machines = len({row.endpoint.machine for row in mesh.view.rows.values()}) > 1
+        if is_on_several_machines and settings.may_compress and settings.overlap and settings.outer is None:
+            if settings.mode.has_rounds:
+                self._bandwidth_check = BandwidthCheck(mesh)
+            else:  # such a run is not repeatable in any case
+                self._compression = Auto()
+        vector = layout.follow()
+        if mesh.place.workers > 1 or settings.mode.is_open:
+            check_fits(vector, training.optimizers())
+            has_fragments = uses_fragments(self._compression, settings.rounds, settings.outer)
+            check_fits_device(vector, training.optimizers(), has_fragments)
+        gossiper_class = Gossiper if settings.mode.has_rounds else OwnPaceGossiper
+        self.gossiper = gossiper_class(
+            vector, self._make_exchange(vector), settings.overlap, settings.gossip_every, settings.max_delay
+        )
+
+    @property
+    def may_use_auto(self) -> bool:
+        """Whether the compression is `Auto`, or may still be switched to it."""
+        return isinstance(self._compression, Auto) or self._bandwidth_check is not None
+
+    def resume(self, state: Mapping[str, Any], common: Mapping[str, Any] | None = None) -> None:
+        """Resume the gossip from the result of `gossiper.state_dict`; all workers must call this.
+
+        Args:
+            state: this worker's saved gossip state.
+            common: model weights that all workers have, such as the checkpoint's average. With `compression="auto"`,
+                two neighbours send differences from a shared reference, and a new reference starts at these weights.
+        """
+        # The tensors that gossiped when the checkpoint was written must do so again, or its state would not fit.
+        self.layout.also = state.get("names", caches(self._training.modules()[0]))
+        self.layout.with_codebooks = "codebooks" in state
+        self.follow_layout()  # a callback may have unfrozen parameters by now
+        # A learning rate search may have advanced the round counter.
+        self._peers.swaps.open(self._settings.mode.has_rounds)
+        self.assign_codebook_restarts()
+        if self.may_use_auto and common is not None:
+            self.origin.take(self.gossiper.vector, common)
+        if self._bandwidth_check is not None and state["exchange"].get("is_auto"):
+            self._switch_to_auto()
+        mismatch = self.gossiper.load_state_dict(state)
+        self.layout.with_codebooks = True
+        # After this collective all workers continue with the same exchange number.
+        mismatch = max(self._peers.collectives.gather_values("resuming", mismatch).values())
+        if mismatch and self._peers.world.is_first:
+            _log.warning(
+                "the checkpoint was written with %s, so the exchange of parameters between workers starts afresh."
+                " The weights, the optimizers and the step count are resumed as usual",
+                mismatch,
+            )
+
+    def follow_layout(self) -> bool:
+        """Replace the exchange if other tensors gossip now, as after a layer was unfrozen; returns whether they do."""
+        vector = self.layout.follow(self.gossiper.vector)
+        if vector is self.gossiper.vector:
+            return False
+        self.gossiper.finish()  # the next outer step must start from the parameters with these increments applied
+        self.gossiper.vector, self.gossiper.exchange = vector, self._make_exchange(vector)
+        return True
+
+    def follow_bandwidth(self) -> None:
+        """Switch to `Auto` if exact messages take longer than a step on any worker's link."""
+        if (check := self._bandwidth_check) is None:
+            return
+        gossiper, exchange = self.gossiper, self.gossiper.exchange
+        neighbors = exchange.neighborhood.weights(gossiper.number * exchange.rounds)
+        if check.is_too_slow(neighbors, exchange.rounds * gossiper.vector.size_bytes, gossiper.step_seconds):
+            if self._peers.world.is_first:
+                check.tell_user()
+            self._switch_to_auto()
+
+    def renew(self) -> None:
+        """Replace the exchange with one that has no links yet."""
+        self.gossiper.exchange = self._make_exchange(self.gossiper.vector)
+
+    def assign_codebook_restarts(self) -> None:
+        """Tell the codebooks whether this worker has rank 0, as only that worker restarts unused codes."""
+        for codebook in self.layout.codebooks.values():
+            codebook.follow(self._peers.world.is_first)
+
+    def references(self) -> dict[str, dict[str, Tensor]] | None:
+        """Return the weights that the others may know too, or None if the compression asks for an exact mean."""
+        if not isinstance(self._compression, Auto):
+            return None
+        self.gossiper.wait()  # an exchange in flight moves the point
+        return {"origin": self.origin.tensors, "point": self.gossiper.exchange.only_point()}
+
+    def _switch_to_auto(self) -> None:
+        self.gossiper.finish()
+        self.gossiper.vector.free_device_memory()
+        self._compression, self._bandwidth_check = Auto(), None
+        self.renew()
+
+    def _make_exchange(self, vector: FlatVector) -> Exchange:
+        """Create the object that sends the tensors in `vector` to the neighbours and averages them with theirs.
+
+        It uses the current compression, and is synchronous or asynchronous as the mode of the run requires.
+        """
+        settings, roster, worker = self._settings, self._roster, self._peers.mesh.worker
+        self._peers.mesh.limits.model_bytes = whole_model_bytes(self._training.modules(), vector)
+        topology, rounds = self.topology, settings.rounds
+        if settings.mode.has_rounds and merges_well(topology, rounds):  # t rounds as one, with the weights of W^t
+            topology, rounds = PowerTopology(topology, rounds), 1
+        if self.may_use_auto:
+            self.origin.follow(vector)
+        weights = sum(tensor.numel() for tensor in vector.tensors)
+        arguments: dict[str, Any] = {
+            "vector": vector,
+            "neighborhood": Neighborhood(worker, topology, roster.everybody),
+            "messenger": self._peers.swaps,
+            "rounds": rounds,
+            "compression": self._compression,
+            "outer": settings.outer,
+            "seed": settings.seed,
+            "drift": self._drift,
+            "origin": self.origin,
+            "count_swap": partial(self._recorder.count_swap, weights=weights),
+            "momentum": self._momentum,
+        }
+        if settings.mode.has_rounds:
+            return CorrectedRounds(self.correction, **arguments)
+        fast = Neighborhood(worker, topology, roster.fast)
+        return CorrectedExchange(
+            self.correction, lambda: roster.weighting, fast, freshness=self._freshness, **arguments
+        )
