@@ -10,17 +10,15 @@ import logging
 import math
 import os
 import secrets
-import shutil
-from pathlib import Path
 from typing import Any
 
-from lightning_decgan.files import replaced, stamp_of
+from lightning_decgan.files import stamp_of
 from lightning_decgan.lightning_api import ModelCheckpoint
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
-from lightning_decgan.strategy.checkpoints.contents import own_file_like
+from lightning_decgan.strategy.checkpoints.catalog import Record
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
-from lightning_decgan.strategy.checkpoints.sending import StaysAtSite, at_hand
+from lightning_decgan.strategy.checkpoints.sending import StaysAtSite, ensure_local
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.temporary import changed
 
@@ -56,32 +54,34 @@ def bring_to_each_machine(run: Run, checkpoints: Checkpoints) -> None:
     """Give each machine the checkpoints that `PATHS` name. All workers must call this."""
     checkpoints.finish()
     for saver in savers_of(run.trainer):
-        best_content, best_file = None, ""
+        best: Record | None = None
+        best_file = ""
         for attribute in PATHS:
             path = getattr(saver, attribute)
             file = path and checkpoints.catalog.file_for(path)
-            content = checkpoints.catalog.contents.get(os.path.realpath(file))
-            is_best = content is not None and content == best_content  # the last often is, under another name
-            report = stamp_of(file), checkpoints.catalog.mark_of(file), is_best
+            record = checkpoints.catalog.resolve(file)
+            # The last checkpoint often is the best, under another name. A step of 0 is unknown.
+            is_best = bool(record and best and record.step and record.has_model_of(best))
+            report = stamp_of(file), checkpoints.catalog[file].mark, is_best
             (stamp, mark, is_best), *_ = run.gather_values(report, _WHAT)
             if not stamp:  # there is no such checkpoint, or it is at a URL
                 continue
             if not is_best:
                 # With per-worker metrics, workers may disagree on which file is the best.
                 file = _bring(run, checkpoints, checkpoints.catalog.file_for(path, mark), stamp)
-                best_content, best_file = content, file
+                best, best_file = record, file
             elif stamp_of(file) != stamp:
                 file = best_file
             if file:
                 redirect(saver, attribute, file)
-                checkpoints.catalog.same_model[file] = stamp_of(file)
+                checkpoints.catalog.records.setdefault(file, Record(file)).same_model_stamp = stamp_of(file)
 
 
 def _bring(run: Run, checkpoints: Checkpoints, file: str, stamp: list[int]) -> str:
     """Return this machine's file for the first worker's, which has this stamp; "" if it could not get one."""
     open_run, mesh, is_first = OpenRun.of_this_process(), run.peers.mesh, run.peers.world.is_first
     assert open_run is not None
-    found = file if stamp_of(file) == stamp else own_file_like(file, checkpoints.catalog.contents)
+    found = file if stamp_of(file) == stamp else checkpoints.catalog.own_file_like(file)
     is_wanted = bool(file) and not found and open_run.is_first_of_command(run.peers)
     if any(run.gather_values(is_wanted, _WHAT)):
         size_bytes, _ = stamp
@@ -90,11 +90,8 @@ def _bring(run: Run, checkpoints: Checkpoints, file: str, stamp: list[int]) -> s
             _log.info(text, os.path.basename(file), size_bytes / 1e6)
         target = file if is_first else _free_name(file)
         try:
-            with at_hand(target, run, is_wanted=is_wanted) as received:
-                if is_wanted:
-                    with replaced(Path(target)) as temporary:
-                        shutil.copyfile(received, temporary)
-                    found = target
+            ensure_local(target, run, is_wanted)
+            found = target if is_wanted and stamp_of(target) else found
         except (StaysAtSite, WorkerLost, OSError) as error:  # the script may not need the file
             _log.warning("%s does not open on this machine: %s", file, error)
         # The first worker must stay until the file has arrived. Only it sees the transfer, so it keeps the deadline.

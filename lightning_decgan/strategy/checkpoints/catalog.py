@@ -7,34 +7,92 @@ checkpoint by a random token.
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
+import torch
+from torch import Tensor
+
+from lightning_decgan.files import stamp_of
+from lightning_decgan.gossip.model.edits import fingerprints
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
-from lightning_decgan.strategy.checkpoints.contents import Content
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 
 
-class Catalog:
-    """Finds this worker's file for a path or a token.
+@dataclass
+class Record:
+    """What a worker knows of one checkpoint, whether or not the file is on its machine.
 
     Attributes:
-        saved_as: the real path for each path that this worker's callbacks know.
-        marks: the token of each file that the workers have saved together.
-        contents: the model in each file, by its real path.
-        on_each_machine: the stamps of the files that each machine has written itself.
-        same_model: the stamps of the files for which `best_model.py` has found the same model on all machines.
+        file: this worker's path for it.
+        step: the step at which it was saved.
+        mark: its token, if the workers have saved it together.
+        writer: the worker that has written it for them.
+        weights: the fingerprints of its weights; empty if they are unknown, as those of another worker's own model are.
+        is_here: whether this worker has written it.
+        own_copy_stamp: the file's stamp if each machine has written it itself.
+        same_model_stamp: the file's stamp if each machine has a file with this model, perhaps with other counters.
+    """
+
+    file: str
+    step: int = 0
+    mark: str = ""
+    writer: int | None = None
+    weights: dict[str, Any] = field(default_factory=dict)
+    is_here: bool = False
+    own_copy_stamp: list[int] | None = None
+    same_model_stamp: list[int] | None = None
+
+    def see_weights(self, checkpoint: Mapping[str, Any]) -> None:
+        """Take the fingerprints of the checkpoint that is being saved."""
+        state = checkpoint.get("state_dict") or {}
+        self.weights = fingerprints({name: value for name, value in state.items() if _is_plain(value)})
+
+    def has_model_of(self, other: Record) -> bool:
+        """Whether both checkpoints were saved at the same step, and have the same fingerprints."""
+        return (self.step, self.weights) == (other.step, other.weights)
+
+    def is_on_each_machine(self, with_counters: bool) -> bool:
+        """Whether each machine has a file of its own for this checkpoint, and this one has not changed since."""
+        stamp = stamp_of(self.file)
+        return bool(stamp) and (stamp == self.own_copy_stamp or (not with_counters and stamp == self.same_model_stamp))
+
+
+class Catalog:
+    """Keeps a record of each checkpoint, and finds this worker's file for a path or a token.
+
+    Attributes:
+        records: the records by their files.
+        saved_as: the file for each path that this worker's callbacks know.
         resumed_paths: the older checkpoints that a checkpoint on this disk has listed.
     """
 
     def __init__(self, run: Run, files: Files) -> None:
         self._run, self._files = run, files
+        self.records: dict[str, Record] = {}
         self.saved_as: dict[str, str] = {}
-        self.marks: dict[str, str] = {}
-        self.contents: dict[str, Content] = {}
-        self.on_each_machine: dict[str, list[int]] = {}
-        self.same_model: dict[str, list[int]] = {}
         self.resumed_paths: set[str] = set()
+
+    def __getitem__(self, file: str) -> Record:
+        """Return a file's record; an empty one if this run has not saved the file."""
+        return self.records.get(file) or Record(file)
+
+    def resolve(self, file: str) -> Record | None:
+        """Return the record of the saved file to which a path leads, as a link named last.ckpt does."""
+        target = os.path.realpath(file)
+        saved = (record for record in reversed(self.records.values()) if not os.path.islink(record.file))
+        return next((record for record in saved if os.path.realpath(record.file) == target), None)
+
+    def own_file_like(self, file: str) -> str:
+        """Return a file that this worker has written with the same model as `file`, or "" if there is none."""
+        wanted = self.resolve(file)
+        if wanted is None or not wanted.weights:
+            return ""
+        alike = (record.file for record in self.records.values() if record.is_here and record.has_model_of(wanted))
+        return next(filter(os.path.isfile, map(os.path.realpath, alike)), "")
 
     @property
     def is_private(self) -> bool:
@@ -43,15 +101,11 @@ class Catalog:
 
     def file_of(self, mark: str) -> str:
         """Return this worker's file for a checkpoint's token, or "" if it has none."""
-        return next((file for file, its_mark in self.marks.items() if its_mark == mark), "")
+        return next((record.file for record in self.records.values() if mark and record.mark == mark), "")
 
     def file_for(self, path: str, mark: str = "") -> str:
         """Return this worker's file for a checkpoint's token, or else for the path that its callbacks know."""
         return self.file_of(mark) or self.saved_as.get(path) or (path and self._files.place(path))
-
-    def mark_of(self, file: str) -> str:
-        """Return the token of a file that the workers have saved together, or ""."""
-        return self.marks.get(file, "")
 
     def is_own(self, path: str) -> bool:
         """Whether this machine has saved a checkpoint under this name, in this run or in the one that it resumes."""
@@ -64,3 +118,7 @@ class Catalog:
 def renamed(path: str | Path, other: str) -> str:
     """Return the path with the folder of `path` and the file name of `other`."""
     return os.path.join(os.path.dirname(path), os.path.basename(other))
+
+
+def _is_plain(value: Any) -> bool:
+    return type(value) is Tensor and value.layout == torch.strided and value.is_floating_point() and not value.is_meta

@@ -5,13 +5,11 @@ from __future__ import annotations
 import logging
 import math
 import os
-import shutil
-from pathlib import Path
 
-from lightning_decgan.files import replaced, stamp_of
+from lightning_decgan.files import stamp_of
 from lightning_decgan.lightning_api import ModelCheckpoint, rank_zero_warn
 from lightning_decgan.strategy.checkpoints.catalog import Catalog
-from lightning_decgan.strategy.checkpoints.sending import StaysAtSite, at_hand
+from lightning_decgan.strategy.checkpoints.sending import StaysAtSite, ensure_local
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 
@@ -31,7 +29,7 @@ def bring_to_first(run: Run, files: Files, catalog: Catalog) -> None:
     is_private = any(run.gather_values(catalog.is_private, "the end of the training"))
     if is_private:
         saved = ((catalog.saved_as.get(path, ""), is_named) for path, is_named in paths)
-        paths = [(catalog.marks[file], is_named) for file, is_named in saved if file in catalog.marks]
+        paths = [(catalog[file].mark, is_named) for file, is_named in saved if catalog[file].mark]
     seconds_left = _FURTHER_FILES_SECONDS
     for path_or_mark, is_named in run.gather_values(paths, "the end of the training")[0]:
         local_path = catalog.file_of(path_or_mark) if is_private else files.place(path_or_mark)
@@ -42,10 +40,7 @@ def bring_to_first(run: Run, files: Files, catalog: Catalog) -> None:
             continue
         seconds_left -= seconds
         try:
-            with at_hand(local_path, run, is_wanted=run.peers.world.is_first) as file:
-                if local_path and file != local_path:
-                    with replaced(Path(local_path)) as temporary:
-                        shutil.copyfile(file, temporary)
+            ensure_local(local_path, run, is_wanted=run.peers.world.is_first)
         except StaysAtSite as error:
             rank_zero_warn(str(error))
 

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lightning_decgan.files import stamp_of
 from lightning_decgan.lightning_api import UNPICKLE_ALL, rank_zero_info
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals
@@ -83,10 +82,9 @@ class Loader:
         run = self._run
         self.restored = None
         path = self._catalog.saved_as.get(str(path), self._files.on_this_machine(path))
-        is_own_copy = bool(stamp := stamp_of(path)) and self._catalog.on_each_machine.get(path) == stamp
-        is_own_copy |= not run.is_fitting and self._catalog.same_model.get(path) == stamp  # its counters may differ
+        is_own_copy = self._catalog[path].is_on_each_machine(with_counters=run.is_fitting)
         is_private = self._catalog.is_private
-        path_or_mark = self._catalog.marks.get(path, "") if is_private else path
+        path_or_mark = self._catalog[path].mark if is_private else path
         reports = run.gather_values([path_or_mark, is_private, is_own_copy], "load_checkpoint")
         (first_path, *_), are_private, are_own_copies = zip(*reports, strict=True)
         # With per-worker metrics, workers may disagree on which file is the best.

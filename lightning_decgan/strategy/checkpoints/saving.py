@@ -22,8 +22,7 @@ from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import collecting, own_files, own_state
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints.agreement import Agreement, agree
-from lightning_decgan.strategy.checkpoints.catalog import Catalog, renamed
-from lightning_decgan.strategy.checkpoints.contents import Content
+from lightning_decgan.strategy.checkpoints.catalog import Catalog, Record, renamed
 from lightning_decgan.strategy.checkpoints.disk_tasks import DiskTasks
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
 from lightning_decgan.strategy.checkpoints.loading import Loader
@@ -56,7 +55,6 @@ class Checkpoints:
         self.catalog, self._tasks = Catalog(run, files), DiskTasks(run)
         self.loader = Loader(run, files, self.catalog, self._tasks)
         self._together: Agreement | None = None
-        self._writers: dict[str, int] = {}  # the worker that wrote each file
         self._removed: set[str] = set()  # removed checkpoints whose shards other machines have yet to remove
         self._has_warned = False  # whether the user was warned of objects that torch does not load by default
 
@@ -127,11 +125,10 @@ class Checkpoints:
         file = self.catalog.saved_as[str(path)] = self._files.place(agreed_path)
         self._removed.discard(renamed(path, file))  # the file exists again
         self.written = [run.peers.mesh.members.own.endpoint.host, file] if run.connection else []
-        self._writers.pop(file, None)
-        self.catalog.marks.pop(file, None)
+        record = self.catalog.records[file] = Record(file, self._step)
         shards: list[dict[str, Any]] = []
         if together is not None:
-            self.catalog.marks[file] = together.mark
+            record.mark = together.mark
             # All workers have met, so a worker that is lost from here on has died. The others save without it, even
             # after `fit`.
             collectives = run.peers.collectives
@@ -141,14 +138,12 @@ class Checkpoints:
                     internals.wait_until_written(self._plugin)
                     save_on_each_machine(run.peers, file, self._step, partial(write, file))
                     own_files.remember(file)
-                    self.catalog.on_each_machine[file] = stamp_of(file)
+                    record.own_copy_stamp = stamp_of(file)
         # A worker on its way to a later `fit` saves for itself, as the script may read the file.
         is_writer = self._is_in_charge_of(file) or (run.is_outside and run.stage is None and _is_missing(file))
-        if run.settings.mode.is_open:
-            has_model = is_writer or bool(together and together.has_mean)
-            self.catalog.contents[os.path.realpath(file)] = Content.of(
-                checkpoint if has_model else {}, self._step, is_writer
-            )
+        record.is_here = is_writer
+        if run.settings.mode.is_open and (is_writer or (together and together.has_mean)):
+            record.see_weights(checkpoint)
         if is_writer and together is None:
             write(file)
             self._note_on_disk(checkpoint, file)
@@ -179,8 +174,8 @@ class Checkpoints:
 
     def _is_in_charge_of(self, file: str) -> bool:
         """Whether this worker wrote the file or, if the writer is unknown or gone, is the first worker."""
-        if file in self._writers and self._writers[file] in self._run.peers.world.workers:
-            return self._writers[file] == self._run.worker
+        if (writer := self.catalog[file].writer) is not None and writer in self._run.peers.world.workers:
+            return writer == self._run.worker
         return self._run.trainer.is_global_zero
 
     def _write_together(
@@ -225,7 +220,7 @@ class Checkpoints:
             writer = last_writer if last_writer in locations else min(locations)
             host, its_file, stamp = locations[writer]
             self.written = [host, its_file or together.name]
-            self._writers[file] = writer
+            self.catalog[file].writer = writer
         is_on_shared_disk = (stamp and stamp == stamp_of(file)) or ("://" in file and file == its_file)
         if writer != run.worker and is_on_shared_disk:
             self._note_on_disk(checkpoint, file)
@@ -284,9 +279,7 @@ class Checkpoints:
             # List the shards here: before the thread runs, other workers may save under this name again.
             self._tasks.add(partial(stored.remove_shards, file, stored.other_shards(file, ())))
             self._removed.add(renamed(path, file))
-        self._writers.pop(file, None)
-        self.catalog.marks.pop(file, None)
-        self.catalog.contents.pop(os.path.realpath(file), None)
+        self.catalog.records.pop(file, None)
 
     def finish(self) -> None:
         """Wait until what was saved is on disk, and what was removed is gone."""

@@ -5,15 +5,18 @@ from __future__ import annotations
 import math
 import os
 import pickle
+import shutil
 import tempfile
 import time
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import torch
 
+from lightning_decgan.files import replaced
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.objects import unpack
 from lightning_decgan.peers.protocols.transfer import Content, Offer, Ticket, download
@@ -78,6 +81,14 @@ def at_hand(path: str, run: Run, is_wanted: bool = True, completes: bool = True)
         if completes and (is_of_other_site or run.settings.data == "own"):
             torch.save(crossing.from_other(_read(copy), run), copy)
         yield copy
+
+
+def ensure_local(path: str, run: Run, is_wanted: bool) -> None:
+    """Store the newest checkpoint of this name at `path` if this worker wants it. All workers must call this."""
+    with at_hand(path, run, is_wanted) as file:
+        if path and file != path:
+            with replaced(Path(path)) as temporary:
+                shutil.copyfile(file, temporary)
 
 
 def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> Offer | None:
