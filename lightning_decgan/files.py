@@ -16,6 +16,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 # The name of a temporary file has its writer's machine and process ID. Earlier releases left these out.
 _UNFINISHED = re.compile(r"\.unfinished\.(?:(?P<machine>[0-9a-f]{8})-(?P<pid>[0-9]{1,9})-)?[0-9a-f]{32}")
 _ABANDONED_SECONDS = 86_400.0
@@ -57,7 +59,7 @@ def remove_unfinished(folder: Path) -> None:
         for found in filter(None, map(_UNFINISHED.fullmatch, os.listdir(folder))):
             with suppress(OSError):  # another process may have renamed or removed it
                 file = folder / found.string
-                is_orphan = found["machine"] == _machine() and _has_ended(int(found["pid"]))
+                is_orphan = found["machine"] == _machine() and not psutil.pid_exists(int(found["pid"]))
                 if is_orphan or time.time() - file.stat().st_mtime > _ABANDONED_SECONDS:
                     file.unlink()
 
@@ -71,16 +73,6 @@ def _machine() -> str:
     with suppress(OSError):
         namespace = os.readlink("/proc/self/ns/pid")
     return hashlib.sha256(repr((socket.gethostname(), namespace)).encode()).hexdigest()[:8]
-
-
-def _has_ended(pid: int) -> bool:
-    if sys.platform == "win32":
-        return False  # signal 0 is Ctrl-C there
-    try:
-        os.kill(pid, 0)
-    except OSError as error:
-        return isinstance(error, ProcessLookupError)
-    return False
 
 
 @contextmanager

@@ -31,7 +31,7 @@ _ONLY_UNIX = {
 
 
 def pretend(platform: str, libraries: str = "") -> None:
-    for name in ("asyncio", "ssl", "uuid", "tempfile", "filelock", "importlib.metadata", *libraries.split()):
+    for name in ("asyncio", "ssl", "uuid", "tempfile", "filelock", "psutil", "importlib.metadata", *libraries.split()):
         importlib.import_module(name)
     # Python's own ways on Linux need two of the names.
     socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)

@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import secrets
 import socket
-import struct
 import sys
 from contextlib import ExitStack, suppress
 
+import psutil
+
 from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.invitation import Invitation, listen_to_all
-
-_SIOCGIFADDR = 0x8915  # Linux: what is this interface's address?
 
 
 def hide_key(run: Invitation) -> None:
@@ -48,15 +47,9 @@ def own_address() -> str:
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as stream:
             stream.connect((somewhere, 9))
             return str(stream.getsockname()[0])
-    if sys.platform == "linux":  # a network without a way out
-        import fcntl
-
-        for _, interface in socket.if_nameindex():
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stream, suppress(OSError):
-                answer = fcntl.ioctl(stream, _SIOCGIFADDR, struct.pack("256s", interface.encode()))
-                if not (address := socket.inet_ntoa(answer[20:24])).startswith("127."):
-                    return address
-    return "127.0.0.1"
+    interfaces = psutil.net_if_addrs().values()  # the network has no way out
+    addresses = (each.address for interface in interfaces for each in interface if each.family == socket.AF_INET)
+    return next((address for address in addresses if not address.startswith("127.")), "127.0.0.1")
 
 
 def reserve(port: int) -> socket.socket | None:

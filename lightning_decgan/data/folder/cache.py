@@ -7,14 +7,15 @@ import io
 import os
 import sys
 import warnings
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterable
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 import numpy as np
 import PIL
 
 from lightning_decgan.files import cache_folder, replaced
+from lightning_decgan.locks import lock
 
 MOST_PREPARED_BYTES = 2**30
 """Of pixels that are kept: 87,000 colour images of 64 x 64. Of more images each is read whenever it is needed."""
@@ -40,22 +41,12 @@ class Cache:
         """Whether so many pictures are kept."""
         return images * int(np.prod(self._shape)) <= MOST_PREPARED_BYTES
 
-    @contextmanager
-    def turn(self) -> Iterator[None]:
+    def turn(self) -> AbstractContextManager[None]:
         """Let one process read the folder while the others of this machine wait for its result."""
-        with ExitStack() as stack:
-            with suppress(ImportError, OSError):  # other systems than Linux, and some file servers, have no such lock
-                import fcntl
-
-                self._folder.mkdir(0o700, parents=True, exist_ok=True)  # others may not be allowed to see the images
-                folder = os.open(self._folder, os.O_RDONLY)
-                stack.callback(os.close, folder)
-                try:
-                    fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                except BlockingIOError:
-                    print("waiting for another process that reads the same images", file=sys.stderr)
-                    fcntl.flock(folder, fcntl.LOCK_EX)
-            yield
+        with suppress(OSError):  # without a cache, each process reads for itself
+            self._folder.mkdir(0o700, parents=True, exist_ok=True)  # others may not be allowed to see the images
+        waiting = "waiting for another process that reads the same images"
+        return lock(self._folder / ".reading", on_wait=lambda: print(waiting, file=sys.stderr))
 
     def facts(self, dtype: np.dtype) -> np.ndarray:
         """The rows that were saved, or none."""

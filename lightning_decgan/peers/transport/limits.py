@@ -11,6 +11,7 @@ import json
 import math
 import os
 import sys
+import warnings
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Literal
 
 import numpy as np
+import psutil
 
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.membership.members import Members
@@ -138,8 +140,8 @@ def main_bytes() -> float:
     total_bytes = math.inf
     with suppress(OSError, ValueError, KeyError):  # "max" where a container has no limit
         if sys.platform == "linux":
-            rows = map(str.split, Path("/proc/meminfo").read_text().splitlines())
-            sizes = {row[0]: 1024 * int(row[1]) for row in rows}  # a row is, for example, "MemTotal: 1024 kB"
-            total_bytes = sizes["MemTotal:"] + sizes["SwapTotal:"]
-            total_bytes = min(total_bytes, int(Path("/sys/fs/cgroup/memory.max").read_text()) + sizes["SwapTotal:"])
+            with warnings.catch_warnings(action="ignore"):  # a sandbox may hide statistics that are not needed here
+                memory_bytes, swap_bytes = psutil.virtual_memory().total, psutil.swap_memory().total
+            total_bytes = memory_bytes + swap_bytes
+            total_bytes = min(total_bytes, int(Path("/sys/fs/cgroup/memory.max").read_text()) + swap_bytes)
     return total_bytes

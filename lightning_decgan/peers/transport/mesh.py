@@ -18,10 +18,10 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
+import psutil
 from typing_extensions import override
 
 from lightning_decgan.peers.errors import GivenUp, PeerError, WorkerFailed
@@ -429,9 +429,7 @@ class Mesh(Dispatcher):
 
 def _read_cpu_seconds(row: Row) -> float:
     """Return the CPU seconds that a worker on this machine has used, or 0 if the system does not report them."""
-    with suppress(OSError):
-        # The process's name is in parentheses and may contain spaces. See utime and stime in `man 5 proc`.
-        _, _, after_name = Path(f"/proc/{row.endpoint.pid}/stat").read_text().rpartition(")")
-        user, system = after_name.split()[11:13]
-        return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+    with suppress(psutil.Error, OSError):
+        times = psutil.Process(row.endpoint.pid).cpu_times()
+        return times.user + times.system
     return 0.0
