@@ -67,7 +67,7 @@ class Averager:
             )
         self._consensus.gossiped = {*map(id, self._layout.tensors().values())}
         world, bytes_a_second = self._peers.world, self._roster.bandwidth_for(self._gossiper.vector.size_bytes)
-        with busy_with("averaging the models of all workers", self._settings.mode.is_open):
+        with busy_with("averaging the models of all workers"):
             is_new = self._consensus.take(
                 self._peers.collectives, mass, lag, bytes_a_second, self._exchanges.references()
             )

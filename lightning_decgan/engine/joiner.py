@@ -99,7 +99,7 @@ class Joiner:
                 reason = mesh.members.own.reason
                 _log.warning("worker %d was given up: %s. It joins the others again.", mesh.worker, reason)
                 entry.wait_for_own_side(mesh)
-            with busy_with("joining the run", is_watched=True):
+            with busy_with("joining the run"):
                 self._enter(is_new=about is not None)
         except RunEnded:
             if open_run := OpenRun.of_this_process():

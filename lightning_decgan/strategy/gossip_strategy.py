@@ -346,7 +346,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def setup(self, trainer: Trainer) -> None:
-        with busy_with("setting up the model", self.is_open):
+        with busy_with("setting up the model"):
             self._set_up(trainer)
 
     def _set_up(self, trainer: Trainer) -> None:
@@ -532,7 +532,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def on_train_end(self) -> None:
         assert self.steps is not None
-        with busy_with("ending the training", self.is_open):
+        with busy_with("ending the training"):
             self.steps.after_last_hooks()
 
     @override
@@ -544,7 +544,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             if run.stage is Stage.TRAINING and trainer.fit_loop.max_batches and not trainer.interrupted:
                 steps.before_last_hooks()
             if run.stage is Stage.OVER and not trainer.interrupted:
-                with busy_with("ending the training", self.is_open):
+                with busy_with("ending the training"):
                     finished_fits.keep_result(run)
             trainer.callbacks = [
                 callback for callback in trainer.callbacks if not isinstance(callback, rerouting.FirstHooks)

@@ -9,6 +9,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from lightning_decgan.invitation import is_open_run
+
 _log = logging.getLogger("lightning_decgan")
 
 _SILENT_SECONDS = 4.5  # a little more than between the lines of a wait or a transfer, which say more
@@ -24,12 +26,12 @@ def _note_line(record: logging.LogRecord | None = None) -> bool:
 
 
 @contextmanager
-def busy_with(what: str, is_watched: bool, has_parts: bool = False) -> Iterator[None]:
-    """Log `what`, such as "saving last.ckpt", whenever nothing else is logged during the block, if `is_watched`.
+def busy_with(what: str, has_parts: bool = False) -> Iterator[None]:
+    """Log `what`, such as "saving last.ckpt", whenever nothing else is logged during the block.
 
     With `has_parts`, blocks inside this one say what they do, and this one only fills the gaps between them.
     """
-    if not is_watched:
+    if not is_open_run():
         yield
         return
     began, ended, has_ended = time.perf_counter(), threading.Condition(), False

@@ -25,7 +25,7 @@ class DiskTasks:
         """Wait until all tasks are done, and raise the error of one that has failed."""
         tasks, self._tasks = self._tasks, []
         if self._thread is not None:
-            with busy_with("waiting until a checkpoint is on disk", self._run.settings.mode.is_open):
+            with busy_with("waiting until a checkpoint is on disk"):
                 self._thread.shutdown()
             self._thread = None
         for task in tasks:

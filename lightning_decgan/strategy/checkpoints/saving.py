@@ -112,7 +112,7 @@ class Checkpoints:
     def write(self, checkpoint: dict[str, Any], path: str | Path, storage_options: Any) -> None:
         """Write the checkpoint file and, for a run that can resume bit for bit, each worker's shard."""
         self.finish()  # a pending task may be about to remove an older checkpoint of this name
-        with busy_with(f"saving {os.path.basename(path)}", self._run.settings.mode.is_open):
+        with busy_with(f"saving {os.path.basename(path)}"):
             self._write(checkpoint, path, storage_options)
 
     def _write(self, checkpoint: dict[str, Any], path: str | Path, storage_options: Any) -> None:

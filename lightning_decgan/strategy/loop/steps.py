@@ -264,7 +264,7 @@ class Steps:
         if run.stage is not Stage.TRAINING:  # this is the end of a Tuner's search
             self._evaluations.apply_mean()
             return
-        with busy_with("ending the training", run.settings.mode.is_open, has_parts=True):
+        with busy_with("ending the training", has_parts=True):
             engine.end()
             self._checkpoints.wait_for_all()  # the training is not over while other workers still train
             self._finish_training()
