@@ -48,7 +48,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan import DecentralizedGossipStrategy
-from lightning_decgan.invitation import JOINS_AGAIN
+from lightning_decgan.launch.invitation import JOINS_AGAIN
 
 CALM_STEPS, QUIET_STEPS = 200, 150  # after the last event; then nothing is learned any more
 BETWEEN_SECONDS = 5.0

@@ -40,7 +40,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import Strategy
 from shaped_network import NetworkUnavailable, ShapedNetwork
 
-from lightning_decgan.invitation import Invitation
+from lightning_decgan.launch.invitation import Invitation
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results"

@@ -35,9 +35,9 @@ from lightning_decgan import Node
 from lightning_decgan.gossip import EventLog, FlatVector
 from lightning_decgan.gossip.compression import Auto, auto
 from lightning_decgan.gossip.exchange.budget import Budget
-from lightning_decgan.gossip.model import device, fragments, memory
+from lightning_decgan.gossip.tensors import device, fragments, memory
 from lightning_decgan.peers.transport.speed import Speed
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 STEP_SECONDS, WARM_SECONDS, TIMED_SECONDS = 0.4, 20.0, 20.0
 LOSSY = HOME | {"delay_ms": 50.0, "loss": 0.005}

@@ -33,10 +33,10 @@ import torch
 from harness import make_parser, markdown_table, write_report
 from torch import Tensor, nn
 
-from lightning_decgan.gossip.model.behaviour import behaviours
-from lightning_decgan.gossip.model.lr_scale import LearningRateScale, Setting
-from lightning_decgan.gossip.model.optimizers import Optimizers
-from lightning_decgan.gossip.model.vector import FlatVector
+from lightning_decgan.gossip.optimizers.behaviour import behaviours
+from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale, Setting
+from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.tensors.vector import FlatVector
 
 WORKERS, STEPS, DECAY = 4, 60, 0.01
 OPTIMIZERS = {

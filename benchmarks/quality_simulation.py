@@ -17,11 +17,11 @@ from torch.optim import Optimizer
 
 from lightning_decgan.gossip.compression import auto
 from lightning_decgan.gossip.compression.line import Size
-from lightning_decgan.gossip.model.lr_scale import LearningRateScale
-from lightning_decgan.gossip.model.momentum import Momentum
-from lightning_decgan.gossip.model.optimizers import Optimizers
+from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
+from lightning_decgan.gossip.optimizers.momentum import Momentum
+from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.optim import OptimisticAdam
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 ALONE, DDP, GOSSIP = "one machine", "DDP", "gossip"
 _MESSAGE_BITS = 0.6  # for each weight of the model

@@ -26,8 +26,8 @@ from torch.nn.functional import cross_entropy
 
 from lightning_decgan import Node
 from lightning_decgan.data.fashion_mnist import SYSTEM_FOLDER, read_idx
+from lightning_decgan.gossip.averaging import consensus
 from lightning_decgan.gossip.joining import server
-from lightning_decgan.gossip.model import consensus
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
 from tests.simulation.runners import play

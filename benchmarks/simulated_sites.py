@@ -20,15 +20,15 @@ from lightning_decgan.gossip.compression import Auto, auto
 from lightning_decgan.gossip.compression.line import Size
 from lightning_decgan.gossip.exchange.corrected import CorrectedExchange
 from lightning_decgan.gossip.exchange.correction import Correction
-from lightning_decgan.gossip.model.fragments import BLOCK, Blocks
-from lightning_decgan.gossip.model.lr_scale import LearningRateScale, Setting
-from lightning_decgan.gossip.model.momentum import Momentum
-from lightning_decgan.gossip.model.optimizers import Optimizers
 from lightning_decgan.gossip.model.origin import Origin
+from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale, Setting
+from lightning_decgan.gossip.optimizers.momentum import Momentum
+from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.run.pace import Weighting
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks
 from lightning_decgan.peers.protocols.swaps import Arrived
-from lightning_decgan.temporary import changed
 from lightning_decgan.topology import build_topology
+from lightning_decgan.utils.temporary import changed
 
 BLOCK_BITS = BLOCK + 16 + 16
 """A block at one bit a number, with its quantization step and the number for the correction."""

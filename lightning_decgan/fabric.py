@@ -23,20 +23,19 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
-from lightning_decgan.checks import check_choice
+from lightning_decgan.compat.lightning_api import PACKAGE, ClusterEnvironment, LightningEnvironment, set_rank_zero
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.engine.plain_loop import PlainLoop
 from lightning_decgan.gossip.model import sameness
-from lightning_decgan.gossip.model.border import describe_error
-from lightning_decgan.gossip.model.optimizer_state import load_state
-from lightning_decgan.gossip.model.optimizers import held
+from lightning_decgan.gossip.optimizers.optimizer_state import load_state
+from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules
 from lightning_decgan.gossip.run.connection import connect
 from lightning_decgan.gossip.run.same_start import SameStart
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.run.turns import Turns
-from lightning_decgan.lightning_api import PACKAGE, ClusterEnvironment, LightningEnvironment, set_rank_zero
+from lightning_decgan.gossip.sharing.border import describe_error
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.rendezvous.meeting import Peers
@@ -46,6 +45,7 @@ from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
+from lightning_decgan.utils.checks import check_choice
 
 if TYPE_CHECKING or PACKAGE == "lightning.pytorch":
     from lightning.fabric.strategies import DDPStrategy, Strategy

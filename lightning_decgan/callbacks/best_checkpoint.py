@@ -9,8 +9,8 @@ from typing_extensions import override
 
 from lightning_decgan.callbacks.batches import find_callback
 from lightning_decgan.callbacks.fidelity import FidelityCallback
-from lightning_decgan.checks import check_choice
-from lightning_decgan.lightning_api import LightningModule, ModelCheckpoint, Trainer
+from lightning_decgan.compat.lightning_api import LightningModule, ModelCheckpoint, Trainer
+from lightning_decgan.utils.checks import check_choice
 
 MODES = {"frechet_distance": "min", "kernel_distance": "min", "inception_score": "max"}
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from lightning_decgan.callbacks.batches import gather_rows
+from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer, rank_zero_info
 from lightning_decgan.data import ImageDataModule
-from lightning_decgan.lightning_api import Callback, LightningModule, Trainer, rank_zero_info
 
 MOST_COLUMNS = 20
 """Classes of which a table still shows every count."""

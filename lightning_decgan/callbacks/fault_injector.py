@@ -14,9 +14,9 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import torch
 
 from lightning_decgan.callbacks.batches import training_batches
-from lightning_decgan.checks import check_choice, check_integer, check_number
+from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer
 from lightning_decgan.gossip import FlatBuffer
-from lightning_decgan.lightning_api import Callback, LightningModule, Trainer
+from lightning_decgan.utils.checks import check_choice, check_integer, check_number
 
 log = logging.getLogger(__name__)
 

@@ -14,13 +14,13 @@ from torch.utils.data import BatchSampler, DistributedSampler
 
 from lightning_decgan.callbacks.batches import find_callback, gather_rows, training_batches
 from lightning_decgan.callbacks.sample_grid import Sampler, check_sampler, draw, undisturbed, validated
-from lightning_decgan.checks import check_integer
+from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer, TrainerFn, rank_zero_warn
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.sampling import in_proportion
-from lightning_decgan.lightning_api import Callback, LightningModule, Trainer, TrainerFn, rank_zero_warn
 from lightning_decgan.metrics import ClassifierFeatures, Fidelity
 from lightning_decgan.metrics.cache import digest
 from lightning_decgan.metrics.fidelity import score
+from lightning_decgan.utils.checks import check_integer
 
 
 def images_of(batch: Any) -> Tensor:

@@ -6,8 +6,8 @@ import warnings
 from typing import Any
 
 from lightning_decgan.callbacks.batches import Every, training_batches
-from lightning_decgan.checks import check_integer
-from lightning_decgan.lightning_api import Callback, LightningModule, Trainer
+from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer
+from lightning_decgan.utils.checks import check_integer
 
 
 class GossipMonitor(Callback):

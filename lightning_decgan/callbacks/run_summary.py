@@ -16,9 +16,9 @@ from lightning_decgan.callbacks.batches import find_callback, gather_rows, train
 from lightning_decgan.callbacks.class_histogram import ClassHistogram
 from lightning_decgan.callbacks.fidelity import FidelityCallback, images_of
 from lightning_decgan.callbacks.sample_grid import SampleGrid
-from lightning_decgan.files import write_json_atomically
-from lightning_decgan.invitation import JOINS_AGAIN, is_open_run
-from lightning_decgan.lightning_api import Callback, LightningModule, SIGTERMException, Trainer, TrainerFn
+from lightning_decgan.compat.lightning_api import Callback, LightningModule, SIGTERMException, Trainer, TrainerFn
+from lightning_decgan.launch.invitation import JOINS_AGAIN, is_open_run
+from lightning_decgan.utils.files import write_json_atomically
 
 REFRESH_SECONDS = 10.0
 """Seconds between two writings while training: a run whose workers are killed leaves at most so much untold."""

@@ -18,12 +18,12 @@ from PIL import Image, ImageDraw, ImageFont
 from torch import Tensor
 
 from lightning_decgan.callbacks.batches import Every, training_batches
-from lightning_decgan.checks import check_integer
+from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer
 from lightning_decgan.data.base import ImageDataModule, names_of_classes
-from lightning_decgan.files import write_bytes_atomically
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.sampling import evaluating, seeded
-from lightning_decgan.lightning_api import Callback, LightningModule, Trainer
+from lightning_decgan.utils.checks import check_integer
+from lightning_decgan.utils.files import write_bytes_atomically
 
 VISIBLE_SIDE_PIXELS = 48
 """Images smaller than this are enlarged by a whole factor until they are at least this big."""

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from lightning_decgan.invitation import Invitation
+from lightning_decgan.launch.invitation import Invitation
 
 SMALL_GENERATOR = Path(__file__).with_name("clothes.ckpt")
 """What is drawn from where no run is named; `make generator` makes it anew."""

@@ -20,14 +20,14 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import MissingMandatoryValue, OmegaConfBaseException
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.cli.arguments import UsageError, one_line
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.config import check_keys, is_referred_to, trained_steps
 from lightning_decgan.cli.options.words import nearest
 from lightning_decgan.cli.run_folder.runs import OWN_CURVES
-from lightning_decgan.files import import_from_here
-from lightning_decgan.invitation import FOLDERS, is_open_run
+from lightning_decgan.launch.invitation import FOLDERS, is_open_run
+from lightning_decgan.utils.checks import check_integer
+from lightning_decgan.utils.files import import_from_here
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ _SET_ELSEWHERE = {
 if TYPE_CHECKING:
     from torch.nn import Module
 
-    from lightning_decgan.lightning_api import Trainer
+    from lightning_decgan.compat.lightning_api import Trainer
 
 
 def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Trainer, Any, Any]:
@@ -60,7 +60,12 @@ def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Tr
     from lightning_decgan.cli.callbacks.sites import OwnResults
     from lightning_decgan.cli.callbacks.stopping import SaveAndStop
     from lightning_decgan.cli.checkpoint import EmbedConfig
-    from lightning_decgan.lightning_api import Checkpoint, LightningEnvironment, ProgressBar, _SubprocessScriptLauncher
+    from lightning_decgan.compat.lightning_api import (
+        Checkpoint,
+        LightningEnvironment,
+        ProgressBar,
+        _SubprocessScriptLauncher,
+    )
 
     import_from_here()  # the user's own classes
     _refuse_epochs(config)
@@ -144,7 +149,7 @@ def make(config: DictConfig, key: str, **arguments: Any) -> Any:
     try:
         return instantiate(section, _convert_="all", **arguments)
     except InstantiationException as error:
-        from lightning_decgan.lightning_api import MisconfigurationException
+        from lightning_decgan.compat.lightning_api import MisconfigurationException
 
         cause = error.__cause__
         if is_open_run() and isinstance(cause, TimeoutError):

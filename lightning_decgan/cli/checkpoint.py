@@ -28,16 +28,16 @@ from lightning_decgan.cli.callbacks.sites import SITE_KEY, TABLE_KEY
 from lightning_decgan.cli.options.joining import split_options
 from lightning_decgan.cli.options.trust import TRUSTED_PACKAGES, is_trusted
 from lightning_decgan.cli.run_folder.runs import find_checkpoint, leaves
+from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer, rank_zero_warn
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import ClassTable
-from lightning_decgan.files import import_from_here
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.sampling import in_proportion
-from lightning_decgan.lightning_api import Callback, LightningModule, Trainer, rank_zero_warn
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.strategy.checkpoints import format as shards
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
+from lightning_decgan.utils.files import import_from_here
 from lightning_decgan.version import __version__
 
 KEY = "decgan"

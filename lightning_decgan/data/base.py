@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Sampler, Subset
 
-from lightning_decgan.checks import check_integer, check_number
+from lightning_decgan.compat.lightning_api import EVAL_DATALOADERS, LightningDataModule
 from lightning_decgan.data.groups import Grouping, learn_groups
 from lightning_decgan.data.partition import (
     Partition,
@@ -25,8 +25,8 @@ from lightning_decgan.data.partition import (
     shards_by_label,
 )
 from lightning_decgan.data.split import hold_back
-from lightning_decgan.invitation import is_open_run
-from lightning_decgan.lightning_api import EVAL_DATALOADERS, LightningDataModule
+from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.utils.checks import check_integer, check_number
 
 
 class ImageDataModule(LightningDataModule, ABC):

@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
+from lightning_decgan.compat.lightning_api import rank_zero_warn
 from lightning_decgan.data.base import ImageDataModule, check_channels, check_partition_labels
 from lightning_decgan.data.folder.contents import Contents
 from lightning_decgan.data.folder.sources import open_source
 from lightning_decgan.data.images import InMemoryImages
-from lightning_decgan.lightning_api import rank_zero_warn
 
 MOST_UNREADABLE = 100
 """Files in a row that are passed over, if they have gone or were damaged while the run trains."""

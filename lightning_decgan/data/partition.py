@@ -14,7 +14,7 @@ import numpy.typing as npt
 from torch.utils.data import DistributedSampler
 from typing_extensions import override
 
-from lightning_decgan.checks import check_choice
+from lightning_decgan.utils.checks import check_choice
 
 Partition: TypeAlias = Literal["iid", "by_label", "dirichlet"]
 Shard: TypeAlias = npt.NDArray[np.int64]

@@ -23,7 +23,7 @@ from torch.utils.data import Dataset
 
 from lightning_decgan.data.base import ImageDataModule, check_channels, check_partition_labels
 from lightning_decgan.data.images import image_to_tensor
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 
 class TorchvisionImages(Dataset[tuple[Tensor, Tensor]]):

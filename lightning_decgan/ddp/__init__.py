@@ -1,4 +1,4 @@
-"""The front end of a `Node` for scripts that are written for torchrun. It is active only under `decgan run`.
+"""The front end for scripts that are written for torchrun. It is active only under `decgan run`.
 
     hooks.py      what is replaced in torch, and what is refused. `strategy/autoload.py` installs it
     wrapper.py    takes the place of `DistributedDataParallel`

@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from lightning_decgan.compat.patches import check_torch, misfit, patch
 from lightning_decgan.ddp.watch import Watch
-from lightning_decgan.patches import check_torch, misfit, patch
 
 # The first process of a worker that imports torch sets this variable, and the processes that it starts inherit it.
 _WORKER_PID = "DECGAN_WORKER_PID"
@@ -61,7 +61,7 @@ def _replace(name: str, replacement: Callable[..., Any]) -> None:
 def _init_process_group(failure: Exception | None, original: Callable[..., None], **arguments: Any) -> None:
     """Connect to the run, whatever backend and rendezvous the script names; or raise the `failure` of a patch."""
     from lightning_decgan.ddp import worker
-    from lightning_decgan.invitation import ONE_MACHINE
+    from lightning_decgan.launch.invitation import ONE_MACHINE
     from lightning_decgan.peers.backend import BACKEND
     from lightning_decgan.peers.rendezvous.open_run import refuse
 

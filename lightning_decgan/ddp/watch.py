@@ -30,7 +30,7 @@ class Watch:
             self._judge()
 
     def _judge(self) -> None:
-        from lightning_decgan.invitation import CONNECTED, HOW_TO_CONNECT
+        from lightning_decgan.launch.invitation import CONNECTED, HOW_TO_CONNECT
 
         place = os.environ.get("LOCAL_RANK", "0")
         if Path(os.environ["DECGAN_INVITATIONS"]).with_name(CONNECTED.format(place=place)).exists():

@@ -35,16 +35,16 @@ from lightning_decgan.ddp.buffers import BufferDrift, Samples, sample_buffers
 from lightning_decgan.ddp.tether import Tether
 from lightning_decgan.engine import plain_loop
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
+from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.gossip.model import sameness
-from lightning_decgan.gossip.model.codebooks import find_codebooks
-from lightning_decgan.gossip.model.edits import fingerprints
-from lightning_decgan.gossip.model.optimizers import held
+from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.mode import TORCHRUN_POLICY
 from lightning_decgan.gossip.run.same_start import SameStart, digest_weights, refuse_start
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.run.turns import Turns
-from lightning_decgan.invitation import FIXED, run_options
+from lightning_decgan.gossip.tensors.codebooks import find_codebooks
+from lightning_decgan.launch.invitation import FIXED, run_options
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import refuse, report_refusal

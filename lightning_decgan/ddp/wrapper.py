@@ -14,7 +14,7 @@ from torch.distributed.utils import _to_kwargs
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel as TorchWrapper
 
-from lightning_decgan.patches import misfit
+from lightning_decgan.compat.patches import misfit
 
 if TYPE_CHECKING:
     from lightning_decgan.ddp.worker import Worker

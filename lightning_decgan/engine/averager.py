@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 
 from lightning_decgan.engine.exchanges import Exchanges
+from lightning_decgan.gossip.averaging.consensus import Consensus, Lag
 from lightning_decgan.gossip.exchange.drift import Drift
-from lightning_decgan.gossip.model.codebooks import correct_means
-from lightning_decgan.gossip.model.consensus import Consensus, Lag
 from lightning_decgan.gossip.run.freshness import STALE_MASS, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.tensors.codebooks import correct_means
 from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.rendezvous.meeting import Peers

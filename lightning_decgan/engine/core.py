@@ -32,16 +32,15 @@ from lightning_decgan.engine.averager import Averager
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.joiner import Joiner
 from lightning_decgan.gossip import EventLog
+from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.isolation import Isolation
 from lightning_decgan.gossip.joining.training import Training
 from lightning_decgan.gossip.model import sameness
-from lightning_decgan.gossip.model.codebooks import start_together
-from lightning_decgan.gossip.model.consensus import Consensus
 from lightning_decgan.gossip.model.layout import Layout
-from lightning_decgan.gossip.model.lr_scale import LearningRateScale
-from lightning_decgan.gossip.model.optimizers import Optimizers
-from lightning_decgan.gossip.model.weight_copies import moving_along
+from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
+from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.optimizers.weight_copies import moving_along
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock, Position
 from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.mode import PacePolicy
@@ -51,6 +50,7 @@ from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.same_start import SameStart
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.tensors.codebooks import start_together
 from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.membership.members import State
@@ -59,7 +59,7 @@ from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.peers.transport.waits import Wait, waiting
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
 

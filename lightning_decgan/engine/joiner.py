@@ -15,19 +15,19 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from lightning_decgan.engine.exchanges import Exchanges
+from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
 from lightning_decgan.gossip.joining import entry
 from lightning_decgan.gossip.joining.fetching import Fetcher
 from lightning_decgan.gossip.joining.server import Age, CopyServer
 from lightning_decgan.gossip.joining.training import Training
-from lightning_decgan.gossip.model.border import Border
-from lightning_decgan.gossip.model.consensus import Consensus
 from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.sharing.border import Border
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import RunEnded

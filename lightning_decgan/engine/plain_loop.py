@@ -9,13 +9,13 @@ from typing import Any
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.model.border import Border, completed
-from lightning_decgan.gossip.model.optimizer_state import load_state
+from lightning_decgan.gossip.optimizers.optimizer_state import load_state
 from lightning_decgan.gossip.run import connection
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.sharing.border import Border, completed
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.place import Place
 

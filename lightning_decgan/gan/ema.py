@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
-from lightning_decgan.casting import convert
+from lightning_decgan.utils.casting import convert
 
 
 def averaged_copy(network: nn.Module) -> nn.Module:

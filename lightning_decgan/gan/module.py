@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from typing_extensions import override
 
-from lightning_decgan.checks import check_choice, check_integer, check_number
+from lightning_decgan.compat.lightning_api import LightningModule, OptimizerLRScheduler
 from lightning_decgan.data.base import ImageDataModule
 from lightning_decgan.gan.augment import DiffAugment
 from lightning_decgan.gan.checks import check_networks, check_range, each_of, treats_samples_independently
@@ -37,9 +37,9 @@ from lightning_decgan.gan.step import (
     paired_loss,
     simultaneous_step,
 )
-from lightning_decgan.lightning_api import LightningModule, OptimizerLRScheduler
 from lightning_decgan.malloc import keep_freed_memory
 from lightning_decgan.optim import OptimisticAdam, get_optimizer
+from lightning_decgan.utils.checks import check_choice, check_integer, check_number
 
 PenaltySpec: TypeAlias = str | Penalty | LazyPenalty
 

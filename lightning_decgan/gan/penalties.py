@@ -15,8 +15,8 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
-from lightning_decgan.checks import check_integer, check_number
 from lightning_decgan.gan.sampling import full_precision
+from lightning_decgan.utils.checks import check_integer, check_number
 
 Discriminator: TypeAlias = Callable[[Tensor], Tensor]
 Penalty: TypeAlias = Callable[[Discriminator, Tensor, Tensor], Tensor]

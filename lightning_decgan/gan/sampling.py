@@ -9,8 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.data.class_table import ClassTable
+from lightning_decgan.utils.checks import check_integer
 
 
 @contextmanager

@@ -5,7 +5,11 @@ exchange/      when neighbours swap their parameters, and what each of them adds
 run/           who takes part, how fast each worker is, and how far the training has come
 compression/   how a message is encoded
 outer.py       momentum on what has changed between two exchanges
-model/         which tensors gossip, where they are stored, and how they are trained
+averaging/     the average of all workers
+model/         which tensors gossip, and that all workers begin with the same
+optimizers/    what the user's optimizers do, and the factor on their learning rates
+sharing/       what a worker may send of the program's state
+tensors/       where tensors are stored, on the CPU and on a GPU
 events.py      the log of what has happened to a worker
 
 Each part imports only from those below it.
@@ -15,8 +19,8 @@ from lightning_decgan.gossip.events import EventLog, GossipEvent
 from lightning_decgan.gossip.exchange.gossiper import Gossiper, GossipTotals
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
 from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector, describe_tensors
 from lightning_decgan.gossip.outer import OuterNesterov
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector, describe_tensors
 
 __all__ = [
     "EventLog",

@@ -18,8 +18,8 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from lightning_decgan.checks import check_number
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
+from lightning_decgan.utils.checks import check_number
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.gossip.compression import Codec
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 from lightning_decgan.legacy import restore
 
 

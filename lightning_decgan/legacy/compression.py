@@ -10,13 +10,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_decgan.checks import check_integer, check_number
 from lightning_decgan.gossip import compression
 from lightning_decgan.gossip.compression import Codec, PowerGossip
 from lightning_decgan.gossip.compression.base import message_size, seeded, split_message
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 from lightning_decgan.legacy import restore
 from lightning_decgan.legacy.restore import Function
+from lightning_decgan.utils.checks import check_integer, check_number
 
 _MOST_RUNS = 32_704  # of neighbouring coordinates, which are drawn together: permuting millions would take too long
 

@@ -16,11 +16,11 @@ import numpy as np
 import torch
 
 from lightning_decgan import data
-from lightning_decgan.checks import check_integer
 from lightning_decgan.data import ImageDataModule, InMemoryImages, TorchvisionDataModule
 from lightning_decgan.data.image_folder import FolderImages
 from lightning_decgan.legacy import folders, restore, split  # noqa: F401  # the last adds to ImageDataModule
 from lightning_decgan.legacy.restore import Function
+from lightning_decgan.utils.checks import check_integer
 
 _IDX_TYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
 _SPLIT, _PARTITION = ("validation_fraction", "num_workers", "seed"), ("partition", "alpha", "partition_seed")

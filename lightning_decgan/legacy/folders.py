@@ -21,15 +21,15 @@ import torch
 from PIL import Image, ImageOps
 from torch import Tensor
 
-from lightning_decgan.checks import check_integer
+from lightning_decgan.compat.lightning_api import rank_zero_warn
 from lightning_decgan.data import ImageFolderDataModule, InMemoryImages, image_folder
 from lightning_decgan.data.folder import cache
 from lightning_decgan.data.folder.survey import in_threads
 from lightning_decgan.data.images import image_to_tensor, one_thread
-from lightning_decgan.files import cache_folder, write_bytes_atomically
 from lightning_decgan.legacy import restore
 from lightning_decgan.legacy.restore import Function
-from lightning_decgan.lightning_api import rank_zero_warn
+from lightning_decgan.utils.checks import check_integer
+from lightning_decgan.utils.files import cache_folder, write_bytes_atomically
 
 FIRST, SECOND, TODAY = 1, 2, 3
 

@@ -9,12 +9,12 @@ from typing import Any, ClassVar, runtime_checkable
 from torch import Tensor
 
 from lightning_decgan import gan
-from lightning_decgan.checks import check_choice
 from lightning_decgan.data import ImageFolderDataModule
 from lightning_decgan.gan import DecentralizedGANModule, DiffAugment, Game, LazyPenalty, losses
 from lightning_decgan.gan.sampling import full_precision
 from lightning_decgan.legacy import folders, labels, restore, split
 from lightning_decgan.legacy.restore import Function
+from lightning_decgan.utils.checks import check_choice
 
 _LOSSES = {"relativistic_average": "non_saturating", "relativistic_average_hinge": "hinge"}
 _REPORTED = {

@@ -8,10 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_decgan.checks import check_choice
 from lightning_decgan.gan.module import SCHEDULES, DecentralizedGANModule
 from lightning_decgan.legacy import restore
 from lightning_decgan.legacy.restore import Function
+from lightning_decgan.utils.checks import check_choice
 
 _KEY = "generated_labels"
 _SUCCESSOR = "the default: the classes of the real images"

@@ -11,11 +11,11 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from lightning_decgan import metrics
-from lightning_decgan.checks import check_integer
 from lightning_decgan.legacy import restore
 from lightning_decgan.legacy.restore import Function
 from lightning_decgan.metrics import ClassifierFeatures, Fidelity, features, import_torch_fidelity, network_digest
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.checks import check_integer
+from lightning_decgan.utils.temporary import changed
 
 
 def register_network(network: nn.Module) -> str:

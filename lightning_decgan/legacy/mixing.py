@@ -9,8 +9,8 @@ import numpy as np
 import numpy.typing as npt
 
 from lightning_decgan import topology
-from lightning_decgan.checks import check_integer, check_number
 from lightning_decgan.legacy import restore
+from lightning_decgan.utils.checks import check_integer, check_number
 
 Matrix: TypeAlias = npt.NDArray[np.float64]
 

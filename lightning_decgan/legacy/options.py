@@ -18,9 +18,9 @@ from omegaconf import OmegaConf
 
 from lightning_decgan.cli.options import config
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.files import import_from_here
 from lightning_decgan.legacy import restore
 from lightning_decgan.legacy.restore import Function
+from lightning_decgan.utils.files import import_from_here
 
 _CONF = Path(__file__).with_name("conf")
 _NAME = "train_with_former_options"

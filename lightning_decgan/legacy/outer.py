@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from lightning_decgan.gossip.model.vector import FlatVector
 from lightning_decgan.gossip.outer import OuterNesterov, OuterState
+from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.legacy import restore
 
 

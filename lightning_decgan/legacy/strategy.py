@@ -6,7 +6,6 @@ import inspect
 from functools import partial
 from typing import Any
 
-from lightning_decgan.checks import check_choice, check_integer
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip import GossipReport, GossipTotals
 from lightning_decgan.legacy import restore
@@ -15,6 +14,7 @@ from lightning_decgan.legacy.restore import Function
 from lightning_decgan.strategy.fit_state import Stage
 from lightning_decgan.strategy.gossip_strategy import DecentralizedGossipStrategy as Strategy
 from lightning_decgan.topology import MemberTopology, PowerTopology, Topology, build_topology
+from lightning_decgan.utils.checks import check_choice, check_integer
 
 _ORDER = (
     "topology", "rounds", "overlap", "max_delay", "compression", "gossip_every", "outer", "merge_rounds", "buffers",

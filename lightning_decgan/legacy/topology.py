@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 
 from lightning_decgan import topology as package
-from lightning_decgan.checks import check_integer
 from lightning_decgan.legacy import mixing, restore
 from lightning_decgan.legacy.restore import Function
 from lightning_decgan.topology import (
@@ -24,6 +23,7 @@ from lightning_decgan.topology import (
     rebuild,
 )
 from lightning_decgan.topology.graphs import _draw
+from lightning_decgan.utils.checks import check_integer
 
 
 class Survivors(Topology):

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from lightning_decgan.files import cache_folder, write_bytes_atomically
+from lightning_decgan.utils.files import cache_folder, write_bytes_atomically
 
 Tensors: TypeAlias = dict[str, Tensor]
 

@@ -17,13 +17,13 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.groups import learn_groups
 from lightning_decgan.data.images import one_thread, with_progress
-from lightning_decgan.files import import_from_here
 from lightning_decgan.metrics.cache import cached, digest, network_digest
 from lightning_decgan.metrics.inception import ExtractorFeatures
+from lightning_decgan.utils.checks import check_integer
+from lightning_decgan.utils.files import import_from_here
 
 _VERSION = 2  # counts changes of the classifier and its training, so that older cached ones are not used
 _ONCE = "(first run only; the result is cached)"

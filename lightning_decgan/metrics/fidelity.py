@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torchmetrics import Metric
 from torchmetrics.utilities.data import dim_zero_cat
 
-from lightning_decgan.checks import check_choice, check_integer
 from lightning_decgan.metrics.features import check_network, extract
 from lightning_decgan.metrics.inception import import_torch_fidelity
+from lightning_decgan.utils.checks import check_choice, check_integer
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import Optimizer
 
-from lightning_decgan.checks import check_number
+from lightning_decgan.utils.checks import check_number
 
 TensorList: TypeAlias = list[Tensor] | tuple[Tensor, ...]
 

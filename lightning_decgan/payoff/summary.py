@@ -11,7 +11,7 @@ from typing import NamedTuple
 from lightning_decgan.payoff.figures import Machine
 from lightning_decgan.payoff.worth import ENOUGH_BITS, WORTHWHILE, gain
 from lightning_decgan.peers.transport.waits import Wait
-from lightning_decgan.terminal import COLUMNS
+from lightning_decgan.utils.terminal import COLUMNS
 
 _LEAST_SECONDS = 10.0  # figures travel once a second, so a shorter time gives no rate
 _NOTICEABLE = 0.05  # a loss of speed that gets advice, as a fraction of the fastest machine's

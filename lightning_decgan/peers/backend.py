@@ -23,7 +23,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import ProcessGroup, Work
 from torch.futures import Future
 
-from lightning_decgan.patches import check_torch, patch
+from lightning_decgan.compat.patches import check_torch, patch
 from lightning_decgan.peers.errors import WorkerLost
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Share, as_tensor, widened

@@ -105,7 +105,7 @@ def _register(strategies: ModuleType) -> None:
 
 def _take_over(connector: ModuleType) -> None:
     """Make the connector class in this module pass a Trainer's or Fabric's arguments through `takeover.py`."""
-    from lightning_decgan.patches import patch
+    from lightning_decgan.compat.patches import patch
 
     name, package = _CONNECTORS[connector.__name__]
     cls = getattr(connector, name, None)
@@ -133,7 +133,7 @@ def _stop_hydras_clock(utils: ModuleType) -> None:
     from datetime import datetime
     from types import SimpleNamespace
 
-    from lightning_decgan.patches import patch
+    from lightning_decgan.compat.patches import patch
 
     patch(utils, datetime=SimpleNamespace(now=lambda: datetime.fromtimestamp(float(os.environ["DECGAN_BEGAN"]))))
 
@@ -141,7 +141,7 @@ def _stop_hydras_clock(utils: ModuleType) -> None:
 def _make_strategy(package: str, is_fabric: bool, **arguments: Any) -> Any:
     """Create the strategy. Its module is imported only here, when a Trainer or Fabric asks for it."""
     import_module(package)  # `lightning_fabric` does not import `pytorch_lightning` by itself
-    from lightning_decgan.lightning_api import PACKAGE
+    from lightning_decgan.compat.lightning_api import PACKAGE
 
     if package != PACKAGE:
         raise ImportError(

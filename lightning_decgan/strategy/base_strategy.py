@@ -13,13 +13,12 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_decgan.checks import check_integer
-from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.model.border import STAYS, describe_error, is_single_number, without_rest_of_storage
-from lightning_decgan.lightning_api import (
+from lightning_decgan.compat.lightning_api import (
     DDPStrategy,
     LightningModule,
 )
+from lightning_decgan.engine.core import Engine
+from lightning_decgan.gossip.sharing.border import STAYS, describe_error, is_single_number, without_rest_of_storage
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous import meeting
@@ -30,6 +29,7 @@ from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.questions import is_library
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
+from lightning_decgan.utils.checks import check_integer
 
 _T = TypeVar("_T")
 # In these hooks, scripts usually compute how many steps the training will have.

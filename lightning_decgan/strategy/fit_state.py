@@ -7,11 +7,11 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from lightning_decgan.compat.lightning_api import SIGTERMException, TrainerFn, set_rank_zero
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.lightning_api import SIGTERMException, TrainerFn, set_rank_zero
+from lightning_decgan.gossip.sharing.border import Border
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.data import own_data

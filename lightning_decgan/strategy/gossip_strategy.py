@@ -21,17 +21,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
-from lightning_decgan.checks import check_choice
-from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip import OuterNesterov
-from lightning_decgan.gossip.compression import Compression
-from lightning_decgan.gossip.exchange.rounds import Tamper
-from lightning_decgan.gossip.model import sameness
-from lightning_decgan.gossip.model.optimizer_state import on_this_machine
-from lightning_decgan.gossip.run.connection import connect
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.site_metrics import SiteMetrics
-from lightning_decgan.lightning_api import (
+from lightning_decgan.compat.lightning_api import (
     PACKAGE,
     Accelerator,
     CheckpointIO,
@@ -43,6 +33,15 @@ from lightning_decgan.lightning_api import (
     call_loading,
     reset_seed,
 )
+from lightning_decgan.engine.core import Engine
+from lightning_decgan.gossip import OuterNesterov
+from lightning_decgan.gossip.compression import Compression
+from lightning_decgan.gossip.exchange.rounds import Tamper
+from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.optimizers.optimizer_state import on_this_machine
+from lightning_decgan.gossip.run.connection import connect
+from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.peers.backend import BACKEND
 from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
@@ -66,10 +65,11 @@ from lightning_decgan.strategy.outputs.gossip_stats import Monitoring
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.strategy.startup import finished_fits, start
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.checks import check_choice
+from lightning_decgan.utils.temporary import changed
 
 if TYPE_CHECKING:
-    from lightning_decgan.lightning_api import Trainer
+    from lightning_decgan.compat.lightning_api import Trainer
 
 
 def _setting(name: str) -> Any:

@@ -9,17 +9,17 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
-from lightning_decgan.lightning_api import (
+from lightning_decgan.compat.lightning_api import (
     PACKAGE,
     AsyncCheckpointIO,
     Checkpoint,
     EarlyStopping,
     Timer,
 )
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 if TYPE_CHECKING:
-    from lightning_decgan.lightning_api import Trainer
+    from lightning_decgan.compat.lightning_api import Trainer
 
 REST_KEY = "gossip_rest_of_epoch"
 """The checkpoint key for the samples that are left in the checkpoint's epoch."""

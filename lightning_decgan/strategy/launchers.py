@@ -25,8 +25,7 @@ import torch.nn.utils.parametrize as parametrize
 from torch.nn import Module, Parameter
 from typing_extensions import override
 
-from lightning_decgan.invitation import JOINS_AGAIN
-from lightning_decgan.lightning_api import (
+from lightning_decgan.compat.lightning_api import (
     CPUAccelerator,
     CSVLogger,
     TensorBoardLogger,
@@ -42,7 +41,8 @@ from lightning_decgan.lightning_api import (
     _TunerExitException,
     move_data_to_device,
 )
-from lightning_decgan.patches import patch_pickling
+from lightning_decgan.compat.patches import patch_pickling
+from lightning_decgan.launch.invitation import JOINS_AGAIN
 from lightning_decgan.peers import GivenUp, PeerError
 from lightning_decgan.peers.rendezvous.meeting import is_connected
 from lightning_decgan.peers.rendezvous.open_run import end_after

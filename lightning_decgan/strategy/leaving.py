@@ -11,7 +11,7 @@ import threading
 import time
 from types import FrameType
 
-from lightning_decgan.lightning_api import SIGTERMException
+from lightning_decgan.compat.lightning_api import SIGTERMException
 from lightning_decgan.strategy.fit_state import Run
 
 _REPEAT_SECONDS = 1.0

@@ -15,8 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_decgan.lightning_api import SLURMEnvironment
-from lightning_decgan.patches import Proxy, patch_signal
+from lightning_decgan.compat.lightning_api import SLURMEnvironment
+from lightning_decgan.compat.patches import Proxy, patch_signal
 from lightning_decgan.peers.backend import reduction
 from lightning_decgan.peers.protocols.collectives import Share
 from lightning_decgan.peers.protocols.objects import Objects

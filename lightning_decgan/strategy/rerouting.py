@@ -1,4 +1,4 @@
-"""Routes methods of Lightning to the strategy. `lightning_decgan/patches.py` lists them, and says what each is for.
+"""Routes methods of Lightning to the strategy. `compat/patches.py` lists them, and says what each is for.
 
 Each replacement passes Lightning's original method to the strategy, which decides whether and how to run it.
 """
@@ -14,15 +14,15 @@ from typing import Any
 
 import torch
 
-from lightning_decgan.gossip.model import sameness
-from lightning_decgan.lightning_api import (
+from lightning_decgan.compat.lightning_api import (
     PACKAGE,
     Callback,
     LightningModule,
     MPSAccelerator,
     _FitLoop,
 )
-from lightning_decgan.patches import Proxy, patch, patch_class, patched
+from lightning_decgan.compat.patches import Proxy, patch, patch_class, patched
+from lightning_decgan.gossip.model import sameness
 from lightning_decgan.strategy.internals import REST_KEY, stop_and_save_callbacks, validation_loop
 
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.topology import mixing
 from lightning_decgan.topology.mixing import Matrix
+from lightning_decgan.utils.checks import check_integer
 
 if TYPE_CHECKING:
     import networkx as nx

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.topology import graphs
 from lightning_decgan.topology.base import Topology
 from lightning_decgan.topology.graphs import TOPOLOGIES
 from lightning_decgan.topology.mixing import Matrix
+from lightning_decgan.utils.checks import check_integer
 
 if TYPE_CHECKING:
     import networkx as nx

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.topology.base import Topology
 from lightning_decgan.topology.mixing import relabelled_rate
+from lightning_decgan.utils.checks import check_integer
 
 
 class Ring(Topology):

@@ -15,7 +15,7 @@ from lightning_decgan.cli.commands.run import _AddressWatch
 from lightning_decgan.cli.drawing.charts import read_metrics
 from lightning_decgan.cli.launch.inviting import reserve
 from lightning_decgan.cli.options.config import trained_steps
-from lightning_decgan.invitation import Invitation, is_here
+from lightning_decgan.launch.invitation import Invitation, is_here
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from tests.cli.conftest import GOSSIP
 from tests.distributed.workers import free_port
@@ -272,8 +272,8 @@ def test_a_machine_knows_its_own_name_before_others_do():
 def test_a_run_that_cannot_go_on_ends_all_workers_clears_up_and_says_how_to_resume(decgan, tmp_path):
     script = """
 import time
-from lightning_decgan.files import replaced
-from lightning_decgan.journal import Journal, Training
+from lightning_decgan.utils.files import replaced
+from lightning_decgan.launch.journal import Journal, Training
 if os.environ["LOCAL_RANK"] == "1":
     time.sleep(3600)
 journal = Journal(pathlib.Path(os.environ["DECGAN_INVITATIONS"]).parent)

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lightning_decgan.invitation import WrongKey, explain_failed_call
+from lightning_decgan.launch.invitation import WrongKey, explain_failed_call
 
 JOIN = "127.0.0.1:7117/the-key-of-this-run"
 

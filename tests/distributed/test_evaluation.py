@@ -151,7 +151,7 @@ def _average_judged() -> dict[str, Any]:
 
     model = Judged()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("lightning_decgan.gossip.model.consensus.average", count)
+        patch.setattr("lightning_decgan.gossip.averaging.consensus.average", count)
         make_trainer("decentralized_gossip", 3, max_epochs=2, limit_train_batches=2).fit(model)
     return {"sizes": sizes, "slow": float(model.slow.weight.mean()), "trained": sum(p.numel() for p in _trained(model))}
 

@@ -17,7 +17,7 @@ import pytest
 import torch
 
 from lightning_decgan.cli.commands import status
-from lightning_decgan.invitation import Invitation
+from lightning_decgan.launch.invitation import Invitation
 from tests import interpreters
 from tests.distributed.workers import free_port
 

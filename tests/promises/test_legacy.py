@@ -31,7 +31,7 @@ from lightning_decgan import (
     topology,
 )
 from lightning_decgan.callbacks import BestCheckpoint, FidelityCallback, Kill
-from lightning_decgan.gossip.model.vector import FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.topology import Ring, Topology
 from tests.distributed.workers import run_cases, run_workers
 from tests.promises.write_files import Regression, fit

@@ -30,10 +30,10 @@ from lightning.pytorch.trainer.connectors import checkpoint_connector
 from lightning.pytorch.utilities import rank_zero_only
 from torch.distributed import distributed_c10d as c10d
 
-from lightning_decgan import invitation
 from lightning_decgan.ddp import worker as ddp_worker
 from lightning_decgan.gossip.model import sameness
 from lightning_decgan.gossip.run import clock
+from lightning_decgan.launch import invitation
 from lightning_decgan.peers import backend
 from lightning_decgan.peers.rendezvous import meeting, open_run
 from lightning_decgan.peers.transport import dial, mesh, place, security

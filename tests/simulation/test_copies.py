@@ -14,7 +14,7 @@ from lightning.pytorch import LightningModule
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
-from lightning_decgan.gossip.model import consensus
+from lightning_decgan.gossip.averaging import consensus
 from lightning_decgan.optim import OptimisticAdam
 from lightning_decgan.peers.transport.link import Link
 from lightning_decgan.strategy.checkpoints.sending import at_hand

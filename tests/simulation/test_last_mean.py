@@ -13,9 +13,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
-from lightning_decgan.gossip.model.consensus import Consensus, Lag
+from lightning_decgan.gossip.averaging.consensus import Consensus, Lag
 from lightning_decgan.strategy.checkpoints import format as stored
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 from tests.distributed.models import make_trainer
 from tests.simulation.runners import run_peers, run_workers, simulate, simulated
 

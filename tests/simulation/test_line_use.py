@@ -7,7 +7,7 @@ import torch
 
 from lightning_decgan import Node
 from lightning_decgan.gossip.exchange.link import Link
-from lightning_decgan.gossip.model.fragments import Fragments
+from lightning_decgan.gossip.tensors.fragments import Fragments
 from tests.simulation import kernel
 from tests.simulation.climbers import Climber
 from tests.simulation.runners import simulated

@@ -31,7 +31,7 @@ from lightning_decgan.strategy.checkpoints.format import (
 )
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 
 def alone(value: Any) -> list[Any]:

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from lightning_decgan.gossip.model.border import Border
-from lightning_decgan.gossip.model.consensus import Consensus
-from lightning_decgan.gossip.model.edits import Edits
+from lightning_decgan.gossip.averaging.consensus import Consensus
+from lightning_decgan.gossip.averaging.edits import Edits
+from lightning_decgan.gossip.sharing.border import Border
 from lightning_decgan.peers.protocols.checksum import checksum
 
 DTYPES = [torch.bool, torch.uint8, torch.bfloat16, torch.float32, torch.float64, torch.int64, torch.complex128]

@@ -11,8 +11,8 @@ from benchmarks.simulated import SimulatedSwaps
 from lightning_decgan.gossip import Exchange, FlatVector, Neighborhood
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
-from lightning_decgan.gossip.model.codebooks import Codebook
 from lightning_decgan.gossip.run.pace import Weight, Weighting
+from lightning_decgan.gossip.tensors.codebooks import Codebook
 from lightning_decgan.topology import build_topology
 
 # Both tables have the same root mean square, which is the unit in which counts are sent.

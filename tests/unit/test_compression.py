@@ -24,7 +24,7 @@ from lightning_decgan.gossip.compression import (
     build_compression,
 )
 from lightning_decgan.gossip.compression.power_gossip import orthonormal_rows
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 
 ALL = [
     BFloat16(),

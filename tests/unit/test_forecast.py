@@ -11,9 +11,9 @@ from torch.optim import Adam, AdamW
 
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.exchange.forecast import Forecast
-from lightning_decgan.gossip.model.fragments import BLOCK, Fragments, Span
-from lightning_decgan.gossip.model.lr_scale import LearningRateScale
-from lightning_decgan.gossip.model.optimizers import Optimizers
+from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
+from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Fragments, Span
 from lightning_decgan.optim import OptimisticAdam
 
 BLOCKS, BETA = 12, 0.8

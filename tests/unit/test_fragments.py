@@ -9,7 +9,7 @@ import torch
 
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.compression.levels import BITS, quantize, unpack
-from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Fragments, Span
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Fragments, Span
 
 SHAPES = [(40, 6, 5, 3), (700,), (), (0, 3), (8, 90), (2, 2)]
 

@@ -12,8 +12,8 @@ from torch import nn
 from torch.nn.utils.parametrizations import spectral_norm
 from torch.nn.utils.parametrize import register_parametrization
 
+from lightning_decgan.compat.lightning_api import LightningEnvironment
 from lightning_decgan.gan.networks import DCGANDiscriminator
-from lightning_decgan.lightning_api import LightningEnvironment
 from lightning_decgan.strategy.launchers import _end, let_parametrized_layers_travel
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device

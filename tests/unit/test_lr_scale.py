@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from lightning_decgan import DecentralizedGossipStrategy, OptimisticAdam
-from lightning_decgan.gossip.model.lr_scale import LearningRateScale
-from lightning_decgan.gossip.model.optimizers import Optimizers
+from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
+from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.run.pace import Work, weigh
 
 RATE = 0.01

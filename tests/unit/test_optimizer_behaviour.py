@@ -13,8 +13,8 @@ from torch import nn, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from lightning_decgan import Node
-from lightning_decgan.gossip.model.behaviour import behaviours
-from lightning_decgan.gossip.model.vector import FlatVector
+from lightning_decgan.gossip.optimizers.behaviour import behaviours
+from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.optim import ExtraAdam, OptimisticSGD
 from tests.simulation.runners import run_workers
 from tests.unit.test_lr_scale import RATE, adam, worker  # noqa: F401

@@ -14,7 +14,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel, RandomDataset
 from torch.utils.data import DataLoader
 
 from lightning_decgan.cli.commands import status
-from lightning_decgan.invitation import Invitation
+from lightning_decgan.launch.invitation import Invitation
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.peers.transport.security import Key

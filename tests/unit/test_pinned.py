@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lightning_decgan.gossip import Exchange, FlatVector, Gossiper, Neighborhood
-from lightning_decgan.gossip.model.pinned import HostMemory
+from lightning_decgan.gossip.tensors.pinned import HostMemory
 from lightning_decgan.topology import Ring
 
 CUDA = torch.device("cuda", 0)

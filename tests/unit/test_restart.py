@@ -11,9 +11,9 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.demos.boring_classes import BoringModel
 
 from lightning_decgan import DecentralizedGossipStrategy
-from lightning_decgan.files import remove_unfinished, replaced
-from lightning_decgan.journal import Journal
+from lightning_decgan.launch.journal import Journal
 from lightning_decgan.peers.rendezvous.restart import Restart
+from lightning_decgan.utils.files import remove_unfinished, replaced
 from tests.distributed.workers import run_workers
 
 
@@ -118,7 +118,7 @@ def test_a_site_removes_only_the_checkpoints_that_it_has_saved_before_or_after_r
 
 
 def test_only_the_files_of_dead_writers_are_cleared_away(tmp_path):
-    dies = "import os, pathlib, lightning_decgan.files as files\nwith files.replaced(pathlib.Path('x')) as file:"
+    dies = "import os, pathlib, lightning_decgan.utils.files as files\nwith files.replaced(pathlib.Path('x')) as file:"
     staying = [tmp_path / f".unfinished.00000000-999999999-{'a' * 32}", tmp_path / ".unfinished.notes"]
     abandoned = tmp_path / f".unfinished.{'b' * 32}"
     with replaced(tmp_path / "y") as in_use:

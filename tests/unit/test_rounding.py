@@ -7,7 +7,7 @@ import torch
 
 from lightning_decgan.gossip.joining import packing
 from lightning_decgan.gossip.joining.roles import Role
-from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks, rounded_bytes
+from lightning_decgan.gossip.tensors.rounding import restore_blocks, round_blocks, rounded_bytes
 from lightning_decgan.peers.protocols.meter import Meter
 
 

@@ -22,9 +22,9 @@ from lightning_decgan.callbacks import (
     StopAfterBatches,
     training_batches,
 )
-from lightning_decgan.files import write_json_atomically
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator, DecentralizedGANModule
 from lightning_decgan.metrics import ClassifierFeatures
+from lightning_decgan.utils.files import write_json_atomically
 
 
 class Toy(LightningModule):
@@ -427,7 +427,7 @@ def test_features_must_be_a_network():
 
 
 def test_results_come_after_what_is_in_the_file_behind_standard_output(tmp_path):
-    write = "from lightning_decgan.files import write_json_atomically as w; print('table'); w('/dev/stdout', {})"
+    write = "from lightning_decgan.utils.files import write_json_atomically as w; print('table'); w('/dev/stdout', {})"
     for _ in range(2):
         with (tmp_path / "log").open("a") as log:
             subprocess.run([sys.executable, "-c", write], stdout=log, check=True)

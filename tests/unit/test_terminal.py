@@ -13,7 +13,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 
 PROGRAM = """
 import logging, sys, tqdm
-from lightning_decgan.terminal import show_log
+from lightning_decgan.utils.terminal import show_log
 {setup}
 show_log()
 show_log()

@@ -7,7 +7,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 import torch
 
-from lightning_decgan.gossip.model.declarations import Declarations, Declared
+from lightning_decgan.gossip.sharing.declarations import Declarations, Declared
 from lightning_decgan.strategy.introspection.handover import Handover
 from lightning_decgan.strategy.introspection.program import ProgramState
 from lightning_decgan.strategy.introspection.step_changes import StepChanges

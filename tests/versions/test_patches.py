@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from lightning_decgan.patches import PATCHES, patch
+from lightning_decgan.compat.patches import PATCHES, patch
 
 FILE = Path(__file__).with_name("patched.json")
 INSTALLED = [target for target in PATCHES if not target.startswith("deepspeed")]

@@ -13,8 +13,9 @@ import torch
 from lightning.pytorch import Trainer
 from torch.torch_version import TorchVersion
 
-from lightning_decgan import lightning_api, load_generator
+from lightning_decgan import load_generator
 from lightning_decgan.callbacks.fault_injector import Freeze
+from lightning_decgan.compat import lightning_api
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 
 RANGE = ">=2.1,!=2.6.2,!=2.6.3,<2.7"

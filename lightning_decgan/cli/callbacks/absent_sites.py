@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from lightning_decgan.cli.run_folder.runs import BEFORE_SITE_LEFT
-from lightning_decgan.files import replaced
 from lightning_decgan.peers.membership.members import View
+from lightning_decgan.utils.files import replaced
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from lightning_decgan.callbacks.batches import Every, training_batches
-from lightning_decgan.lightning_api import Callback
+from lightning_decgan.compat.lightning_api import Callback
 from lightning_decgan.strategy import internals
 
 

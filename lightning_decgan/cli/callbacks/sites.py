@@ -13,10 +13,10 @@ from typing import Any
 from lightning_decgan.callbacks.batches import find_callback
 from lightning_decgan.callbacks.sample_grid import SampleGrid
 from lightning_decgan.cli.callbacks.absent_sites import AbsentSites
+from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
 from lightning_decgan.data.folder.left_out import listed
-from lightning_decgan.lightning_api import Callback, LightningModule, Trainer
 from lightning_decgan.peers.protocols.transfer import check_not_over
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.open_run import refuse

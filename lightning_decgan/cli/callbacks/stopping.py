@@ -17,8 +17,8 @@ import torch
 
 from lightning_decgan.callbacks.batches import training_batches
 from lightning_decgan.callbacks.run_summary import cause_of, mark_failed
-from lightning_decgan.invitation import is_open_run
-from lightning_decgan.lightning_api import Callback, LightningModule, SIGTERMException, Trainer
+from lightning_decgan.compat.lightning_api import Callback, LightningModule, SIGTERMException, Trainer
+from lightning_decgan.launch.invitation import is_open_run
 
 SAVE_SECONDS = 20
 """That workers are given to save the checkpoint: batch systems kill 30 seconds after they have asked for the end."""

@@ -32,7 +32,7 @@ def main(argv: Sequence[str]) -> int:
     """Runs `decgan evaluate`."""
     arguments = _parse(argv)
     from lightning_decgan.cli.checkpoint import load_trained
-    from lightning_decgan.files import write_json_atomically
+    from lightning_decgan.utils.files import write_json_atomically
 
     trained = load_trained(arguments.run, trust_targets=arguments.trust_targets)
     try:

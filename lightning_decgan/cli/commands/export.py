@@ -39,7 +39,7 @@ def main(argv: Sequence[str]) -> int:
     import torch
 
     from lightning_decgan.cli.checkpoint import generator_of, load_trained
-    from lightning_decgan.files import write_bytes_atomically
+    from lightning_decgan.utils.files import write_bytes_atomically
 
     if (
         ending == ".ckpt"

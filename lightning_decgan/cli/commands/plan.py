@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from lightning_decgan.cli.arguments import Parser, UsageError, number, one_line
 from lightning_decgan.cli.launch.inviting import hide_key, invite, printed
-from lightning_decgan.invitation import Invitation
+from lightning_decgan.launch.invitation import Invitation
 
 if TYPE_CHECKING:
     from lightning_decgan.gossip.compression.line import Size
@@ -83,7 +83,7 @@ def main(argv: Sequence[str]) -> int:
 def report(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: float = math.inf) -> Iterator[str]:
     """What the command prints, line by line, for a model in float32 and the seconds of each worker's step."""
     from lightning_decgan.gossip.compression.line import Line, short
-    from lightning_decgan.gossip.model.memory import MEAN_MODELS, ORIGIN_MODELS, TRAINING_MODELS, public_models
+    from lightning_decgan.gossip.tensors.memory import MEAN_MODELS, ORIGIN_MODELS, TRAINING_MODELS, public_models
     from lightning_decgan.payoff.worth import WORTHWHILE
 
     workers, step = len(steps), min(steps)
@@ -119,7 +119,7 @@ def worth(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: flo
 def _traffic(size_bytes: float, speed: Speed, step_seconds: float, max_mbit: float) -> tuple[Size, int, float]:
     """Return the size of a message, the blocks of the model, and the bits that are sent for each weight and step."""
     from lightning_decgan.gossip.compression.line import Line, choose, choose_streamed
-    from lightning_decgan.gossip.model.fragments import BLOCK
+    from lightning_decgan.gossip.tensors.fragments import BLOCK
 
     weights = size_bytes / 4
     blocks = math.ceil(weights / BLOCK)

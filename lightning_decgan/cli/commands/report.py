@@ -64,7 +64,7 @@ def write_report(paths: Sequence[Path], output: Path, live: bool = False) -> lis
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
     from lightning_decgan.cli.run_folder.run_facts import Run
-    from lightning_decgan.files import write_bytes_atomically
+    from lightning_decgan.utils.files import write_bytes_atomically
 
     folders = list(dict.fromkeys(folder for path in paths for folder in find_runs(path)))
     common = Path(os.path.commonpath([folder.parent for folder in folders]))

@@ -24,8 +24,7 @@ from lightning_decgan.cli.launch.command import worker_command
 from lightning_decgan.cli.launch.inviting import hide_key, invite, own_address, printed, reserve
 from lightning_decgan.cli.launch.lobby import Lobby, NotFound, Ranks, ask_for_ranks
 from lightning_decgan.cli.launch.misplaced import check_flags
-from lightning_decgan.files import remove_unfinished
-from lightning_decgan.invitation import (
+from lightning_decgan.launch.invitation import (
     BAD_INPUT,
     CONNECTED,
     FIXED,
@@ -46,7 +45,8 @@ from lightning_decgan.invitation import (
     explain_short_key,
     is_here,
 )
-from lightning_decgan.journal import Journal
+from lightning_decgan.launch.journal import Journal
+from lightning_decgan.utils.files import remove_unfinished
 
 _LOOK_SECONDS = 0.2
 _SIBLING_SECONDS = 600  # that the other workers of this machine wait for the first

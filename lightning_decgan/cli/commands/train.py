@@ -43,9 +43,9 @@ from lightning_decgan.cli.run_folder.runs import (
     path_option,
     read_summary,
 )
-from lightning_decgan.invitation import FOLDERS, WORKERS_LOST, is_open_run
-from lightning_decgan.journal import Journal
-from lightning_decgan.temporary import changed, restored_environment
+from lightning_decgan.launch.invitation import FOLDERS, WORKERS_LOST, is_open_run
+from lightning_decgan.launch.journal import Journal
+from lightning_decgan.utils.temporary import changed, restored_environment
 
 log = logging.getLogger(__name__)
 
@@ -165,8 +165,8 @@ def train(
     from lightning_decgan.callbacks.run_summary import RunSummary, cause_of, mark_failed
     from lightning_decgan.callbacks.sample_grid import REAL, SampleGrid
     from lightning_decgan.cli.callbacks.stopping import SaveAndStop, stops_on_signals
+    from lightning_decgan.compat.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
     from lightning_decgan.data import ImageDataModule
-    from lightning_decgan.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
     from lightning_decgan.strategy.launchers import let_parametrized_layers_travel
 
     # The next run of a sweep must not inherit this run's port or seed through the environment.
@@ -330,7 +330,7 @@ def _name_kept(run_dir: Path) -> list[str]:
 
 def _quiet_lightning() -> None:
     """Leaves Lightning's warnings and errors, to Hydra's log file too, and drops notes and advertisements."""
-    from lightning_decgan.lightning_api import PACKAGE
+    from lightning_decgan.compat.lightning_api import PACKAGE
 
     logger = logging.getLogger(PACKAGE)
     logger.setLevel(logging.WARNING)

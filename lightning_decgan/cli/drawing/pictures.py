@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from matplotlib.figure import Figure
 from PIL import Image
 
-from lightning_decgan.files import write_bytes_atomically
+from lightning_decgan.utils.files import write_bytes_atomically
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 import psutil
 
 from lightning_decgan.cli.arguments import UsageError
-from lightning_decgan.invitation import Invitation, listen_to_all
+from lightning_decgan.launch.invitation import Invitation, listen_to_all
 
 
 def hide_key(run: Invitation) -> None:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from lightning_decgan.invitation import MOST_WORKERS, Invitation, WrongKey, explain_failed_call
+from lightning_decgan.launch.invitation import MOST_WORKERS, Invitation, WrongKey, explain_failed_call
 from lightning_decgan.peers.membership.members import State
 from lightning_decgan.peers.membership.tables import decode
 from lightning_decgan.peers.transport import dial

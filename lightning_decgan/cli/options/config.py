@@ -23,7 +23,7 @@ from lightning_decgan.cli.options.own_images import with_recipe
 from lightning_decgan.cli.options.words import nearest, plain_words
 from lightning_decgan.cli.run_folder.migration import read_options
 from lightning_decgan.cli.run_folder.runs import CONFIG, find_checkpoint, leaves, path_option, run_folder
-from lightning_decgan.invitation import is_open_run
+from lightning_decgan.launch.invitation import is_open_run
 
 CONFIG_NAME = "train"
 _RESUMED = "resumed"

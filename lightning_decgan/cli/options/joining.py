@@ -30,7 +30,15 @@ from lightning_decgan.cli.arguments import UsageError, one_line
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.trust import is_trusted
 from lightning_decgan.cli.run_folder.runs import leaves
-from lightning_decgan.invitation import JOINS, OFFER, Invitation, WrongKey, explain_failed_call, is_open_run, read_offer
+from lightning_decgan.launch.invitation import (
+    JOINS,
+    OFFER,
+    Invitation,
+    WrongKey,
+    explain_failed_call,
+    is_open_run,
+    read_offer,
+)
 
 log = logging.getLogger(__name__)
 
@@ -175,7 +183,7 @@ def _beside_invitations(name: str) -> Path:
 def publish(offer: Offer) -> None:
     """Let this machine's workers tell an offer to whoever calls; a machine that has joined passes on the run's."""
     if not (_beside_invitations(JOINS).exists() and read_offer()):
-        from lightning_decgan.files import write_bytes_atomically
+        from lightning_decgan.utils.files import write_bytes_atomically
 
         write_bytes_atomically(_beside_invitations(OFFER), json.dumps(asdict(offer)).encode())
 

@@ -14,13 +14,13 @@ from hydra.core.config_store import ConfigStore
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import OmegaConf
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.cli.arguments import UsageError, one_line, usable_cores
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.joining import SHARED, Offer
 from lightning_decgan.cli.options.words import asks_for_sweep, nearest
 from lightning_decgan.cli.run_folder.runs import holds_run, path_option
-from lightning_decgan.invitation import is_open_run
+from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.utils.checks import check_integer
 
 if TYPE_CHECKING:
     from lightning_decgan.data.folder.contents import Contents

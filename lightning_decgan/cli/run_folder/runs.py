@@ -13,7 +13,7 @@ from urllib.parse import quote, unquote
 from omegaconf import DictConfig, OmegaConf
 
 from lightning_decgan.cli.arguments import SMALL_GENERATOR, UsageError
-from lightning_decgan.invitation import is_open_run
+from lightning_decgan.launch.invitation import is_open_run
 
 CONFIG = "config.yaml"
 """The options of a run. Where this file is, nobody else trains."""

@@ -16,7 +16,7 @@ from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.compression.line import Size
-from lightning_decgan.gossip.model.fragments import Fragments
+from lightning_decgan.gossip.tensors.fragments import Fragments
 from lightning_decgan.node import Node
 
 _CPU = torch.device("cpu")

@@ -14,8 +14,8 @@ from pathlib import Path
 import numpy as np
 import PIL
 
-from lightning_decgan.files import cache_folder, replaced
-from lightning_decgan.locks import lock
+from lightning_decgan.utils.files import cache_folder, replaced
+from lightning_decgan.utils.locks import lock
 
 MOST_PREPARED_BYTES = 2**30
 """Of pixels that are kept: 87,000 colour images of 64 x 64. Of more images each is read whenever it is needed."""

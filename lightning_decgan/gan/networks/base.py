@@ -7,8 +7,8 @@ from collections.abc import Callable
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.gan.networks.layers import LabelledSequential, ProjectionHead
+from lightning_decgan.utils.checks import check_integer
 
 
 class _ImageNetwork(nn.Module):

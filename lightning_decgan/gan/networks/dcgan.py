@@ -17,7 +17,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator, draw_weights, halved_sizes
 from lightning_decgan.gan.networks.layers import (
     LabelledSequential,
@@ -26,6 +25,7 @@ from lightning_decgan.gan.networks.layers import (
     batch_norm,
     normalize_spectra,
 )
+from lightning_decgan.utils.checks import check_integer
 
 
 class DCGANGenerator(ImageGenerator):

@@ -12,10 +12,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_decgan.checks import check_choice, check_integer
 from lightning_decgan.gan.networks.dcgan import DCGANDiscriminator
 from lightning_decgan.gan.networks.layers import LabelledSequential, ProjectionHead, normalize_spectra
 from lightning_decgan.gan.networks.pretrained import WIDTHS, feature_maps
+from lightning_decgan.utils.checks import check_choice, check_integer
 
 _LEAST_SIZE = 64  # smaller images are enlarged: the last maps are a 16th of it
 

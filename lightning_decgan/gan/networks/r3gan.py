@@ -27,9 +27,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator, draw_weights, halved_sizes
 from lightning_decgan.gan.networks.layers import LabelledModule, LabelledSequential, ProjectionHead
+from lightning_decgan.utils.checks import check_integer
 
 SLOPE = 0.2
 """Of the leaky rectifiers."""

@@ -15,7 +15,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_decgan.checks import check_choice, check_integer
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator, draw_weights
 from lightning_decgan.gan.networks.layers import (
     LabelledModule,
@@ -25,6 +24,7 @@ from lightning_decgan.gan.networks.layers import (
     batch_norm,
     normalize_spectra,
 )
+from lightning_decgan.utils.checks import check_choice, check_integer
 
 WIDTHS = {32: 128, 48: 64, 64: 64}
 """The published widths by image size; 128 at 32 pixels is WGAN-GP's."""

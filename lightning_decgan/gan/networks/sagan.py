@@ -8,10 +8,10 @@ widths and initialisation are those of its code.
 
 from __future__ import annotations
 
-from lightning_decgan.checks import check_choice
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator
 from lightning_decgan.gan.networks.layers import normalize_spectra
 from lightning_decgan.gan.networks.resnet import discriminator_layers, generator_layers, initialize
+from lightning_decgan.utils.checks import check_choice
 
 GENERATOR_WIDTHS = {32: 256, 64: 64, 128: 64}
 DISCRIMINATOR_WIDTHS = {32: 128, 64: 64, 128: 64}

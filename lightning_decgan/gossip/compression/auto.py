@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_decgan.checks import check_number
 from lightning_decgan.gossip.compression.base import Codec, check_state
 from lightning_decgan.gossip.compression.levels import quantize, unpack
 from lightning_decgan.gossip.compression.line import Line, Size, choose, choose_streamed
-from lightning_decgan.gossip.model.device import CPU, copy_, empty_rows, move, upload
-from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Fragments, Span
 from lightning_decgan.gossip.model.origin import Origin
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.device import CPU, copy_, empty_rows, move, upload
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Fragments, Span
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
+from lightning_decgan.utils.checks import check_number
 
 _HEADER = struct.Struct("<QQQqdQdII")  # the fields of `_Header`, with `size` and `request` flattened
 _FIRST_BYTES = 8_500  # the size of the first messages: just enough to measure the bandwidth of a slow link

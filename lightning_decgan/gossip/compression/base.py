@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 
 CHUNK_ELEMENTS = 32_704  # elements processed at a time, so that they stay in the core's cache
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from lightning_decgan.gossip.compression.base import Codec
 from lightning_decgan.gossip.compression.bfloat16 import _CastCodec
-from lightning_decgan.gossip.model.vector import FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatVector
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.gossip.compression.base import (
     CHUNK_ELEMENTS,
     Codec,
@@ -21,7 +20,8 @@ from lightning_decgan.gossip.compression.base import (
     seeded,
     split_message,
 )
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
+from lightning_decgan.utils.checks import check_integer
 
 _LEVELS = 1 << 16  # the number of distinct noise values for stochastic rounding
 _LARGEST_CODE = 126.99  # with noise of up to 1/2 it still rounds to 127

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import embedding
 
-from lightning_decgan.gossip.model.device import CPU, move
-from lightning_decgan.gossip.model.fragments import BLOCK
+from lightning_decgan.gossip.tensors.device import CPU, move
+from lightning_decgan.gossip.tensors.fragments import BLOCK
 
 BITS = (1, 2, 4, 8)
 

@@ -6,7 +6,7 @@ import math
 from typing import NamedTuple
 
 from lightning_decgan.gossip.compression.levels import BITS
-from lightning_decgan.gossip.model.fragments import BLOCK
+from lightning_decgan.gossip.tensors.fragments import BLOCK
 
 _FILL = 0.8  # the fraction of the time to use: a link is sometimes slower, and carries other messages too
 _STREAM_FILL = 0.96  # the same if the next message need not wait for a late one

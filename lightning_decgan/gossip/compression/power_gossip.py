@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_decgan.checks import check_integer
 from lightning_decgan.gossip.compression.base import Codec, check_state, message_size, seeded, split_message
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
+from lightning_decgan.utils.checks import check_integer
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_decgan.checks import check_number
 from lightning_decgan.gossip.compression.base import (
     CHUNK_ELEMENTS,
     Codec,
@@ -21,7 +20,8 @@ from lightning_decgan.gossip.compression.base import (
     split_message,
 )
 from lightning_decgan.gossip.compression.bfloat16 import _CastCodec
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
+from lightning_decgan.utils.checks import check_number
 
 _GAIN = 1.25  # over-relaxation: a worker moves this many times as far as the decoded difference alone would move it
 _SMALLEST_NORM = 1e-3  # the least norm to assume for a tensor, because biases start at zero

@@ -9,7 +9,7 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, NamedTuple
 
 from lightning_decgan.gossip.compression.line import Line
-from lightning_decgan.gossip.model.fragments import BLOCK
+from lightning_decgan.gossip.tensors.fragments import BLOCK
 
 if TYPE_CHECKING:
     from lightning_decgan.gossip.compression.auto import AutoCodec

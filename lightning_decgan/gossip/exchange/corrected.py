@@ -15,7 +15,7 @@ from lightning_decgan.gossip.exchange.ledger import Stamp
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
 from lightning_decgan.gossip.exchange.rounds import Exchange, _Tally
-from lightning_decgan.gossip.model.fragments import Buffer
+from lightning_decgan.gossip.tensors.fragments import Buffer
 from lightning_decgan.peers.protocols.swaps import Arrived
 
 

@@ -10,8 +10,8 @@ R_i is how far one unit of H_i moves the worker's weights until the next swap of
 
     R_i = response (steps between two swaps of a block + steps of delay) / w_i
 
-A message carries R for each of its blocks; `model/response.py` has the response. So thin lines, late answers and high
-learning rates all make the correction learn more slowly, which keeps it stable.
+A message carries R for each of its blocks; `optimizers/response.py` has the response. So thin lines, late answers and
+high learning rates all make the correction learn more slowly, which keeps it stable.
 
 The response assumes a flat loss. But where sites differ much, each site's own loss holds its weights back, so they
 move less, and the correction would lag behind the bias. With optimizers like Adam, R is therefore up to two times
@@ -40,12 +40,12 @@ from torch.optim import Optimizer
 from lightning_decgan.gossip.exchange import untrained
 from lightning_decgan.gossip.exchange.ledger import Ledger, Stamp
 from lightning_decgan.gossip.exchange.link import Link
-from lightning_decgan.gossip.model.behaviour import behaviours
-from lightning_decgan.gossip.model.device import CPU, has_streams, move
-from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Buffer, Fragments, Span, read_elements
-from lightning_decgan.gossip.model.optimizers import held
-from lightning_decgan.gossip.model.response import Response
-from lightning_decgan.gossip.model.vector import FlatVector
+from lightning_decgan.gossip.optimizers.behaviour import behaviours
+from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.response import Response
+from lightning_decgan.gossip.tensors.device import CPU, has_streams, move
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Buffer, Fragments, Span, read_elements
+from lightning_decgan.gossip.tensors.vector import FlatVector
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 from lightning_decgan.gossip.events import EventLog
-from lightning_decgan.gossip.model.fragments import Buffer
+from lightning_decgan.gossip.tensors.fragments import Buffer
 
 FAR = 0.5
 """The distance, relative to the norm, that counts as far. Sparse messages leave 0.3; unrelated networks have 1."""

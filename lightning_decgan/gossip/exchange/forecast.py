@@ -16,8 +16,8 @@ from functools import partial
 from weakref import WeakKeyDictionary
 
 from lightning_decgan.gossip.exchange.link import Link
-from lightning_decgan.gossip.model.fragments import Fragments, Span
-from lightning_decgan.gossip.model.momentum import Momentum
+from lightning_decgan.gossip.optimizers.momentum import Momentum
+from lightning_decgan.gossip.tensors.fragments import Fragments, Span
 
 
 class Forecast:

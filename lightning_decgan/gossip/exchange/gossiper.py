@@ -25,9 +25,9 @@ from typing import Any
 import torch
 
 from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport, Tamper
-from lightning_decgan.gossip.model.device import BatchTimer, has_streams
 from lightning_decgan.gossip.model.reloads import Reloads
-from lightning_decgan.gossip.model.vector import FlatVector
+from lightning_decgan.gossip.tensors.device import BatchTimer, has_streams
+from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.transport.waits import Wait, add_wait, waiting
 

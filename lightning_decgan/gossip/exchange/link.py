@@ -14,8 +14,8 @@ from torch import Tensor
 from lightning_decgan.gossip.compression.auto import AutoCodec
 from lightning_decgan.gossip.compression.base import check_state
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
-from lightning_decgan.gossip.model.fragments import Buffer, Span
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.fragments import Buffer, Span
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 
 if TYPE_CHECKING:
     from lightning_decgan.gossip.compression import Codec

@@ -38,9 +38,9 @@ from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
 from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport, Tamper, _Tally
-from lightning_decgan.gossip.model.fragments import Fragments
 from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness
 from lightning_decgan.gossip.run.pace import Weight, Weighting
+from lightning_decgan.gossip.tensors.fragments import Fragments
 from lightning_decgan.peers.protocols.swaps import Arrived
 
 _SLOWER = 2 / 3  # a worker lets a neighbour begin their swaps if that neighbour has at most this fraction of its pace

@@ -17,8 +17,8 @@ from lightning_decgan.gossip.joining.entry import sources
 from lightning_decgan.gossip.joining.roles import is_known, is_large, parameters_of
 from lightning_decgan.gossip.joining.server import COPY, Age, Request, digest_layout
 from lightning_decgan.gossip.joining.training import Training, optimizer_states
-from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.origin import Origin
+from lightning_decgan.gossip.sharing.border import Border
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.membership.members import TICK_SECONDS, Row
 from lightning_decgan.peers.protocols.meter import Meter

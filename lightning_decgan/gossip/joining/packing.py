@@ -24,8 +24,8 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.gossip.joining.roles import Role, is_large, memory_of
-from lightning_decgan.gossip.model.fragments import BLOCK
-from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks
+from lightning_decgan.gossip.tensors.fragments import BLOCK
+from lightning_decgan.gossip.tensors.rounding import restore_blocks, round_blocks
 from lightning_decgan.peers.protocols.checksum import checksum
 
 Form = Literal["exact", "small", "without weights"]

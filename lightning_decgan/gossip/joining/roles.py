@@ -17,7 +17,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Adam, AdamW, Optimizer
 
 from lightning_decgan.gossip.joining.training import Training
-from lightning_decgan.gossip.model.optimizers import held
+from lightning_decgan.gossip.optimizers.optimizers import held
 
 Rounding = Literal["exact", "difference", "zeros", "factors"]
 

@@ -18,11 +18,11 @@ from torch import Tensor
 from lightning_decgan.gossip.joining import packing
 from lightning_decgan.gossip.joining.roles import Roles, parameters_of
 from lightning_decgan.gossip.joining.training import Training, optimizer_states
-from lightning_decgan.gossip.model.border import Border
-from lightning_decgan.gossip.model.device import needs_training_thread
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.model.sameness import digest_lines
-from lightning_decgan.gossip.model.vector import describe_tensors
+from lightning_decgan.gossip.sharing.border import Border
+from lightning_decgan.gossip.tensors.device import needs_training_thread
+from lightning_decgan.gossip.tensors.vector import describe_tensors
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers.protocols.transfer import Content, Offer
 from lightning_decgan.peers.transport.dispatcher import Message

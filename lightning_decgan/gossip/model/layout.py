@@ -12,11 +12,11 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.model.border import Border
-from lightning_decgan.gossip.model.codebooks import Codebook, find_codebooks
-from lightning_decgan.gossip.model.declarations import Declared
-from lightning_decgan.gossip.model.optimizers import Optimizers, held
-from lightning_decgan.gossip.model.vector import FlatVector, describe_tensors
+from lightning_decgan.gossip.optimizers.optimizers import Optimizers, held
+from lightning_decgan.gossip.sharing.border import Border
+from lightning_decgan.gossip.sharing.declarations import Declared
+from lightning_decgan.gossip.tensors.codebooks import Codebook, find_codebooks
+from lightning_decgan.gossip.tensors.vector import FlatVector, describe_tensors
 
 
 class Layout:

@@ -12,11 +12,11 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from lightning_decgan.casting import convert
-from lightning_decgan.gossip.model.fragments import BLOCK, Blocks, Span
 from lightning_decgan.gossip.model.sameness import digest_lines
-from lightning_decgan.gossip.model.vector import FlatVector
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Span
+from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.peers.protocols.checksum import checksum
+from lightning_decgan.utils.casting import convert
 
 _BLOCKS_AT_A_TIME = 1 << 14
 

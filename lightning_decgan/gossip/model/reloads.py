@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.linalg import vector_norm
 from torch.nn import Parameter
 
-from lightning_decgan.gossip.model.device import CPU, DeviceEvent, has_streams, move
+from lightning_decgan.gossip.tensors.device import CPU, DeviceEvent, has_streams, move
 
 _SAMPLED = 32  # about this many numbers of each parameter are watched
 _RECENT, _OFTEN = 24, 4  # an edit is usual if one as large has followed 4 of the last 24 snapshots

@@ -14,10 +14,10 @@ from contextlib import suppress
 import numpy as np
 import torch
 
-from lightning_decgan.gossip.model.border import Border
 from lightning_decgan.gossip.model.layout import caches
-from lightning_decgan.gossip.model.names import OF_THE_MACHINE
-from lightning_decgan.gossip.model.vector import describe_tensors
+from lightning_decgan.gossip.sharing.border import Border
+from lightning_decgan.gossip.sharing.names import OF_THE_MACHINE
+from lightning_decgan.gossip.tensors.vector import describe_tensors
 from lightning_decgan.peers.protocols.averages import copy_from_first
 from lightning_decgan.peers.protocols.collectives import Collectives
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from lightning_decgan.gossip.model.codebooks import keep_default_local
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.tensors.codebooks import keep_default_local
 from lightning_decgan.peers.backend import make_default_group
 from lightning_decgan.peers.rendezvous import meeting
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.peers.transport.place import Place
-from lightning_decgan.terminal import show_log
+from lightning_decgan.utils.terminal import show_log
 
 
 def connect(

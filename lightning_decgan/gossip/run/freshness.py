@@ -3,7 +3,7 @@
 The step counter cannot tell that, because a worker that has slept skips to the run's step with its old weights. So each
 worker keeps one more number, which behaves like a parameter: every step that the worker trains adds to it, and every
 swap averages it. A step adds the square root of the samples that the workers train on in that step, since N workers get
-about √N times as far as one (`model/lr_scale.py`).
+about √N times as far as one (`optimizers/lr_scale.py`).
 
 Weights that hold clearly less than the others' are *stale*. They count neither in swaps nor in a mean, until gossip has
 replaced them (`exchange/own_pace.py`). The same number decides which of two parts of a run goes on when they meet again

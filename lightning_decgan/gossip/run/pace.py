@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 import torch
 
-from lightning_decgan.gossip.model.device import CPU, DeviceEvent
+from lightning_decgan.gossip.tensors.device import CPU, DeviceEvent
 
 _TRUST_EXPONENT, _MOST_FACTOR = 0.25, 8.0  # the 1/4 and the 8 in the formula for the trust
 _MOST_SITE_FACTOR = 4.0  # the steps of a slow site are at most this many times as large as usual

@@ -68,7 +68,7 @@ class Roster:
         slower: the workers that skip steps because they are slower.
         skipping: the workers in `slower`, and new workers that may turn out to be slower.
         has_sites: whether the workers are weighed as several sites.
-        effective_workers: the number of workers N for the factor √N on learning rates (`model/lr_scale.py`).
+        effective_workers: the number of workers N for the factor √N on learning rates (`optimizers/lr_scale.py`).
         most_lag: how many steps the others may be ahead of this worker before they wait for it; 0 for no such limit.
             The limit is set on the fastest worker of a site (the workers with the same data) if that site would
             otherwise train too few steps for the weight that its data has.

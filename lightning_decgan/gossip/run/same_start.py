@@ -15,9 +15,9 @@ from weakref import WeakSet
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.model.edits import fingerprints
-from lightning_decgan.gossip.model.optimizers import held
+from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.gossip.model.sameness import digest_lines
+from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import refuse
 

@@ -8,14 +8,14 @@ from dataclasses import dataclass, fields
 from datetime import timedelta
 from typing import Any, Literal
 
-from lightning_decgan.checks import check_choice, check_integer, check_number
 from lightning_decgan.gossip.compression import Auto, BFloat16, Exact, build_compression
-from lightning_decgan.gossip.model.declarations import Declared, check_names
-from lightning_decgan.gossip.model.lr_scale import Setting
+from lightning_decgan.gossip.optimizers.lr_scale import Setting
 from lightning_decgan.gossip.outer import OuterNesterov
 from lightning_decgan.gossip.run.mode import Mode, PacePolicy
-from lightning_decgan.invitation import RUN_OPTIONS, check_workers, is_open_run, run_options
+from lightning_decgan.gossip.sharing.declarations import Declared, check_names
+from lightning_decgan.launch.invitation import RUN_OPTIONS, check_workers, is_open_run, run_options
 from lightning_decgan.topology import Topology, build_topology
+from lightning_decgan.utils.checks import check_choice, check_integer, check_number
 
 
 @dataclass

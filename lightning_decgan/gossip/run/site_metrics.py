@@ -18,14 +18,14 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import keystr, tree_flatten_with_path, tree_unflatten
 
-from lightning_decgan.casting import convert
-from lightning_decgan.gossip.model.border import has_gathered_states, is_single_number, token_for
-from lightning_decgan.gossip.model.names import words_of
+from lightning_decgan.compat.patches import patch
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.patches import patch
+from lightning_decgan.gossip.sharing.border import has_gathered_states, is_single_number, token_for
+from lightning_decgan.gossip.sharing.names import words_of
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.casting import convert
+from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
 

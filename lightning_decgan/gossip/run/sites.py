@@ -1,8 +1,8 @@
 """Groups workers into sites. The workers of a site have the same data and shard it; most runs are a single site.
 
 Each worker publishes its number of samples and hashes of a few of them. Every worker derives the same sites from these,
-without a collective. Between sites only what `gossip/model/border.py` lists is sent and nothing is unpickled, and every
-sample has the same weight (`pace.py`). A machine with `data="own"` publishes no hashes, and is a site of its own
+without a collective. Between sites only what `gossip/sharing/border.py` lists is sent and nothing is unpickled, and
+every sample has the same weight (`pace.py`). A machine with `data="own"` publishes no hashes, and is a site of its own
 whatever the others say. With `site_per_worker=True` each of its workers is a site.
 """
 
@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 from torch.nn import Module
 
 from lightning_decgan.gossip.model import sameness
-from lightning_decgan.gossip.model.border import Border
-from lightning_decgan.gossip.model.declarations import Declarations, Declared
 from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.invitation import STARTED_HERE, is_open_run
+from lightning_decgan.gossip.sharing.border import Border
+from lightning_decgan.gossip.sharing.declarations import Declarations, Declared
+from lightning_decgan.launch.invitation import STARTED_HERE, is_open_run
 from lightning_decgan.peers.membership.members import Row
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.rendezvous.meeting import Peers

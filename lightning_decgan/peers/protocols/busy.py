@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from lightning_decgan.invitation import is_open_run
+from lightning_decgan.launch.invitation import is_open_run
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -28,7 +28,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_decgan.casting import convert
 from lightning_decgan.peers.errors import WorkerLost
 from lightning_decgan.peers.membership.members import FINISHED
 from lightning_decgan.peers.protocols.meter import Meter
@@ -36,6 +35,7 @@ from lightning_decgan.peers.protocols.world import Participants, World
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import Lane
 from lightning_decgan.peers.transport.mesh import ConnectionState, Mesh
+from lightning_decgan.utils.casting import convert
 
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 _URGENT_BYTES = 1 << 16  # shares up to this size overtake gossip; for larger tensors, each worker reduces one shard

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from lightning_decgan.invitation import GUIDE, Invitation, is_private
+from lightning_decgan.launch.invitation import GUIDE, Invitation, is_private
 from lightning_decgan.peers.membership.members import Row, State
 from lightning_decgan.peers.transport.place import Address
 

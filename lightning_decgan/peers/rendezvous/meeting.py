@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from multiprocessing.util import Finalize
 from typing import NamedTuple
 
-from lightning_decgan.invitation import explain_failed_call
+from lightning_decgan.launch.invitation import explain_failed_call
 from lightning_decgan.peers.errors import PeerError, WorkerLost
 from lightning_decgan.peers.membership.members import TICK_SECONDS, Row, State
 from lightning_decgan.peers.protocols.collectives import Collectives

@@ -16,8 +16,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from lightning_decgan import locks
-from lightning_decgan.invitation import (
+from lightning_decgan.launch.invitation import (
     BAD_INPUT,
     CONNECTED,
     OVER,
@@ -32,7 +31,7 @@ from lightning_decgan.invitation import (
     is_open_run,
     run_options,
 )
-from lightning_decgan.journal import Journal, write_privately
+from lightning_decgan.launch.journal import Journal, write_privately
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.membership.members import FINISHED, TICK_SECONDS, Row, View
 from lightning_decgan.peers.protocols.results import Results
@@ -46,6 +45,7 @@ from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.peers.transport.security import Key
+from lightning_decgan.utils import locks
 
 _log = logging.getLogger("lightning_decgan")
 

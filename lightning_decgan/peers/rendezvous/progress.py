@@ -10,7 +10,7 @@ from typing import Protocol
 
 from lightning_decgan.peers.membership.members import Row, View
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
-from lightning_decgan.terminal import fitting
+from lightning_decgan.utils.terminal import fitting
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -12,8 +12,8 @@ import os
 import time
 from typing import NoReturn
 
-from lightning_decgan.invitation import BAD_INPUT
-from lightning_decgan.journal import Journal, Training
+from lightning_decgan.launch.invitation import BAD_INPUT
+from lightning_decgan.launch.journal import Journal, Training
 
 _log = logging.getLogger("lightning_decgan")
 

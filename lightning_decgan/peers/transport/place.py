@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from lightning_decgan.invitation import explain_short_key, is_here, listen_to_all
+from lightning_decgan.launch.invitation import explain_short_key, is_here, listen_to_all
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.transport.security import Key, home_key, private_folder
 

@@ -30,7 +30,7 @@ import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from lightning_decgan.invitation import WrongKey
+from lightning_decgan.launch.invitation import WrongKey
 
 _MAGIC = b"decgan\x02"
 _SPAKE_BYTES, _NONCE_BYTES = 33, 32

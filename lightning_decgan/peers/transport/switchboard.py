@@ -15,7 +15,7 @@ import time
 from collections.abc import Coroutine
 from typing import Any
 
-from lightning_decgan.invitation import MOST_WORKERS, WrongKey, is_private, read_offer
+from lightning_decgan.launch.invitation import MOST_WORKERS, WrongKey, is_private, read_offer
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.membership.members import CLOSED, ENDED, SILENT, Row, State, Table
 from lightning_decgan.peers.membership.tables import decode, encode

@@ -12,15 +12,15 @@ import os
 import secrets
 from typing import Any
 
-from lightning_decgan.files import stamp_of
-from lightning_decgan.lightning_api import ModelCheckpoint
+from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy.checkpoints.catalog import Record
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.checkpoints.sending import StaysAtSite, ensure_local
 from lightning_decgan.strategy.fit_state import Run
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.files import stamp_of
+from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
 

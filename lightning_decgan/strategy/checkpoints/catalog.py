@@ -15,11 +15,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_decgan.files import stamp_of
-from lightning_decgan.gossip.model.edits import fingerprints
+from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
+from lightning_decgan.utils.files import stamp_of
 
 
 @dataclass

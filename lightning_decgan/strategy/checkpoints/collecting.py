@@ -6,12 +6,12 @@ import logging
 import math
 import os
 
-from lightning_decgan.files import stamp_of
-from lightning_decgan.lightning_api import ModelCheckpoint, rank_zero_warn
+from lightning_decgan.compat.lightning_api import ModelCheckpoint, rank_zero_warn
 from lightning_decgan.strategy.checkpoints.catalog import Catalog
 from lightning_decgan.strategy.checkpoints.sending import StaysAtSite, ensure_local
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
+from lightning_decgan.utils.files import stamp_of
 
 _log = logging.getLogger("lightning_decgan")
 

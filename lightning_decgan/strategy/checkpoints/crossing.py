@@ -1,4 +1,4 @@
-"""Takes a Lightning checkpoint apart for the list in `gossip/model/border.py`, and completes it where it arrives.
+"""Takes a Lightning checkpoint apart for the list in `gossip/sharing/border.py`, and completes it where it arrives.
 
 The receiver puts its own hyperparameters, buffers and other state in the place of what has stayed at the sender's site.
 So hooks find all their entries, and a file that was sent loads like any other. A site that resumes takes that state
@@ -11,10 +11,10 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from lightning_decgan.gossip.model.border import STAYS, Border, completed, is_incomplete
-from lightning_decgan.gossip.model.declarations import Declared
-from lightning_decgan.gossip.model.names import methods, strings_in
-from lightning_decgan.lightning_api import PACKAGE, ModelCheckpoint
+from lightning_decgan.compat.lightning_api import PACKAGE, ModelCheckpoint
+from lightning_decgan.gossip.sharing.border import STAYS, Border, completed, is_incomplete
+from lightning_decgan.gossip.sharing.declarations import Declared
+from lightning_decgan.gossip.sharing.names import methods, strings_in
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_paths

@@ -6,11 +6,11 @@ import logging
 import os
 from collections.abc import Callable
 
-from lightning_decgan.files import stamp_of
-from lightning_decgan.gossip.model.border import token_for
+from lightning_decgan.gossip.sharing.border import token_for
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.utils.files import stamp_of
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lightning_decgan.lightning_api import UNPICKLE_ALL, rank_zero_info
+from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, rank_zero_info
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import crossing, own_files, own_state

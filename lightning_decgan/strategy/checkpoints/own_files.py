@@ -12,7 +12,7 @@ from collections.abc import Collection
 
 from fsspec.core import url_to_fs
 
-from lightning_decgan.lightning_api import Trainer, takes
+from lightning_decgan.compat.lightning_api import Trainer, takes
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.checkpoints.format import unsafe_objects
 

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from lightning_decgan.lightning_api import ModelCheckpoint
+from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.rendezvous.open_run import OpenRun

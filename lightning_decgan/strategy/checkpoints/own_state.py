@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from lightning_decgan.lightning_api import ModelCheckpoint, call_loading
+from lightning_decgan.compat.lightning_api import ModelCheckpoint, call_loading
 from lightning_decgan.strategy.fit_state import Run
 
 _log = logging.getLogger("lightning_decgan")

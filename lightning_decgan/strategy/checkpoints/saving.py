@@ -13,8 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lightning_decgan.files import stamp_of
-from lightning_decgan.lightning_api import rank_zero_warn
+from lightning_decgan.compat.lightning_api import rank_zero_warn
 from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
@@ -31,7 +30,8 @@ from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.questions import find_asker
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.files import stamp_of
+from lightning_decgan.utils.temporary import changed
 
 
 class Checkpoints:

@@ -16,12 +16,12 @@ from typing import Any
 
 import torch
 
-from lightning_decgan.files import replaced
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.objects import unpack
 from lightning_decgan.peers.protocols.transfer import Content, Offer, Ticket, download
 from lightning_decgan.strategy.checkpoints import crossing
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.utils.files import replaced
 
 _INDEX_BYTES = 1 << 16  # a checkpoint is a zip file, and this many bytes at its end hold the checksums of its parts
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from lightning_decgan.lightning_api import ModelCheckpoint
+from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.strategy.fit_state import Run
 
 _NAME = re.compile(r"<folder (\d+|\?)>/?(.*)", re.DOTALL)

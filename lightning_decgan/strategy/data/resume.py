@@ -19,8 +19,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
-from lightning_decgan.lightning_api import _Stateful
-from lightning_decgan.patches import patch, patch_class
+from lightning_decgan.compat.lightning_api import _Stateful
+from lightning_decgan.compat.patches import patch, patch_class
 
 
 def get_random_state() -> dict[str, Any]:

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from torch.utils.data import DistributedSampler
 
-from lightning_decgan.patches import patch_class
+from lightning_decgan.compat.patches import patch_class
 from lightning_decgan.strategy.data import deal
 from lightning_decgan.strategy.data.deal import Capacity, Share
 

@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves
 
+from lightning_decgan.compat.lightning_api import MisconfigurationException, extract_batch_size
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.lightning_api import MisconfigurationException, extract_batch_size
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals

@@ -30,7 +30,7 @@ from lightning_decgan.strategy.fit_state import Stage
 from lightning_decgan.strategy.introspection import snapshots
 from lightning_decgan.strategy.introspection.handover import WELCOME_BYTES
 from lightning_decgan.strategy.loop.steps import NotTrained, Steps
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 
 class OwnSteps(Steps):

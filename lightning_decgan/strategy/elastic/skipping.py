@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.model.behaviour import behaviours
+from lightning_decgan.gossip.optimizers.behaviour import behaviours
 from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.elastic.epochs import Epochs

@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 from torch.nn import Parameter
 
-from lightning_decgan.gossip.model.consensus import Lag
+from lightning_decgan.gossip.averaging.consensus import Lag
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.fit_state import Run, Stage
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 _PART = 0.05  # the mean is cheap if it takes at most this fraction of the time since the last validation or checkpoint
 _BRIEF_SECONDS = 3.0

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from torch.nn import Module
 from torch.nn.modules.batchnorm import _NormBase
 
-from lightning_decgan.lightning_api import LightningModule
+from lightning_decgan.compat.lightning_api import LightningModule
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.strategy.introspection.versions import (
     MOST_ENTRIES,

@@ -18,7 +18,7 @@ import numpy as np
 from torch import Tensor
 from torch.nn import Parameter
 
-from lightning_decgan.gossip.model.declarations import Declared
+from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.strategy.introspection.attributes import Attribute
 from lightning_decgan.strategy.introspection.program import DATA_PATHS, ProgramState
 from lightning_decgan.strategy.introspection.snapshots import NotCopied, Snapshots

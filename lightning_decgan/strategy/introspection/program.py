@@ -11,10 +11,10 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
-from lightning_decgan.gossip.model.border import Border
-from lightning_decgan.gossip.model.declarations import Declared
-from lightning_decgan.gossip.model.lr_scale import GROUP_KEY
-from lightning_decgan.lightning_api import ProgressBar
+from lightning_decgan.compat.lightning_api import ProgressBar
+from lightning_decgan.gossip.optimizers.lr_scale import GROUP_KEY
+from lightning_decgan.gossip.sharing.border import Border
+from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.strategy.introspection import snapshots
 from lightning_decgan.strategy.introspection.attributes import Attribute, Attributes
 from lightning_decgan.strategy.introspection.copies import WeightShapes

@@ -18,7 +18,7 @@ import numpy as np
 from torch import Tensor
 from torch.nn import Module, Parameter
 
-from lightning_decgan.gossip.model.declarations import Declared
+from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.strategy.introspection.attributes import Attribute
 from lightning_decgan.strategy.introspection.program import ProgramState
 from lightning_decgan.strategy.introspection.snapshots import NotCopied, Snapshots, to_json

@@ -13,11 +13,11 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from lightning_decgan.gossip.model.border import Border, token_for, without_rest_of_storage
-from lightning_decgan.gossip.model.optimizers import held
+from lightning_decgan.compat.lightning_api import BaseFinetuning, ModelCheckpoint, Timer, move_data_to_device
+from lightning_decgan.compat.patches import patch
+from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules, set_rates
-from lightning_decgan.lightning_api import BaseFinetuning, ModelCheckpoint, Timer, move_data_to_device
-from lightning_decgan.patches import patch
+from lightning_decgan.gossip.sharing.border import Border, token_for, without_rest_of_storage
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import crossing, site_paths

@@ -1,4 +1,4 @@
-"""Sends the other workers the changes that hooks have made to the first worker's model (`gossip/model/edits.py`)."""
+"""Sends the other workers the changes that hooks have made to the first worker's model (`averaging/edits.py`)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.model.edits import Edits
+from lightning_decgan.gossip.averaging.edits import Edits
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import Lane

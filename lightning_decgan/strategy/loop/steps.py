@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any
 
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.model.edits import Edits
+from lightning_decgan.gossip.averaging.edits import Edits
 from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.stop import Stop
@@ -33,7 +33,7 @@ from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
 from lightning_decgan.strategy.loop.uneven_inputs import Ends
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 from lightning_decgan.strategy.outputs.progress import show_progress
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 
 class NotTrained(Exception):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from lightning_decgan.strategy import internals
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 _LEAST_SECONDS, _MOST_SECONDS = 5.0, 60.0  # bounds on the time between two checks of the clock
 _PART = 0.25  # the next check comes after this fraction of the remaining time

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torchmetrics import Metric
 
-from lightning_decgan.gossip.model.border import token_for
+from lightning_decgan.gossip.sharing.border import token_for
 from lightning_decgan.peers.backend import reduction
 from lightning_decgan.strategy import internals, like_ddp
 from lightning_decgan.strategy.fit_state import Run

@@ -17,12 +17,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lightning_decgan.lightning_api import CSVLogger, MLFlowLogger, ModelCheckpoint, WandbLogger
+from lightning_decgan.compat.lightning_api import CSVLogger, MLFlowLogger, ModelCheckpoint, WandbLogger
 from lightning_decgan.peers.membership.members import SILENT, View
 from lightning_decgan.strategy.fit_state import Run
 
 if TYPE_CHECKING:
-    from lightning_decgan.lightning_api import Trainer
+    from lightning_decgan.compat.lightning_api import Trainer
 
 _LINE_BYTES = 1 << 20  # longer than any line of a log
 _SPLIT_TIMEOUTS = 3  # workers that fall silent within this many timeouts may be across the same network split

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from lightning_decgan.invitation import SURPLUS
+from lightning_decgan.launch.invitation import SURPLUS
 from lightning_decgan.peers.rendezvous.meeting import is_connected
 
 _chosen: set[int] = set()  # the GPUs that this process has taken from a script's list

@@ -18,10 +18,9 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.files import replaced
-from lightning_decgan.gossip.model.border import Border, completed, is_single_number
+from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.gossip.run.sites import Data, data_of
-from lightning_decgan.lightning_api import ModelCheckpoint
+from lightning_decgan.gossip.sharing.border import Border, completed, is_single_number
 from lightning_decgan.peers.protocols import results
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.protocols.world import Participants
@@ -30,6 +29,7 @@ from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints.best_model import PATHS, redirect, savers_of
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.utils.files import replaced
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -10,8 +10,7 @@ import torch
 from torch.nn import UninitializedParameter
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.model.optimizers import held
-from lightning_decgan.lightning_api import (
+from lightning_decgan.compat.lightning_api import (
     ClusterEnvironment,
     LightningEnvironment,
     LightningModule,
@@ -19,6 +18,7 @@ from lightning_decgan.lightning_api import (
     TorchElasticEnvironment,
     rank_zero_warn,
 )
+from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.peers.transport.place import Place
 
 _LARGE_BYTES = 1 << 20  # the user is warned if the optimizers hold more bytes of frozen parameters

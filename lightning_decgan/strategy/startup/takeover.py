@@ -16,7 +16,7 @@ import torch
 from lightning_decgan.peers.rendezvous.meeting import is_connected
 from lightning_decgan.peers.rendezvous.open_run import OpenRun, refuse
 from lightning_decgan.strategy.startup.devices import choose_gpu
-from lightning_decgan.terminal import show_log
+from lightning_decgan.utils.terminal import show_log
 
 _log = logging.getLogger("lightning_decgan")
 

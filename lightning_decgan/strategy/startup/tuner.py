@@ -13,11 +13,11 @@ from functools import cache, wraps
 from importlib import import_module
 from typing import Any
 
-from lightning_decgan.lightning_api import PACKAGE
-from lightning_decgan.patches import patch
+from lightning_decgan.compat.lightning_api import PACKAGE
+from lightning_decgan.compat.patches import patch
 from lightning_decgan.strategy.introspection.questions import is_library
 from lightning_decgan.strategy.rerouting import FirstHooks
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 
 @cache

@@ -17,8 +17,8 @@ from torch.nn import Module, Parameter
 from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from lightning_decgan.gossip.averaging.short_mean import References, ShortMean, Weights
 from lightning_decgan.gossip.model.sameness import digest_lines
-from lightning_decgan.gossip.model.short_mean import References, ShortMean, Weights
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers.protocols.averages import (
     MOST_PIECE_BYTES,
@@ -29,7 +29,7 @@ from lightning_decgan.peers.protocols.averages import (
 )
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Collectives
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
 

@@ -20,7 +20,7 @@ from typing import Any
 from torch.nn import Module, ModuleList
 from torch.optim.swa_utils import AveragedModel
 
-from lightning_decgan.gossip.model.names import children, methods, strings_in, words_of
+from lightning_decgan.gossip.sharing.names import children, methods, strings_in, words_of
 
 
 class Declared(enum.Enum):

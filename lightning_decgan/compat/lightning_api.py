@@ -30,7 +30,7 @@ def _choose() -> str:
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         file = frame.f_code.co_filename
-        is_own = file.startswith(os.path.dirname(__file__))
+        is_own = file.startswith(os.path.dirname(os.path.dirname(__file__)))
         if not is_own and re.search(r"^\s*(import|from) pytorch_lightning\b", "".join(linecache.getlines(file)), re.M):
             return "pytorch_lightning"
         frame = frame.f_back

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.optim import Adam, AdamW, Optimizer
 
-from lightning_decgan.gossip.model.fragments import read_elements
+from lightning_decgan.gossip.tensors.fragments import read_elements
 
 _LEAST_UPDATES = 1.0  # a prediction of no more than this many updates is not worth its arithmetic
 

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from lightning_decgan.gossip.model.buffer import FlatBuffer
-from lightning_decgan.gossip.model.device import has_streams
-from lightning_decgan.gossip.model.pinned import HostMemory
-from lightning_decgan.gossip.model.staging import Staging, StreamStaging
+from lightning_decgan.gossip.tensors.buffer import FlatBuffer
+from lightning_decgan.gossip.tensors.device import has_streams
+from lightning_decgan.gossip.tensors.pinned import HostMemory
+from lightning_decgan.gossip.tensors.staging import Staging, StreamStaging
 
 if TYPE_CHECKING:
-    from lightning_decgan.gossip.model.codebooks import Codebook
+    from lightning_decgan.gossip.tensors.codebooks import Codebook
 
 _ALIGNMENT_BYTES = 64
 

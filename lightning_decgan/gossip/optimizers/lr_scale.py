@@ -21,8 +21,8 @@ from typing import Any, Literal
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.model.behaviour import Behaviour, behaviours
-from lightning_decgan.gossip.model.stand_in import is_third_party, with_inner
+from lightning_decgan.gossip.optimizers.behaviour import Behaviour, behaviours
+from lightning_decgan.gossip.optimizers.stand_in import is_third_party, with_inner
 
 _log = logging.getLogger("lightning_decgan")
 

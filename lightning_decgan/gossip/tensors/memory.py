@@ -10,9 +10,9 @@ from torch.nn import Module
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.model.device import CPU
-from lightning_decgan.gossip.model.vector import FlatVector
-from lightning_decgan.invitation import MOST_WORKERS
+from lightning_decgan.gossip.tensors.device import CPU
+from lightning_decgan.gossip.tensors.vector import FlatVector
+from lightning_decgan.launch.invitation import MOST_WORKERS
 from lightning_decgan.peers.transport import limits
 
 _FREE_BYTES = 256_000_000  # this much memory is not worth saving

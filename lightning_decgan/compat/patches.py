@@ -15,7 +15,7 @@ from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
-from lightning_decgan.temporary import changed
+from lightning_decgan.utils.temporary import changed
 
 _LOOPS, _CONNECTORS = "lightning.pytorch.loops", "lightning.pytorch.trainer.connectors"
 _ACCELERATOR = f"{_CONNECTORS}.accelerator_connector"

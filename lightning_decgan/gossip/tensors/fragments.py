@@ -15,8 +15,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_decgan.gossip.model.device import CPU, empty_rows, has_streams, move
-from lightning_decgan.gossip.model.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.device import CPU, empty_rows, has_streams, move
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 
 BLOCK = 256
 

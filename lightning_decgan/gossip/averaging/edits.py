@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.nn.modules.batchnorm import _NormBase
 
-from lightning_decgan.gossip.model.border import Border, without_rest_of_storage
+from lightning_decgan.gossip.sharing.border import Border, without_rest_of_storage
 from lightning_decgan.peers.protocols.checksum import checksum
 
 _SMALL = 4096  # buffers with up to this many elements count as small

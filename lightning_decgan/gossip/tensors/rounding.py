@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from lightning_decgan.casting import convert
-from lightning_decgan.gossip.model.fragments import BLOCK
+from lightning_decgan.gossip.tensors.fragments import BLOCK
+from lightning_decgan.utils.casting import convert
 
 _STEP_BYTES = 4
 

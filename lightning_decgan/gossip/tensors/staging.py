@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_decgan.gossip.model.buffer import FlatBuffer
-from lightning_decgan.gossip.model.device import DeviceEvent, on_stream
+from lightning_decgan.gossip.tensors.buffer import FlatBuffer
+from lightning_decgan.gossip.tensors.device import DeviceEvent, on_stream
 
 
 class Staging:

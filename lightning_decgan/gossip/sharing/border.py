@@ -26,8 +26,8 @@ from torch import Tensor
 from torch.nn import Module, ModuleList, Parameter, Sequential
 from torch.nn.parameter import is_lazy
 
-from lightning_decgan.gossip.model.declarations import Declarations, Declared
-from lightning_decgan.gossip.model.names import children, methods, strings_in, words_of
+from lightning_decgan.gossip.sharing.declarations import Declarations, Declared
+from lightning_decgan.gossip.sharing.names import children, methods, strings_in, words_of
 
 _log = logging.getLogger("lightning_decgan")
 

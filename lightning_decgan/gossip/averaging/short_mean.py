@@ -25,12 +25,12 @@ import torch
 from torch import Tensor
 from torch.nn import Parameter
 
-from lightning_decgan.casting import convert
-from lightning_decgan.gossip.model.fragments import BLOCK
-from lightning_decgan.gossip.model.rounding import restore_blocks, round_blocks, rounded_bytes
+from lightning_decgan.gossip.tensors.fragments import BLOCK
+from lightning_decgan.gossip.tensors.rounding import restore_blocks, round_blocks, rounded_bytes
 from lightning_decgan.peers.protocols.averages import squared_norm
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Attempt, Collectives, Share, Shares
+from lightning_decgan.utils.casting import convert
 
 References = Mapping[str, Mapping[str, Tensor]]
 """Tensors in main memory that the other workers may have too, by their kind and then by their name."""

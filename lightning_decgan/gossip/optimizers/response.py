@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.nn.functional import pad
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.model.device import CPU
-from lightning_decgan.gossip.model.fragments import BLOCK, read_elements
+from lightning_decgan.gossip.tensors.device import CPU
+from lightning_decgan.gossip.tensors.fragments import BLOCK, read_elements
 
 # The names under which optimizers keep what they divide a step by, each with the power that gives the divisor.
 _DIVISORS = {"exp_avg_sq": 0.5, "square_avg": 0.5, "sum": 0.5, "exp_inf": 1.0}

@@ -28,7 +28,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.model.stand_in import (
+from lightning_decgan.gossip.optimizers.stand_in import (
     DECAY_NAMES,
     SIZE,
     Keeps,
@@ -38,8 +38,8 @@ from lightning_decgan.gossip.model.stand_in import (
     resembles,
     with_inner,
 )
-from lightning_decgan.gossip.model.unsharded import CollectiveCalled, GroupOfOne, ListeningGroup, default_group
-from lightning_decgan.temporary import changed
+from lightning_decgan.gossip.optimizers.unsharded import CollectiveCalled, GroupOfOne, ListeningGroup, default_group
+from lightning_decgan.utils.temporary import changed
 
 _STEPS = 24  # only the second half of a run counts: RAdam, for example, begins as SGD
 _MANY_STEPS = 160  # for second moments that start at 1 and not at 0

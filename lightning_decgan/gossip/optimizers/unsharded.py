@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.futures import Future
 from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.gossip.model.stand_in import SIZE
-from lightning_decgan.temporary import changed
+from lightning_decgan.gossip.optimizers.stand_in import SIZE
+from lightning_decgan.utils.temporary import changed
 
 
 def sharding_error(name: str) -> ValueError:

@@ -19,12 +19,12 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from lightning_decgan.gossip.model.behaviour import behaviours
-from lightning_decgan.gossip.model.lr_scale import LearningRateScale
-from lightning_decgan.gossip.model.momentum import Momentum
-from lightning_decgan.gossip.model.stand_in import DECAY_NAMES, is_dense, is_third_party, with_inner
-from lightning_decgan.gossip.model.unsharded import GroupOfOne, default_group, sharding_error
-from lightning_decgan.gossip.model.weight_copies import CopyFinder, OverwriteDetector
+from lightning_decgan.gossip.optimizers.behaviour import behaviours
+from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
+from lightning_decgan.gossip.optimizers.momentum import Momentum
+from lightning_decgan.gossip.optimizers.stand_in import DECAY_NAMES, is_dense, is_third_party, with_inner
+from lightning_decgan.gossip.optimizers.unsharded import GroupOfOne, default_group, sharding_error
+from lightning_decgan.gossip.optimizers.weight_copies import CopyFinder, OverwriteDetector
 
 _WATCHED_STEP = 10  # in this step, optimizers in doubt are checked for overwriting their parameters
 _STARTS_PROPORTIONAL = (

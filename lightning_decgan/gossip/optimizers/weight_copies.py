@@ -17,8 +17,8 @@ from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.gossip.model.behaviour import behaviours
-from lightning_decgan.gossip.model.stand_in import is_dense, resembles, sample, state_of, with_inner
+from lightning_decgan.gossip.optimizers.behaviour import behaviours
+from lightning_decgan.gossip.optimizers.stand_in import is_dense, resembles, sample, state_of, with_inner
 
 _DEPTH = 5  # master weights are searched for this deep in an optimizer's attributes
 _FIRST_SEARCHES = 4  # the search runs after this many batches in a row, and then at powers of two

@@ -1,0 +1,11 @@
+"""What the user's optimizers do, and how gossip adjusts their steps.
+
+optimizers.py        finds the optimizers that step, and hooks into their steps. Read this first
+lr_scale.py          the factor on their learning rates
+behaviour.py         what an optimizer does; stand_in.py tries it on a tiny parameter
+weight_copies.py     optimizers that keep copies of the weights
+unsharded.py         optimizers that shard their step
+optimizer_state.py   loads an optimizer's state from another kind of machine
+response.py          how far an optimizer moves a parameter for a unit of gradient
+momentum.py          how far Adam's momentum will move it in the next steps
+"""

@@ -1,0 +1,8 @@
+"""Where the exchanged tensors are stored, and how they are read and written.
+
+vector.py, buffer.py    many tensors as one flat vector; fragments.py holds parts of it
+device.py, staging.py   timing and copies on a GPU; pinned.py has its buffers in main memory
+memory.py               how much memory all this takes
+rounding.py             rounds tensors for a transfer that happens once
+codebooks.py            the codebooks of vector quantizers, which no optimizer trains
+"""
