@@ -53,7 +53,7 @@ from lightning_decgan.launch.invitation import JOINS_AGAIN
 CALM_STEPS, QUIET_STEPS = 200, 150  # after the last event; then nothing is learned any more
 BETWEEN_SECONDS = 5.0
 EPOCH_STEPS, VALIDATED_EPOCHS, CYCLE_EPOCHS = 25, 4, 12  # if all are there; so many of every so many
-TIMEOUT_SECONDS = 4.0  # after which a silent worker is given up
+TIMEOUT_SECONDS = 4.0  # after which a silent worker is evicted
 STALL_SECONDS = 45.0  # a run hangs if its step does not change for this long
 PORT, RATE = 7117, 0.1
 _JOINS = 3  # to come back is so many times as likely as to leave, so that most machines are there

@@ -33,9 +33,9 @@ import torch
 from harness import make_parser, markdown_table, write_report
 from torch import Tensor, nn
 
-from lightning_decgan.gossip.optimizers.behaviour import behaviours
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale, Setting
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.tensors.vector import FlatVector
 
 WORKERS, STEPS, DECAY = 4, 60, 0.01
@@ -98,7 +98,7 @@ def measure(make: Make) -> list[str]:
     progress = [ratio(each - START, ddp - START, SIGNAL) for each in (gossip, train(make, WORKERS, 1.0))]
     shrinking = ratio(train(make, WORKERS, decay=DECAY) - gossip, train(make, 1, decay=DECAY) - ddp, START)
     kept = [ratio(train(make, 1, increment=to) - ddp, 0.01 * INCREMENT, INCREMENT) for to in ("all", "parameter only")]
-    (found,) = behaviours(make([nn.Parameter(START.clone())], DECAY))
+    (found,) = profiles(make([nn.Parameter(START.clone())], DECAY))
     return [
         "2" if any("are scaled by 2" in line for line in lines) else "1",
         "divided by 2" if found.has_decoupled_decay else "as set",

@@ -1,4 +1,4 @@
-"""What are two, four and sixteen machines worth on a thin line, beside one machine and DDP? A simulation.
+"""What are two, four and sixteen machines worth on a slow line, beside one machine and DDP? A simulation.
 
     python benchmarks/quality.py
 

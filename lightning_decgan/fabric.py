@@ -26,7 +26,7 @@ from typing_extensions import override
 from lightning_decgan.compat.lightning_api import PACKAGE, ClusterEnvironment, LightningEnvironment, set_rank_zero
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.engine.plain_loop import PlainLoop
-from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules
@@ -34,8 +34,8 @@ from lightning_decgan.gossip.run.connection import connect
 from lightning_decgan.gossip.run.same_start import SameStart
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.gossip.run.turns import Turns
-from lightning_decgan.gossip.sharing.border import describe_error
+from lightning_decgan.gossip.run.step_boundary import StepBoundary
+from lightning_decgan.gossip.sharing.policy import describe_error
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.rendezvous.meeting import Peers
@@ -106,7 +106,7 @@ class DecentralizedGossipStrategy(Strategy):
         self._peers: Peers | None = None
         self._driver: LoopDriver | None = None
         self._same_start: SameStart | None = None
-        self._turns = Turns()
+        self._boundary = StepBoundary()
         self._until_optimizer = ExitStack()  # holds the hook `_refuse_step` until an optimizer is set up
         self._has_published = False  # whether this worker has described its data to the others
 
@@ -275,7 +275,7 @@ class DecentralizedGossipStrategy(Strategy):
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
         start.check_optimizers([optimizer])
         self._loop.optimizers().append(optimizer)
-        self._turns.idle_steps[optimizer] = 0
+        self._boundary.idle_steps[optimizer] = 0
         self._until_optimizer.close()
         return optimizer
 
@@ -291,7 +291,7 @@ class DecentralizedGossipStrategy(Strategy):
         driver = self._begin()
         output = super().optimizer_step(optimizer, **kwargs)
         # A step that a gradient scaler has skipped counts too: the neighbours wait for the exchange.
-        if self._turns.ends_step(optimizer):
+        if self._boundary.ends_step(optimizer):
             self._end_step(driver)
         return output
 
@@ -345,14 +345,14 @@ class DecentralizedGossipStrategy(Strategy):
         if is_late:
             counts = [count + 1 if count == steps - 1 else count for count in self._loop.batch_record().schedules]
             move_schedules(self._loop.schedulers, [], BatchRecord(schedules=counts))
-        sameness.draw_own_random_numbers(self._peers.mesh.worker, steps)
+        consistency.draw_own_random_numbers(self._peers.mesh.worker, steps)
         return driver
 
     def _end_step(self, driver: LoopDriver) -> None:
         steps = self._loop.steps + 1
         # An optimizer that has been idle for some batches is not waited for. When it steps again, this exchange may
         # fall between two optimizers' steps of one batch.
-        with hidden_from_autograd(held(self._loop.optimizers()) if len(self._turns.idle_steps) > 1 else ()):
+        with hidden_from_autograd(held(self._loop.optimizers()) if len(self._boundary.idle_steps) > 1 else ()):
             driver.end_step()
             driver.begin_step()
         set_rank_zero(self.global_rank)

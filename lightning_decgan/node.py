@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 
 from lightning_decgan.engine import plain_loop
 from lightning_decgan.engine.driver import LoopDriver
-from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.run.same_start import SameStart
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
@@ -63,7 +63,7 @@ class Node:
         peers = plain_loop.connect(checked_settings)
         peers.begin_session()
         sites = Sites(peers, checked_settings)
-        sites.border(module).declarations.check()  # before anything is sent
+        sites.sharing(module).declarations.check()  # before anything is sent
         sites.start_alike(module)
         self._same_start = SameStart(peers, may_skip=checked_settings.pace == "own", counts_steps=False)
         self._same_start.add(parameter for parameter in module.parameters() if parameter.requires_grad)
@@ -71,7 +71,7 @@ class Node:
         self.engine = self._driver.engine
         self._has_joined = peers.world.is_outside
         self._driver.begin()
-        sameness.draw_own_random_numbers(peers.mesh.worker, self.engine.steps)
+        consistency.draw_own_random_numbers(peers.mesh.worker, self.engine.steps)
 
     @property
     def progress(self) -> int:
@@ -129,7 +129,7 @@ class Node:
         A worker that has joined a run in progress has received a newer state, and takes only what stays at its site.
         """
         if self._has_joined:
-            self.engine.border.load_own_part(state["state_dict"])
+            self.engine.sharing.load_own_part(state["state_dict"])
             return
         self._loop.load_state_dict(state)
         self._same_start.tell(self._loop.optimizers(), self._loop.steps)
@@ -139,7 +139,7 @@ class Node:
         if all(self.engine.peers.collectives.gather_values("load_state_dict", bool(is_own_state)).values()):
             self.engine.exchanges.resume(state["gossip"])
         self._driver.begin_step()
-        sameness.draw_own_random_numbers(self.engine.peers.mesh.worker, self.engine.steps)
+        consistency.draw_own_random_numbers(self.engine.peers.mesh.worker, self.engine.steps)
 
     def close(self) -> None:
         """End the training, and give the module the mean of all workers. All workers must call this."""

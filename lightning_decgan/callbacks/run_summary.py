@@ -243,7 +243,7 @@ def cause_of(error: BaseException) -> str:
     if isinstance(error, SystemExit) and isinstance(error.code, int) and error.code - 128 in list(signal.Signals):
         return f"ended by {signal.Signals(error.code - 128).name}"
     if isinstance(error, SystemExit) and error.code == JOINS_AGAIN:
-        return "the others had given up this worker; it was started again, and goes on in a new folder"
+        return "the others had evicted this worker; it was started again, and goes on in a new folder"
     if isinstance(error, KeyboardInterrupt):
         return "interrupted"
     lines = str(error).strip().splitlines()

@@ -1,11 +1,11 @@
 """The front end for scripts that are written for torchrun. It is active only under `decgan run`.
 
-    hooks.py      what is replaced in torch, and what is refused. `strategy/autoload.py` installs it
-    wrapper.py    takes the place of `DistributedDataParallel`
-    worker.py     connects, and gossips after the optimizers have stepped. Read this first
-    tether.py     keeps the workers within a few steps of each other
-    buffers.py    names the buffers that drift apart
-    watch.py      warns of a script that trains without gossip
+    hooks.py       what is replaced in torch, and what is refused. `strategy/autoload.py` installs it
+    wrapper.py     takes the place of `DistributedDataParallel`
+    worker.py      connects, and gossips after the optimizers have stepped. Read this first
+    lag_limit.py   keeps the workers within a few steps of each other
+    buffers.py     names the buffers that drift apart
+    watch.py       warns of a script that trains without gossip
 
 `hooks.py` is imported during `import torch`, which may itself be part of any import of this package. So it,
 `wrapper.py` and `watch.py` import the rest of the package only when they are called.

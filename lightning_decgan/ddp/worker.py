@@ -32,17 +32,17 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from lightning_decgan.ddp.buffers import BufferDrift, Samples, sample_buffers
-from lightning_decgan.ddp.tether import Tether
+from lightning_decgan.ddp.lag_limit import ScriptLagLimit
 from lightning_decgan.engine import plain_loop
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.gossip.averaging.edits import fingerprints
-from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.mode import TORCHRUN_POLICY
 from lightning_decgan.gossip.run.same_start import SameStart, digest_weights, refuse_start
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.gossip.run.turns import Turns
+from lightning_decgan.gossip.run.step_boundary import StepBoundary
 from lightning_decgan.gossip.tensors.codebooks import find_codebooks
 from lightning_decgan.launch.invitation import FIXED, run_options
 from lightning_decgan.peers import WorkerLost
@@ -87,7 +87,7 @@ class Worker:
 
     def __init__(self, peers: Peers, settings: Settings, planned: tuple[int, int]) -> None:
         self._peers, self._settings, self._planned = peers, settings, planned
-        self._sites, self._tether = Sites(peers, settings), Tether(peers)
+        self._sites, self._lag_limit = Sites(peers, settings), ScriptLagLimit(peers)
         self._networks = WeakKeyDictionary[DistributedDataParallel, _Network]()
         self._copies = WeakSet[DistributedDataParallel]()
         self._numbers = itertools.count()
@@ -100,8 +100,8 @@ class Worker:
         self._fix_workers()
         self._end_training(settle=True)
         module, collectives = wrapper.module, self._peers.collectives
-        sameness.compare_workers(collectives, self._sites.describe_module(module, with_buffers=False))
-        sameness.start_from_first(collectives, module, self._sites.border(module), kept)
+        consistency.compare_workers(collectives, self._sites.describe_module(module, with_buffers=False))
+        consistency.start_from_first(collectives, module, self._sites.sharing(module), kept)
         trained = {parameter for parameter in module.parameters() if parameter.requires_grad}
         self._networks[wrapper] = _Network(next(self._numbers), trained, {})
         self._networks[wrapper].buffers.update(self._sample_buffers([wrapper]))
@@ -145,7 +145,7 @@ class Worker:
             return
         self._end_training(settle=False)
         if getattr(sys, "last_value", None) is None:
-            self._tether.finish()
+            self._lag_limit.finish()
 
     def _refuse_copies(self, optimizer: Optimizer, *_: Any) -> None:
         copied = {parameter for wrapper in self._copies for parameter in wrapper.parameters()}
@@ -211,7 +211,7 @@ class Worker:
         modules = ModuleList(wrapper.module for wrapper in common)
         initial = {name: values for wrapper in common for name, values in self._networks[wrapper].buffers.items()}
         buffers = BufferDrift(self._peers.mesh, lambda: self._sample_buffers([*self._networks]), initial)
-        return _Training(modules, trained, self._peers, self._settings, self._tether, start, buffers)
+        return _Training(modules, trained, self._peers, self._settings, self._lag_limit, start, buffers)
 
     def _trained_by(self, wrapper: DistributedDataParallel) -> list[Tensor]:
         return [parameter for parameter in wrapper.parameters() if parameter in self._networks[wrapper].trained]
@@ -221,7 +221,7 @@ class Worker:
         samples: Samples = {}
         for wrapper in (each for each in wrappers if each.broadcast_buffers):
             module, network = wrapper.module, self._networks[wrapper]
-            left_out = self._sites.border(module).kept_buffers(module)
+            left_out = self._sites.sharing(module).kept_buffers(module)
             left_out |= {id(each) for name, each in module.named_buffers() if name in wrapper.parameters_to_ignore}
             for layer, _ in find_codebooks(module, network.trained).values():
                 left_out.update(map(id, layer.buffers()))
@@ -243,11 +243,11 @@ class _Training:
         trained: set[Tensor],
         peers: Peers,
         settings: Settings,
-        tether: Tether,
+        lag_limit: ScriptLagLimit,
         start: SameStart,
         buffers: BufferDrift,
     ) -> None:
-        self._trained, self._tether, self._buffers = trained, tether, buffers
+        self._trained, self._lag_limit, self._buffers = trained, lag_limit, buffers
         self._named: dict[str, Tensor] = {name: each for name, each in modules.named_parameters() if each in trained}
         self._loop = plain_loop.PlainLoop(modules, [], [])  # the engine finds the optimizers when they step
         peers.begin_session()
@@ -255,7 +255,7 @@ class _Training:
         self.engine = self._driver.engine
         peers.collectives.before, peers.collectives.after = self._shared_steps, self._align_steps
         self._driver.begin()
-        self._turns = Turns()
+        self._boundary = StepBoundary()
         self._depth = 0  # the number of steps in progress: one optimizer may wrap another
         self._weights, self._unseen_changes = fingerprints(self._named), 0
         self._hooks = ExitStack()  # these run after the engine's own hooks, which scale the learning rates
@@ -291,7 +291,7 @@ class _Training:
         if not self._trains(optimizer):
             return
         self._depth = max(self._depth - 1, 0)
-        if not self._depth and self._turns.ends_step(optimizer):
+        if not self._depth and self._boundary.ends_step(optimizer):
             self._end_step()
 
     def _trains(self, optimizer: Optimizer) -> bool:
@@ -302,9 +302,9 @@ class _Training:
         with hidden_from_autograd(engine.gossiper.vector.tensors):
             self._driver.end_step()
         self._buffers.see_step(self._shared_steps())
-        self._tether.step()
+        self._lag_limit.step()
         if engine.peers.world.is_outside:
-            raise WorkerLost(f"the others have given this worker up: {engine.peers.mesh.members.own.reason}")
+            raise WorkerLost(f"the others have evicted this worker: {engine.peers.mesh.members.own.reason}")
         self._driver.begin_step()
 
     def end(self, settle: bool) -> None:

@@ -36,7 +36,7 @@ from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.isolation import Isolation
 from lightning_decgan.gossip.joining.training import Training
-from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.model.layout import Layout
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
@@ -115,12 +115,14 @@ class Engine:
         self._collective_seconds_before_batch = 0.0
 
         # The model, and what moves it.
-        self.border = self.sites.border(module)
-        self.consensus = Consensus(training.modules, self.border.kept_buffers)
+        self.sharing = self.sites.sharing(module)
+        self.consensus = Consensus(training.modules, self.sharing.kept_buffers)
         scale = LearningRateScale(settings.lr_scale, should_log=lambda: world.is_first)
         self.optimizers = Optimizers(module, training.optimizers, scale, self._before_update)
-        fixed_border = self.border.between_sites(settings.data == "own")  # the layout must not change when a site joins
-        self._layout = Layout(module, self.optimizers, settings.buffers, fixed_border)
+        fixed_sharing = self.sharing.between_sites(
+            settings.data == "own"
+        )  # the layout must not change when a site joins
+        self._layout = Layout(module, self.optimizers, settings.buffers, fixed_sharing)
         self._layout.trained.update(trained)
         try:
             self.exchanges = Exchanges(
@@ -162,9 +164,9 @@ class Engine:
         lines = [*self.sites.describe_module(module), *(f"gossips {name}" for name in self.gossiper.vector.names)]
         lines += [f"topology: {self.exchanges.topology.describe()}", *settings.describe(), *training.describe()]
         lines += [f"optimizer {type(optimizer).__name__}" for optimizer in training.optimizers()]
-        code_digests = sameness.digest_code(module) if settings.mode.is_open else {}
-        sameness.compare_workers(self.peers.collectives, lines, code_digests)
-        self.peers.mesh.tell(work=sameness.digest_lines(lines))
+        code_digests = consistency.digest_code(module) if settings.mode.is_open else {}
+        consistency.compare_workers(self.peers.collectives, lines, code_digests)
+        self.peers.mesh.tell(work=consistency.digest_lines(lines))
         return {"description": lines, "code": code_digests}
 
     @property
@@ -351,7 +353,7 @@ class Engine:
         with self.gossiper.reloads.updating():
             with changed(self.consensus, is_for_good=True):
                 self.take_average()
-            # On a thin line the mean reaches some workers much later. They would not get it from one that has exited.
+            # On a slow line the mean reaches some workers much later. They would not get it from one that has exited.
             self.peers.collectives.gather_values("the end of an average", None)
             if self.same_start is not None:
                 self.same_start.check()

@@ -27,7 +27,7 @@ from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.gossip.sharing.border import Border
+from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import RunEnded
@@ -47,7 +47,7 @@ class EngineParts(Protocol):
     """The parts of an `Engine` that joining uses."""
 
     peers: Peers
-    border: Border
+    sharing: SharingPolicy
     clock: Clock
     consensus: Consensus
     events: EventLog
@@ -73,7 +73,7 @@ class Joiner:
     def __init__(self, worker: EngineParts, training: Training, watch: FreshnessWatch) -> None:
         self._worker, self._training, self._origin, self._watch = worker, training, worker.exchanges.origin, watch
         self._mesh = worker.peers.mesh
-        self._server = CopyServer(self._mesh, training, self._origin, worker.border)
+        self._server = CopyServer(self._mesh, training, self._origin, worker.sharing)
 
     @property
     def _steps(self) -> int:
@@ -94,10 +94,10 @@ class Joiner:
         worker.peers.swaps.close()  # a neighbour may wait for an answer before it trains on
         try:
             if about is not None:
-                entry.check_sameness(mesh, about)
+                entry.check_consistency(mesh, about)
             else:
                 reason = mesh.members.own.reason
-                _log.warning("worker %d was given up: %s. It joins the others again.", mesh.worker, reason)
+                _log.warning("worker %d was evicted: %s. It joins the others again.", mesh.worker, reason)
                 entry.wait_for_own_side(mesh)
             with busy_with("joining the run"):
                 self._enter(is_new=about is not None)
@@ -156,7 +156,7 @@ class Joiner:
         if members.own.run and away_seconds <= members.timeout / 2 + 3 * own_step_seconds:
             return None
         is_recent = bool(members.own.run) and not is_new and away_seconds <= _RECENT_SECONDS
-        fetcher = Fetcher(self._mesh, self._training, self._origin, worker.border, worker.interrupt, self._see_line)
+        fetcher = Fetcher(self._mesh, self._training, self._origin, worker.sharing, worker.interrupt, self._see_line)
         if (taken := fetcher.take(is_new, is_recent)) is None:
             return None
         age, form = taken

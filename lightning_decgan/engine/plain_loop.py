@@ -15,7 +15,7 @@ from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.gossip.sharing.border import Border, completed
+from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.place import Place
 
@@ -44,13 +44,13 @@ class PlainLoop:
     def __init__(self, module: Module, optimizers: Sequence[Optimizer], schedulers: Sequence[Any]) -> None:
         self._module, self._optimizers, self.schedulers = module, [*optimizers], [*schedulers]
         self.steps = 0
-        self._border: Border | None = None
+        self._sharing: SharingPolicy | None = None
 
     def guard(self, sites: Sites) -> None:
         """Check the user's declarations, and from now on keep out of copies what may not be sent."""
-        self._border = sites.border(self._module)
-        self._border.declarations.check()
-        SiteMetrics.declare(self._border.is_shared_metric)
+        self._sharing = sites.sharing(self._module)
+        self._sharing.declarations.check()
+        SiteMetrics.declare(self._sharing.is_shared_metric)
 
     def modules(self) -> list[Module]:
         """Return the model, as a list of one module."""
@@ -76,11 +76,11 @@ class PlainLoop:
     def copy(self) -> dict[str, Any]:
         """Return the part of `state_dict` that a joining worker may get."""
         state = self.state_dict()
-        return state | {"state_dict": self._border.select(state["state_dict"])} if self._border else state
+        return state | {"state_dict": self._sharing.select(state["state_dict"])} if self._sharing else state
 
     def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
         """Load what `copy` has returned, and keep this worker's own values for the rest."""
-        weights = self._border.between_sites(False).select(copy["state_dict"]) if self._border else copy["state_dict"]
+        weights = self._sharing.between_sites(False).select(copy["state_dict"]) if self._sharing else copy["state_dict"]
         self.load_state_dict(copy | {"state_dict": completed(weights, self._module.state_dict())})
 
     def state_dict(self) -> dict[str, Any]:

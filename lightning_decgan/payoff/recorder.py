@@ -8,7 +8,7 @@ from collections import defaultdict
 from dataclasses import astuple, dataclass, replace
 
 from lightning_decgan.payoff.figures import Figures, Machine, by_machine, figures_of
-from lightning_decgan.payoff.summary import describe, describe_thin_line, estimate
+from lightning_decgan.payoff.summary import describe, describe_slow_line, estimate
 from lightning_decgan.peers.membership.members import Row
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.peers.transport.mesh import Mesh
@@ -86,7 +86,7 @@ class Recorder:
                 self._log_new_verdict()
 
     def publish_line(self, bits: float, mbit: float) -> None:
-        """Tell all machines what this joining worker's line carries. On a thin line, joining takes many minutes."""
+        """Tell all machines what this joining worker's line carries. On a slow line, joining takes many minutes."""
         self._mesh.note(line=[bits, mbit])
         self._judge_line(self._mesh.members.own)
 
@@ -111,10 +111,10 @@ class Recorder:
             _log.log(level, "%s", "\n".join(describe(machines, is_running=True)))
 
     def _judge_line(self, row: Row) -> None:
-        """Warn once if a worker that has yet to train has found its line too thin."""
+        """Warn once if a worker that has yet to train has found its line too slow."""
         if "line" in row.status and "figures" not in row.status and row.endpoint.machine not in self._judged_lines:
             self._judged_lines.add(row.endpoint.machine)
-            if lines := describe_thin_line(row.endpoint.host, *row.status["line"]):
+            if lines := describe_slow_line(row.endpoint.host, *row.status["line"]):
                 _log.warning("%s", "\n".join(lines))
 
     def _update(self, is_training: bool = False) -> None:

@@ -58,10 +58,10 @@ def describe(machines: Sequence[Machine], is_running: bool = False) -> list[str]
     return lines
 
 
-def describe_thin_line(host: str, bits: float, mbit: float) -> list[str]:
-    """Return a warning if a joining machine's line is too thin even for a machine as fast as the fastest."""
+def describe_slow_line(host: str, bits: float, mbit: float) -> list[str]:
+    """Return a warning if a joining machine's line is too slow even for a machine as fast as the fastest."""
     least, most = gain(others=1.0, bits=bits)
-    if (found := Estimate(1 + least, 1 + most, [_explain_thin_line(host, bits, mbit)])).pays:
+    if (found := Estimate(1 + least, 1 + most, [_explain_slow_line(host, bits, mbit)])).pays:
         return []
     verdict = f"Training together with {host} {found.verdict}."
     return [f"Estimated from the speed at which {host} downloads the model:", *_indented([verdict, *found.advice])]
@@ -119,7 +119,7 @@ def estimate(machines: Sequence[Machine]) -> Estimate | None:
     advice = []
     thinnest = min(rest, key=lambda machine: machine.bits)
     if gain(others, ENOUGH_BITS)[0] - gain(others, thinnest.bits)[0] > _NOTICEABLE:
-        advice.append(_explain_thin_line(thinnest.host, thinnest.bits, thinnest.mbit))
+        advice.append(_explain_slow_line(thinnest.host, thinnest.bits, thinnest.mbit))
     if fastest.waiting > _NOTICEABLE:
         reason = _longest_shared_wait(fastest)
         advice.append(
@@ -137,12 +137,12 @@ def _longest_shared_wait(machine: Machine) -> Wait:
     return max(seconds, key=lambda wait: seconds[wait])
 
 
-def _explain_thin_line(host: str, bits: float, mbit: float) -> str:
+def _explain_slow_line(host: str, bits: float, mbit: float) -> str:
     if not bits:
         return f"No gossip of {host} has reached another machine."
     factor = ENOUGH_BITS / bits
     return (
-        f"The line is too thin for this model: at {_number(mbit)} Mbit/s of gossip, little of what"
+        f"The line is too slow for this model: at {_number(mbit)} Mbit/s of gossip, little of what"
         f" {host} learns reaches the others. What would help: {_number(factor * mbit)} Mbit/s each way"
         f" (check max_mbit and gossip_every), a model {_number(factor)} times smaller, or steps that much longer"
         " (larger batches, or accumulated gradients)."

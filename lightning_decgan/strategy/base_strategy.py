@@ -18,7 +18,7 @@ from lightning_decgan.compat.lightning_api import (
     LightningModule,
 )
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.sharing.border import STAYS, describe_error, is_single_number, without_rest_of_storage
+from lightning_decgan.gossip.sharing.policy import STAYS, describe_error, is_single_number, without_rest_of_storage
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous import meeting
@@ -26,7 +26,7 @@ from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import like_ddp
 from lightning_decgan.strategy.fit_state import Run
-from lightning_decgan.strategy.introspection.questions import is_library
+from lightning_decgan.strategy.introspection.access_tracking import is_library
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
 from lightning_decgan.utils.checks import check_integer
@@ -163,14 +163,14 @@ class WorkerStrategy(DDPStrategy):
     @override
     def local_rank(self) -> int:
         environment = self.cluster_environment  # `torch.compile` cannot trace a property of `super()`
-        self.run.questions.note_rank()
+        self.run.accesses.note_rank()
         return 0 if environment is None else environment.local_rank()
 
     @property
     @override
     def node_rank(self) -> int:
         environment = self.cluster_environment
-        self.run.questions.note_rank()
+        self.run.accesses.note_rank()
         return 0 if environment is None else environment.node_rank()
 
     @property
@@ -178,7 +178,7 @@ class WorkerStrategy(DDPStrategy):
     def world_size(self) -> int:
         # Code that computes its number of steps from this expects epochs of a fixed length.
         if self._hook in _PLANNING_HOOKS and self.is_fitting and self.trainer.max_steps == -1:
-            self.run.questions.note_length()
+            self.run.accesses.note_length()
         if self._peers is None:
             return super().world_size
         size = self._peers.world.size

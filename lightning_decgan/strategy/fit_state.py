@@ -11,13 +11,13 @@ from lightning_decgan.compat.lightning_api import SIGTERMException, TrainerFn, s
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.gossip.sharing.border import Border
+from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.data.resume import DataOrder, drawing_from
+from lightning_decgan.strategy.introspection.access_tracking import AccessTracker
 from lightning_decgan.strategy.introspection.program import named_callbacks
-from lightning_decgan.strategy.introspection.questions import Questions
 from lightning_decgan.topology import Topology
 
 
@@ -45,7 +45,7 @@ class Run:
         is_split_in_setup: whether the user's `setup` has read the rank and the world size.
         hook_outside_module: `"setup"` while those hooks run, as Lightning does not name a DataModule's; else "".
         data_order: tracks the position of the training loaders, for resuming.
-        questions: records where the user's code has read the epoch length or checked for rank 0.
+        accesses: records where the user's code has read the epoch length or checked for rank 0.
         reported_length: the epoch length that is reported to the user's code on all sites; None until this `fit` has a
             training loader.
         read_own_checkpoint: returns the checkpoint that holds this site's own state, while that has yet to be resumed.
@@ -63,7 +63,7 @@ class Run:
         self.is_training = self.is_split_in_setup = False
         self.data_order = DataOrder(seen=int)  # `int()` is 0: no batch is done. Unlike a lambda, it can be pickled.
         self.hook_outside_module = ""
-        self.questions = Questions()
+        self.accesses = AccessTracker()
         self.reported_length: int | None = None
         self.read_own_checkpoint: Callable[[], dict[str, Any]] = dict
         self.to_do: list[Callable[[], None]] = []
@@ -90,9 +90,9 @@ class Run:
         return Sites(self.peers, self.settings)
 
     @property
-    def border(self) -> Border:
+    def sharing(self) -> SharingPolicy:
         """The object that decides what this worker may send of the module and its callbacks."""
-        return self.sites.border(self.module, named_callbacks(self.trainer))
+        return self.sites.sharing(self.module, named_callbacks(self.trainer))
 
     @property
     def worker(self) -> int:

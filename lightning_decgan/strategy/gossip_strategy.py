@@ -37,7 +37,7 @@ from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip import OuterNesterov
 from lightning_decgan.gossip.compression import Compression
 from lightning_decgan.gossip.exchange.rounds import Tamper
-from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.optimizer_state import on_this_machine
 from lightning_decgan.gossip.run.connection import connect
 from lightning_decgan.gossip.run.settings import Settings
@@ -56,7 +56,7 @@ from lightning_decgan.strategy.data import resume
 from lightning_decgan.strategy.elastic.own_pace import OwnSteps
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
-from lightning_decgan.strategy.introspection.questions import Questions
+from lightning_decgan.strategy.introspection.access_tracking import AccessTracker
 from lightning_decgan.strategy.launchers import ScriptLauncher, SpawnLauncher
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
 from lightning_decgan.strategy.loop.equal_pace import EqualSteps
@@ -326,22 +326,22 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def _setup_model(self, model: Module) -> Module:  # type: ignore[override]
         """Give all workers the first worker's weights. As in DDP, this precedes optimizers, which may copy them."""
-        collectives, border = self.peers.collectives, self.run.border
+        collectives, sharing = self.peers.collectives, self.run.sharing
         if self.is_fitting:
-            border.declarations.check()
-        SiteMetrics.declare(border.is_shared_metric)
+            sharing.declarations.check()
+        SiteMetrics.declare(sharing.is_shared_metric)
         lines = self.run.sites.describe_module(model, with_buffers=self.is_fitting and not self.engine)
-        sameness.compare_workers(collectives, [*lines, f"launch {self.launches} of the script"])
+        consistency.compare_workers(collectives, [*lines, f"launch {self.launches} of the script"])
         # Each worker keeps the tensors that it has restored, and gets the other buffers from worker 0.
         kept: set[int] = set()
         if self.checkpoints.loader.restored is not None:
             saved = model.state_dict()  # users may override `state_dict`
             kept = {id(value) for name, value in Module.state_dict(model, keep_vars=True).items() if name in saved}
         if self.is_fitting or self.evaluate == "consensus" or self.engine is None:
-            sameness.start_from_first(collectives, model, border, kept)
+            consistency.start_from_first(collectives, model, sharing, kept)
         if self.is_fitting and self.checkpoints.loader.restored is None:
             for average in internals.averaged_modules(self.trainer)[1:]:  # callbacks have copied the module already
-                sameness.start_from_first(collectives, average, border)
+                consistency.start_from_first(collectives, average, sharing)
         return model
 
     @override
@@ -439,7 +439,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             engine.begin(is_resumed=restored is not None)
             steps.begin_training()
         if not run.data_order.go_on():  # reseed only here, as all workers must first split their data alike
-            sameness.draw_own_random_numbers(self.worker if self.is_open else self.global_rank, engine.steps)
+            consistency.draw_own_random_numbers(self.worker if self.is_open else self.global_rank, engine.steps)
         steps.edits.open()
 
     # ---- a batch ----
@@ -478,7 +478,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self.run.see_training_loader(dataloader)
         if isinstance(dataloader, DataLoader) and self.is_fitting and self.trainer.training:
             self.settings.is_partitioned |= getattr(dataloader.sampler, "is_partition", False)
-            self.run.data_order.follow(dataloader, on_length=self.run.questions.note_length)
+            self.run.data_order.follow(dataloader, on_length=self.run.accesses.note_length)
         elif isinstance(dataloader, DataLoader):
             resume.draw_alike(dataloader)
         return dataloader
@@ -551,7 +551,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             ]
             self.steps = self._adapter = run.stage = None
             self.evaluations.last_state = resume.get_random_state()
-            run.questions = Questions()
+            run.accesses = AccessTracker()
             steps.close()
             engine.release()
         self.evaluations.end()

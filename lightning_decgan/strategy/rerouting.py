@@ -22,7 +22,7 @@ from lightning_decgan.compat.lightning_api import (
     _FitLoop,
 )
 from lightning_decgan.compat.patches import Proxy, patch, patch_class, patched
-from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model import consistency
 from lightning_decgan.strategy.internals import REST_KEY, stop_and_save_callbacks, validation_loop
 
 
@@ -55,7 +55,7 @@ class _WatchedFitLoop(_FitLoop):
     @property
     def max_batches(self) -> float:
         if run := getattr(self.trainer.strategy, "run", None):  # a search for the batch size has another strategy
-            run.questions.note_length()
+            run.accesses.note_length()
         return vars(self)["max_batches"]
 
     @max_batches.setter
@@ -187,7 +187,7 @@ class FirstHooks(Callback):
 
         This must happen before the user's hooks, which may set a seed themselves.
         """
-        sameness.draw_own_random_numbers(trainer.global_rank, trainer.fit_loop.total_batch_idx + 1)
+        consistency.draw_own_random_numbers(trainer.global_rank, trainer.fit_loop.total_batch_idx + 1)
 
     def on_validation_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Record the count of collectives at the first batch, to see later whether validation steps call any.

@@ -79,7 +79,7 @@ def _rubbish(draw: random.Random) -> list[BadPayload]:
 SCENARIOS = {
     "SIGKILL all neighbours of one": Scenario(_kill_all_neighbors),
     "SIGKILL one in an evaluation": Scenario(_kill_in_evaluation),
-    # The timeout is long, so that a worker that only gets no processor for a while is not given up.
+    # The timeout is long, so that a worker that only gets no processor for a while is not evicted.
     "freeze for longer than the deadline": Scenario(
         lambda draw: [Freeze(draw.randrange(WORKERS), 8, 17.0)], {"timeout": timedelta(seconds=10)}, given_up=True
     ),
@@ -177,7 +177,7 @@ def problems(scenario: Scenario, seed: int) -> list[str]:
         answers = run_workers(WORKERS, train, faults, scenario.settings, folder, survivors=True, seconds=900)
         for worker in sorted(lost - killed):
             text = str(answers.pop(worker, {}).get("error"))
-            require("was given up" in text, f"worker {worker} was not told that it is given up: {text[-400:]}")
+            require("was evicted" in text, f"worker {worker} was not told that it is evicted: {text[-400:]}")
         for worker, answer in answers.items():
             require("error" not in answer, f"worker {worker}: {str(answer.get('error'))[-400:]}")
         require(set(answers) == set(range(WORKERS)) - lost, f"{sorted(lost)} were hit, {sorted(answers)} answered")

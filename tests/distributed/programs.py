@@ -394,7 +394,7 @@ def lags_of_an_average(folder):
 
 
 @program
-def lags_of_an_average_on_a_thin_line(folder):
+def lags_of_an_average_on_a_slow_line(folder):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Roster, "average_seconds", lambda *_: 60.0)
         return lags_of_an_average(folder)

@@ -150,9 +150,9 @@ def test_epochs_follow_the_workers_and_nobody_waits_at_their_end_for_one_that_is
         lab.wait_until(lambda: all(lab.epochs(pid)[-1].is_of(2) for pid in others))
     finally:
         os.kill(first, signal.SIGCONT)
-    assert (frozen_in + 1, 3) in [epoch[:2] for epoch in lab.epochs(others[0])], "before it was given up"
+    assert (frozen_in + 1, 3) in [epoch[:2] for epoch in lab.epochs(others[0])], "before it was evicted"
     lab.wait_until(lambda: all(lab.epochs(pid)[-1].is_of(3) for pid in others))
-    # A worker that was given up has not heard where the epochs of its absence have ended.
+    # A worker that was evicted has not heard where the epochs of its absence have ended.
     missed = {epoch.number for epoch in lab.epochs(others[0]) if epoch.workers == 2}
     ends = {(epoch.number, epoch.step) for pid in others for epoch in lab.epochs(pid)}
     ends |= {(epoch.number, epoch.step) for epoch in lab.epochs(first) if epoch.number not in missed}

@@ -193,7 +193,7 @@ def test_the_main_process_lets_the_others_finish_when_it_is_given_up(tmp_path: P
         assert run.processes[0].wait(600) == 1
     finally:
         run.end()
-    assert "given up" in (tmp_path / "output-0.txt").read_text()
+    assert "evicted" in (tmp_path / "output-0.txt").read_text()
     assert [json.loads(path.read_text())["world_size"] for path in tmp_path.glob("worker-*.json")] == [2, 2]
 
 

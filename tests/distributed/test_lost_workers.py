@@ -108,7 +108,7 @@ def go_bad(step: int) -> tuple[str, bool]:
 def test_a_worker_whose_parameters_are_not_finite_ends_and_the_others_go_on() -> None:
     first, bad, last = run_workers(3, go_bad, 5)
     assert first == last == ("(1,)", True)
-    assert "given up" in bad[0]
+    assert "evicted" in bad[0]
 
 
 def test_parameters_that_turn_bad_just_before_an_average_are_left_out_of_it() -> None:

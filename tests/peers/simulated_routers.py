@@ -6,7 +6,7 @@ Only sockets, threads and the clock are simulated. Members, routes, tunnels, the
 the real ones. A seed draws who can dial whom (a star, two joined stars, a chain, or at random), each worker's pace,
 pauses of the training, a short freeze of one process, and pieces that get lost where they are passed on. In each seed
 
-- no worker is given up,
+- no worker is evicted,
 - the swaps of the second half of the run connect all workers, and
 - both ends of each pair apply the same swaps.
 """

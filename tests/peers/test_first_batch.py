@@ -12,7 +12,7 @@ from lightning_decgan.peers.membership.members import Members, Row, State
 from lightning_decgan.peers.protocols.objects import pack
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.mesh import Mesh
-from lightning_decgan.strategy.elastic import welcome
+from lightning_decgan.strategy.elastic import join_state
 
 
 class Newcomer:
@@ -85,13 +85,13 @@ def test_an_eviction_is_disputed_until_the_evicted_worker_has_given_way(newcomer
     assert not newcomer.mesh.members.is_disputed
 
 
-def test_a_newcomer_that_is_awaited_without_a_welcome_announces_a_later_batch(newcomer, monkeypatch):
-    monkeypatch.setattr(welcome, "_ASK_SECONDS", 0.0)
+def test_a_newcomer_that_is_awaited_without_a_join_state_announces_a_later_batch(newcomer, monkeypatch):
+    monkeypatch.setattr(join_state, "_ASK_SECONDS", 0.0)
     mesh = newcomer.mesh
 
     def announce_first_batch():
         mesh.update(since=(1, 7, 40))
-        mesh.inbox["welcome"].append(Message(0, [1, 7, 40], pack({"batch": 39}), {}))
+        mesh.inbox["join state"].append(Message(0, [1, 7, 40], pack({"batch": 39}), {}))
 
     node = SimpleNamespace(
         peers=SimpleNamespace(mesh=mesh, world=SimpleNamespace(workers=()), collectives=newcomer),
@@ -99,10 +99,10 @@ def test_a_newcomer_that_is_awaited_without_a_welcome_announces_a_later_batch(ne
         wait=lambda *arguments: mesh.wait(*arguments, patience=20),
         announce_first_batch=announce_first_batch,
     )
-    welcomes = welcome.Welcomes(node, dict)
+    join_states = join_state.JoinStates(node, dict)
     mesh.update(state=State.ACTIVE, since=(1, 7, 4))
     newcomer.awaited[0] = "a meeting"
-    assert welcomes.wait() == {"batch": 39}
+    assert join_states.wait() == {"batch": 39}
 
 
 @pytest.mark.parametrize(

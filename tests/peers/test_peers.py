@@ -191,7 +191,7 @@ def _freeze_one(peers, seconds, then, freeze=freeze):
 def test_a_worker_frozen_for_long_is_given_up_and_learns_it(then):
     answers = run(3, _freeze_one, 6.0, then, network=True, timeout=3.0)
     assert answers[1] == answers[2] == [1, 2]
-    assert "worker 0 was given up: it has not answered for 3 s" in answers[0]
+    assert "worker 0 was evicted: it has not answered for 3 s" in answers[0]
 
 
 def test_a_worker_frozen_for_less_than_the_deadline_stays():

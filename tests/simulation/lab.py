@@ -31,7 +31,7 @@ from lightning.pytorch.utilities import rank_zero_only
 from torch.distributed import distributed_c10d as c10d
 
 from lightning_decgan.ddp import worker as ddp_worker
-from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.run import clock
 from lightning_decgan.launch import invitation
 from lightning_decgan.peers import backend
@@ -211,7 +211,7 @@ class Lab:
             id(place.machine_name): address,
             id(invitation.is_here): lambda host: host in ("127.0.0.1", address()),
             id(open_run.digest_script): str,
-            id(sameness.digest_code): lambda module: {},  # its order, and so its compressed size, varies
+            id(consistency.digest_code): lambda module: {},  # its order, and so its compressed size, varies
             id(open_run.end_after): lambda *_: None,
             id(mesh._read_cpu_seconds): lambda row: 0.0,
         }

@@ -142,7 +142,7 @@ class Storm:
         for halves in self._halves.values():
             assert len(halves) == 1 or abs(sum(halves)) < 1e-6, f"a swap has moved the mean: {halves}"
         unpaired = sum(len(halves) == 1 for halves in self._halves.values())
-        partings = sum(len(worker.said("worker_l") + worker.said("given up")) for worker in self.lab.workers)
+        partings = sum(len(worker.said("worker_l") + worker.said("evicted")) for worker in self.lab.workers)
         breaks = sum(socket.has_failed for socket in self.lab.network.sockets)
         assert unpaired <= partings + breaks, f"{unpaired} swaps were applied at one end only"
 

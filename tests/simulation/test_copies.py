@@ -17,7 +17,7 @@ from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.gossip.averaging import consensus
 from lightning_decgan.optim import OptimisticAdam
 from lightning_decgan.peers.transport.link import Link
-from lightning_decgan.strategy.checkpoints.sending import at_hand
+from lightning_decgan.strategy.checkpoints.sending import local_copy
 from tests.distributed.models import make_trainer
 from tests.simulation import network
 from tests.simulation.runners import simulated
@@ -256,7 +256,7 @@ def test_a_checkpoint_reaches_a_machine_that_lacks_it_in_spite_of_a_break(lab):
             worker=node.rank, peers=node.engine.peers, sites=node.engine.sites, settings=node.engine.settings
         )
         run.gather_values = lambda value, what: [*node.engine.peers.collectives.gather_values(what, value).values()]
-        with at_hand(f"{node.rank}.ckpt", run) as file:
+        with local_copy(f"{node.rank}.ckpt", run) as file:
             return Path(file).read_bytes()
 
     sent = count_sent_bytes(lab)

@@ -16,7 +16,7 @@ from torch.utils.data import DistributedSampler
 
 from lightning_decgan import Node
 from lightning_decgan.ddp import hooks, worker
-from lightning_decgan.ddp.tether import LEAD_STEPS
+from lightning_decgan.ddp.lag_limit import LEAD_STEPS
 from lightning_decgan.ddp.watch import Watch
 from lightning_decgan.ddp.wrapper import DistributedDataParallel
 from lightning_decgan.peers import PeerError

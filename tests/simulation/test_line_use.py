@@ -1,4 +1,4 @@
-"""At own pace a link has up to two open swaps, so that a thin line is never idle."""
+"""At own pace a link has up to two open swaps, so that a slow line is never idle."""
 
 import itertools
 

@@ -64,12 +64,12 @@ def test_waiting_for_a_slower_machine_is_measured_and_does_not_pay(lab):
 
 
 @simulated
-def test_a_thin_line_is_named_within_two_minutes_on_both_machines(lab):
+def test_a_slow_line_is_named_within_two_minutes_on_both_machines(lab):
     climbers = two_homes(lab, steps=1000, size=1_000_000, settings={"max_mbit": 0.002})
     lab.until(lambda: all(climber.worker.said("Measured so far") for climber in climbers), 120)
     for climber in climbers:
         assert "not pay" in last_words(climber)
-        assert "The line is too thin" in last_words(climber)
+        assert "The line is too slow" in last_words(climber)
         assert "What would help: 0.15 Mbit/s" in last_words(climber)
         assert max(map(len, climber.worker.said("Measured")[0].splitlines())) <= 100
 
@@ -78,7 +78,7 @@ def test_a_thin_line_is_named_within_two_minutes_on_both_machines(lab):
     ("step_seconds", "data", "warnings"), [(0.25, "shared", 1), (0.25, "own", 0), (4, "shared", 0)]
 )
 @simulated
-def test_a_thin_line_is_named_while_the_model_is_still_downloading(lab, step_seconds, data, warnings):
+def test_a_slow_line_is_named_while_the_model_is_still_downloading(lab, step_seconds, data, warnings):
     program = {"steps": 10_000, "seconds": step_seconds, "size": 2_000_000, "settings": {"data": data}}
     first = Climber(lab, **program).start(mbit=0.08)
     lab.wait(3 * step_seconds)

@@ -1,4 +1,4 @@
-"""What depends on how long things take: timeouts, thin lines, and warnings that come after a while."""
+"""What depends on how long things take: timeouts, slow lines, and warnings that come after a while."""
 
 import itertools
 import os
@@ -49,7 +49,7 @@ def test_the_log_names_the_neighbour_that_does_not_answer(lab):
 
 @pytest.mark.slow
 @simulated
-def test_four_workers_that_begin_together_on_a_thin_line_all_count_and_swap_every_few_steps(lab):
+def test_four_workers_that_begin_together_on_a_slow_line_all_count_and_swap_every_few_steps(lab):
     climbers = [Climber(lab, 150, 0.1, size=10_000, settings={"min_workers": 4}) for _ in range(4)]
     for climber in climbers:
         climber.start(climbers[0], mbit=0.4, latency_seconds=0.025)
@@ -61,7 +61,7 @@ def test_four_workers_that_begin_together_on_a_thin_line_all_count_and_swap_ever
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"gossip_every": 40}, {"compression": "exact"}, {"data": "own"}], ids=str)
 @simulated
-def test_a_slow_worker_on_a_thin_line_counts_once_it_has_caught_up(lab, settings):
+def test_a_slow_worker_on_a_slow_line_counts_once_it_has_caught_up(lab, settings):
     climbers = [Climber(lab, 400, seconds, size=20_000, settings=settings) for seconds in (0.1, 1.0)]
     for climber in climbers:
         climber.start(climbers[0], mbit=0.5)

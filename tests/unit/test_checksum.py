@@ -5,7 +5,7 @@ import torch
 
 from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.averaging.edits import Edits
-from lightning_decgan.gossip.sharing.border import Border
+from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.peers.protocols.checksum import checksum
 
 DTYPES = [torch.bool, torch.uint8, torch.bfloat16, torch.float32, torch.float64, torch.int64, torch.complex128]
@@ -36,4 +36,4 @@ def test_two_entries_of_a_buffer_that_change_places_are_noticed(size):
     consensus.watch()
     module.order[[1, 2]] = module.order[[2, 1]]
     edits.close()
-    assert [*edits.make_notice(Border.without_sites(module))["edited"]] == [*consensus.updated()] == ["order"]
+    assert [*edits.make_notice(SharingPolicy.without_sites(module))["edited"]] == [*consensus.updated()] == ["order"]

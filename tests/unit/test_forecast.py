@@ -1,4 +1,4 @@
-"""On a thin line, messages hold the weights as Adam's momentum will have moved them."""
+"""On a slow line, messages hold the weights as Adam's momentum will have moved them."""
 
 from contextlib import closing
 from functools import partial

@@ -13,7 +13,7 @@ from torch import nn, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from lightning_decgan import Node
-from lightning_decgan.gossip.optimizers.behaviour import behaviours
+from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.optim import ExtraAdam, OptimisticSGD
 from tests.simulation.runners import run_workers
@@ -79,7 +79,7 @@ class PullsBack(optim.Optimizer):
 )
 def test_well_known_optimizers_are_recognized(kinds, step, is_decoupled):
     for kind in kinds:
-        (found,) = behaviours(kind(nn.Linear(3, 2).parameters(), lr=1e-5))
+        (found,) = profiles(kind(nn.Linear(3, 2).parameters(), lr=1e-5))
         assert (found.step, found.has_decoupled_decay, found.failure) == (step, is_decoupled, ""), kind
         assert not found.starts_proportional, kind
 
@@ -144,7 +144,7 @@ def test_a_trial_leaves_no_trace():
     optimizer.register_step_pre_hook(lambda *_: seen.append("own hook"))
     before = random.getstate(), torch.get_rng_state().tolist(), optimizer.state_dict()
     with register_optimizer_step_post_hook(lambda *_: seen.append("global hook")):
-        assert behaviours(optimizer)[0].step == "normalized"
+        assert profiles(optimizer)[0].step == "normalized"
     assert (random.getstate(), torch.get_rng_state().tolist(), optimizer.state_dict()) == before
     assert (seen, weight.tolist()) == ([], [1, 1, 1])
 
@@ -208,7 +208,7 @@ def test_equal_optimizers_with_a_scheduler_each_are_tried_once():
 
     for layer in (nn.Linear(2, 2) for _ in range(3)):
         steps.append(0)
-        behaviours(optim.lr_scheduler.StepLR(Counted(layer.parameters()), 1).optimizer)
+        profiles(optim.lr_scheduler.StepLR(Counted(layer.parameters()), 1).optimizer)
     assert [count > 0 for count in steps] == [True, False, False]
 
 
@@ -222,4 +222,4 @@ def test_optimizers_that_differ_only_in_a_pair_of_numbers_are_each_tried(pair):
             super().step(closure)
 
     optimizers = [Blended(nn.Linear(2, 2).parameters(), nus=pair([1.0, nu])) for nu in (1.0, 0.0)]
-    assert [behaviours(each)[0].step for each in optimizers] == ["normalized", "proportional"]
+    assert [profiles(each)[0].step for each in optimizers] == ["normalized", "proportional"]

@@ -19,7 +19,7 @@ def steps():
     steps._mesh.worker, steps._world.present = 2, lambda: [0, 1, 2]
     steps._engine.clock.furthest.position = 0, 9
     steps._engine.peers.mesh, steps._engine.peers.world = steps._mesh, steps._world
-    steps._welcomes.is_due = steps._skipping.is_within_step = steps._early_ends.is_told.return_value = False
+    steps._join_states.is_due = steps._skipping.is_within_step = steps._early_ends.is_told.return_value = False
     epochs = Epochs(steps._run, steps._engine, SimpleNamespace(rest=[]))
     epochs.plan = Plan(0, 10, is_exact=True, shares={0: [], 1: [], 2: []}, last_batches={0: 10, 1: 9, 2: 9})
     steps._epochs = SimpleNamespace(plan=epochs.plan, workers_with_samples=epochs.workers_with_samples, is_called=False)

@@ -13,9 +13,9 @@ from torch.nn.utils.parametrizations import spectral_norm
 from torchmetrics import MeanMetric
 
 from lightning_decgan.peers.protocols.objects import pack, unpack
-from lightning_decgan.strategy.introspection.handover import Handover
 from lightning_decgan.strategy.introspection.program import ProgramState
 from lightning_decgan.strategy.introspection.snapshots import from_json
+from lightning_decgan.strategy.introspection.state_transfer import StateTransfer
 from lightning_decgan.strategy.introspection.step_changes import StepChanges
 
 
@@ -72,9 +72,9 @@ def after_steps(code, **declarations):
 
 def joined(state, room_bytes=10_000, **declarations):
     trainer = make_trainer(**declarations)
-    handover = Handover(ProgramState(trainer))
-    handover.take_over(unpack(pack(Handover(state).describe(room_bytes))))
-    return trainer.lightning_module, handover, trainer
+    state_transfer = StateTransfer(ProgramState(trainer))
+    state_transfer.take_over(unpack(pack(StateTransfer(state).describe(room_bytes))))
+    return trainer.lightning_module, state_transfer, trainer
 
 
 def test_a_step_that_only_collects_outputs_and_keeps_its_pictures_may_be_skipped():
@@ -127,14 +127,14 @@ def test_a_shared_value_that_is_too_large_for_a_record_forbids_skipping():
 
 def test_a_newcomer_gets_all_that_has_changed_and_is_told_what_it_could_not_get():
     state, _ = after_steps("\n".join(code for path, code in FORBIDDING.items() if path != "Counts.count"))
-    module, handover, trainer = joined(state)
+    module, state_transfer, trainer = joined(state)
     assert (module.calls, module.seen, module.net[1].p, module.net[1].training) == (3, 12, 0.2, False)
     assert (module.by_class[7], module.by_class[8], module.pool.filled, len(module.pool.pictures)) == (3, 0, 3, 3)
     assert torch.equal(module.first, state.value("self.first"))
     assert trainer.accumulate_grad_batches == 4
     said = []
-    handover.report(lambda _, text: said.append(text))
-    handover.warn_of_other_objects(lambda _, text: said.append(text))
+    state_transfer.report(lambda _, text: said.append(text))
+    state_transfer.warn_of_other_objects(lambda _, text: said.append(text))
     assert "did not get Counts.average, trainer.datamodule.filled," in said[1]
     assert "set self.loss to L1Loss" in said[2]
 
@@ -144,16 +144,16 @@ def test_a_newcomer_gets_all_that_has_changed_and_is_told_what_it_could_not_get(
 )
 def test_a_newcomer_never_gets_a_counter_without_what_it_counts(picture, own):
     code = f"self.pool.add({picture}); self.outputs.append({picture}); self.calls += 1; self.total += 1"
-    module, handover, _ = joined(after_steps(code, own_attributes=own)[0], own_attributes=own)
+    module, state_transfer, _ = joined(after_steps(code, own_attributes=own)[0], own_attributes=own)
     assert (module.pool.filled, module.pool.pictures, module.calls, module.outputs, module.total) == (0, [], 0, [], 3)
-    assert handover.missing >= {"self.pool", "self.calls"}
+    assert state_transfer.missing >= {"self.pool", "self.calls"}
 
 
 def test_a_newcomers_attributes_refer_to_what_they_referred_to():
     def prepare():
         module = (trainer := make_trainer()).lightning_module
         module.source, module.chosen = module.net.state_dict(), module.turns
-        return module, Handover(ProgramState(trainer))
+        return module, StateTransfer(ProgramState(trainer))
 
     (old, sender), (new, receiver) = prepare(), prepare()
     old.source["0.weight"].add_(1)
@@ -171,5 +171,5 @@ def test_a_shared_change_that_cannot_be_copied_forbids_skipping(code):
 
 def test_a_shared_object_that_cannot_be_sent_whole_is_not_sent_in_part():
     state, _ = after_steps("self.pool.add(object())", shared_attributes=["pool"])
-    module, handover, _ = joined(state, shared_attributes=["pool"])
-    assert (module.pool.filled, handover.missing) == (0, {"self.pool"})
+    module, state_transfer, _ = joined(state, shared_attributes=["pool"])
+    assert (module.pool.filled, state_transfer.missing) == (0, {"self.pool"})

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from lightning_decgan.gossip.sharing.declarations import Declarations, Declared
-from lightning_decgan.strategy.introspection.handover import Handover
 from lightning_decgan.strategy.introspection.program import ProgramState
+from lightning_decgan.strategy.introspection.state_transfer import StateTransfer
 from lightning_decgan.strategy.introspection.step_changes import StepChanges
 from lightning_decgan.strategy.introspection.variables import name_of
 
@@ -57,7 +57,7 @@ def run(monkeypatch):
             script.model.step(number)
             last = changes.look(reads_device=False)
         forbidding = last.forbidding + last.unwatched
-        return sorted({name_of(state.whole_of(path)) for path in forbidding}), Handover(state).describe(10_000)
+        return sorted({name_of(state.whole_of(path)) for path in forbidding}), StateTransfer(state).describe(10_000)
 
     return run
 

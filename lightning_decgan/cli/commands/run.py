@@ -22,8 +22,8 @@ from pathlib import Path
 from lightning_decgan.cli.arguments import Parser, UsageError, integer, number, usable_cores
 from lightning_decgan.cli.launch.command import worker_command
 from lightning_decgan.cli.launch.inviting import hide_key, invite, own_address, printed, reserve
-from lightning_decgan.cli.launch.lobby import Lobby, NotFound, Ranks, ask_for_ranks
 from lightning_decgan.cli.launch.misplaced import check_flags
+from lightning_decgan.cli.launch.rendezvous import NotFound, Ranks, Rendezvous, ask_for_ranks
 from lightning_decgan.launch.invitation import (
     BAD_INPUT,
     CONNECTED,
@@ -160,24 +160,24 @@ def main(argv: Sequence[str]) -> int:
         # Not every router lets a machine call itself by the address that others use.
         local = [replace(run, address="127.0.0.1")] if address == run.address else []
         file.write_text("".join(f"{invitation}\n" for invitation in (run, *local)))
-        crew = _Crew(command, file, arguments.restarts, workers, address, variables)
+        supervisor = _Supervisor(command, file, arguments.restarts, workers, address, variables)
         begins_here = not arguments.join or is_here(arguments.join.address)
         if begins_here:  # the first batch waits for all of them: a short run would end before they are there
             file.with_name(TOGETHER).write_bytes(bytes(workers))
         is_own_address = begins_here or address == run.address
         if is_own_address and listener is not None:
-            crew.watch_address = _AddressWatch(run, line).look
-            crew.host(listener, run.key, arguments.min_workers or 1)
+            supervisor.watch_address = _AddressWatch(run, line).look
+            supervisor.host(listener, run.key, arguments.min_workers or 1)
         else:
             if listener is not None:
                 listener.close()  # this machine's first worker will listen there
-            crew.look_for(local[0] if local else run, arguments.wait, must_find=not is_own_address)
+            supervisor.look_for(local[0] if local else run, arguments.wait, must_find=not is_own_address)
         if arguments.join and not file.with_name(STARTING).exists():
             file.with_name(JOINS).touch()
         # The first worker of a new run has nobody to look for; the others wait until it has begun.
         first = arguments.wait if arguments.join else 0
-        crew.start_all(first, first + (_SIBLING_SECONDS if begins_here else _RETURN_SECONDS))
-        code = crew.wait(must_connect)
+        supervisor.start_all(first, first + (_SIBLING_SECONDS if begins_here else _RETURN_SECONDS))
+        code = supervisor.wait(must_connect)
         if arguments.script != "train" or code:  # at its end, `decgan train` names its files itself
             _name_checkpoint(Journal(file.parent), arguments.script, has_finished=code in (0, WORKERS_LOST))
         return code
@@ -247,7 +247,7 @@ def _count_gpus() -> int:
         raise UsageError("torch could not count the GPUs of this machine; say --workers N") from error
 
 
-class _Crew:
+class _Supervisor:
     """The workers of this machine. Others reach them at `address`; if it is empty, at the one that they call from."""
 
     def __init__(
@@ -264,7 +264,7 @@ class _Crew:
         self._signals: list[int] = []  # those that ask this command to end
         self._kill_at = math.inf  # finite once the workers were asked to leave
         self.watch_address: Callable[[], None] = lambda: None
-        self._lobby: Lobby | None = None
+        self._rendezvous: Rendezvous | None = None
         self._ranks, self._is_run_starting = Ranks(0, workers), False
         for each in filter(None, (signal.SIGINT, signal.SIGTERM, getattr(signal, "SIGUSR1", None), _HANGUP)):
             if each != _HANGUP or signal.getsignal(each) != signal.SIG_IGN:  # as `nohup` leaves it
@@ -272,9 +272,9 @@ class _Crew:
 
     def host(self, listener: socket.socket, key: str, min_workers: int) -> None:
         """Listen at the run's port until a worker can, and wait for the machines that begin with this one."""
-        self._lobby = Lobby(listener, key, self._workers, min_workers)
+        self._rendezvous = Rendezvous(listener, key, self._workers, min_workers)
         self._file.with_name(STARTING).touch()
-        self._ranks = self._lobby.wait(_say, lambda: bool(self._signals))
+        self._ranks = self._rendezvous.wait(_say, lambda: bool(self._signals))
 
     def look_for(self, run: Invitation, seconds: float, must_find: bool) -> None:
         """Ask the run for this machine's ranks. Unless `must_find`, the workers look on if it does not answer."""
@@ -320,8 +320,8 @@ class _Crew:
             time.sleep(_LOOK_SECONDS)
             self._follow_signals()
             self.watch_address()
-            if self._lobby is not None and not self._file.with_name(STARTING).exists():
-                self._lobby.close()
+            if self._rendezvous is not None and not self._file.with_name(STARTING).exists():
+                self._rendezvous.close()
             for place, process in list(self._processes.items()):
                 if time.perf_counter() > self._kill_at:
                     process.kill()
@@ -362,8 +362,8 @@ class _Crew:
                     code = code or (process.returncode if process.returncode > 0 else 128 - process.returncode)
                     if not place and self._file.read_text() == self._at_first:  # others would look for it for long
                         self._over.touch()
-        if self._lobby is not None:
-            self._lobby.close()
+        if self._rendezvous is not None:
+            self._rendezvous.close()
         if self._signals:
             return 128 + self._signals[0]
         return WORKERS_LOST if code and has_ended_well and self._over.exists() else code

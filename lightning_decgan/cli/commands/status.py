@@ -7,7 +7,7 @@ from typing import Any
 
 from lightning_decgan.cli.arguments import Parser, UsageError, invitation
 from lightning_decgan.cli.launch.inviting import hide_key
-from lightning_decgan.cli.launch.lobby import call
+from lightning_decgan.cli.launch.rendezvous import call
 from lightning_decgan.launch.invitation import Invitation, explain_failed_call
 from lightning_decgan.payoff import summary
 from lightning_decgan.payoff.figures import by_machine

@@ -17,8 +17,8 @@ from torch.nn import Module, Parameter
 from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from lightning_decgan.gossip.averaging.short_mean import References, ShortMean, Weights
-from lightning_decgan.gossip.model.sameness import digest_lines
+from lightning_decgan.gossip.averaging.quantized import QuantizedAverage, References, Weights
+from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers.protocols.averages import (
     MOST_PIECE_BYTES,
@@ -145,7 +145,7 @@ class Consensus:
             mass: this worker's weight in the average.
             lag: how many steps this worker has missed.
             bytes_a_second: the bandwidth of its line.
-            references: allows a rounded mean if any worker's line is slow; see `short_mean.py`.
+            references: allows a rounded mean if any worker's line is slow; see `quantized.py`.
 
         Returns:
             Whether the average is new. If no worker's model has changed since the last one, that is kept.
@@ -205,22 +205,22 @@ class Consensus:
         if is_slow:
             release_freed_memory()  # a worker's memory is at its peak during a mean
             piece_bytes = int(min(max(_PIECE_SECONDS * bytes_a_second, _LEAST_PIECE_BYTES), MOST_PIECE_BYTES))
-        short = ShortMean(collectives, live, weights, gossiped)
-        own, means = dict[str, Tensor](), short.means
+        quantized = QuantizedAverage(collectives, live, weights, gossiped)
+        own, means = dict[str, Tensor](), quantized.means
         # One machine may relay the numbers of all others, and their heartbeats then wait in its queue.
         relayed_bytes = exact_bytes * (len(collectives.mesh.view.workers) - 1)
         needs_grace = is_slow or relayed_bytes > _LONG_SECONDS * bytes_a_second
         with changed(collectives.mesh.members, grace_seconds=_GRACE_SECONDS if needs_grace else 0.0):
             if is_slow and references is not None:
-                short.plan(references)
-            total_bytes = exact_bytes - sum(mean.nbytes for mean in means.values()) + short.size_bytes
+                quantized.plan(references)
+            total_bytes = exact_bytes - sum(mean.nbytes for mean in means.values()) + quantized.size_bytes
             what = "averaging the models of all workers"
             is_long = is_slow and total_bytes > _LONG_SECONDS * bytes_a_second
             if is_long:
                 _log.info("%s: %.1f MB, about %.0f s", what, total_bytes / 1e6, total_bytes / bytes_a_second)
             with collectives.metered(what, total_bytes):
-                short.send(piece_bytes)
-                distance = short.distance
+                quantized.send(piece_bytes)
+                distance = quantized.distance
                 norm = math.sqrt(sum(squared_norm(means[name]) for name in means if name in gossiped))
                 while rest := [name for name in live if name not in means]:  # tensors of the same weights go together
                     its_weights = weights[rest[0]]

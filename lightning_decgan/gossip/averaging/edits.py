@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.nn.modules.batchnorm import _NormBase
 
-from lightning_decgan.gossip.sharing.border import Border, without_rest_of_storage
+from lightning_decgan.gossip.sharing.policy import SharingPolicy, without_rest_of_storage
 from lightning_decgan.peers.protocols.checksum import checksum
 
 _SMALL = 4096  # buffers with up to this many elements count as small
@@ -54,9 +54,9 @@ class Edits:
         now = fingerprints(self._tensors() if has_drawn else self._buffers())
         self._edited |= {name for name, fingerprint in now.items() if fingerprint != before.get(name, fingerprint)}
 
-    def make_notice(self, border: Border) -> dict[str, dict[str, Tensor]]:
+    def make_notice(self, sharing: SharingPolicy) -> dict[str, dict[str, Tensor]]:
         """On the first worker, return the tensors that hooks have `edited`, and other small buffers that `changed`."""
-        tensors = self._sendable(border)
+        tensors = self._sendable(sharing)
         changed = self._take_changed_buffers() & tensors.keys()
         edited = self._edited & tensors.keys()
         self._edited = set()
@@ -67,9 +67,9 @@ class Edits:
         }
 
     @torch.no_grad()
-    def follow(self, notice: dict[str, dict[str, Tensor]], border: Border) -> None:
+    def follow(self, notice: dict[str, dict[str, Tensor]], sharing: SharingPolicy) -> None:
         """On another worker, load the edited tensors, and the buffers that changed on the first worker but not here."""
-        tensors = self._sendable(border)
+        tensors = self._sendable(sharing)
         changed_locally = self._take_changed_buffers()
         changed_on_first = {name: value for name, value in notice["changed"].items() if name not in changed_locally}
         for name, value in (changed_on_first | notice["edited"]).items():
@@ -83,8 +83,8 @@ class Edits:
         before, self._at_last_notice = self._at_last_notice, fingerprints(self._buffers())
         return {name for name, fingerprint in self._at_last_notice.items() if fingerprint != before.get(name)}
 
-    def _sendable(self, border: Border) -> dict[str, Tensor]:
-        staying = border.kept_buffers(self._module)
+    def _sendable(self, sharing: SharingPolicy) -> dict[str, Tensor]:
+        staying = sharing.kept_buffers(self._module)
         return {name: tensor for name, tensor in self._tensors().items() if id(tensor) not in staying}
 
     def _tensors(self) -> dict[str, Tensor]:

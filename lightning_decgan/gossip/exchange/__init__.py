@@ -7,7 +7,7 @@ correction.py              corrects the gradients of sites with their own data; 
 ledger.py                  keeps the sum of all corrections at zero; untrained.py keeps them off unused weights
 neighborhood.py, link.py   a worker's neighbours, and the messages to one of them
 budget.py                  how large the messages may be; bandwidth_check.py tests whether exact ones fit
-forecast.py                on a thin line, messages hold the weights that a worker will soon have
+forecast.py                on a slow line, messages hold the weights that a worker will soon have
 outliers.py                rejects implausible messages
 drift.py, isolation.py     warn when workers stay apart, or do not swap at all
 """

@@ -37,7 +37,7 @@ class BandwidthCheck:
         self._mesh, self._session = mesh, mesh.session
         self._finding = ""  # why exact messages are too slow, once any worker has found that they are
         self._probed_machines: set[str] = set()
-        mesh.on("too thin", self._hear)
+        mesh.on("too slow", self._hear)
 
     def is_too_slow(self, neighbors: Collection[int], size_bytes: int, step_seconds: float) -> bool:
         """Whether this worker or any other has found that exact messages of this size take longer than a step."""
@@ -59,7 +59,7 @@ class BandwidthCheck:
                     f"sending the parameters uncompressed would take {seconds:.2g} s, and a training step takes"
                     f" {step_seconds:.2g} s"
                 )
-                self._mesh.send_all("too thin", [self._session, self._finding])
+                self._mesh.send_all("too slow", [self._session, self._finding])
             if self._finding:
                 break
         return bool(self._finding)

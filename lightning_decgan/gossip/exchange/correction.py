@@ -10,7 +10,7 @@ R_i is how far one unit of H_i moves the worker's weights until the next swap of
 
     R_i = response (steps between two swaps of a block + steps of delay) / w_i
 
-A message carries R for each of its blocks; `optimizers/response.py` has the response. So thin lines, late answers and
+A message carries R for each of its blocks; `optimizers/response.py` has the response. So slow lines, late answers and
 high learning rates all make the correction learn more slowly, which keeps it stable.
 
 The response assumes a flat loss. But where sites differ much, each site's own loss holds its weights back, so they
@@ -40,8 +40,8 @@ from torch.optim import Optimizer
 from lightning_decgan.gossip.exchange import untrained
 from lightning_decgan.gossip.exchange.ledger import Ledger, Stamp
 from lightning_decgan.gossip.exchange.link import Link
-from lightning_decgan.gossip.optimizers.behaviour import behaviours
 from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.optimizers.response import Response
 from lightning_decgan.gossip.tensors.device import CPU, has_streams, move
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Buffer, Fragments, Span, read_elements
@@ -201,10 +201,10 @@ class Correction:
         if all(parameter.grad is None for parameter in held([optimizer])):
             return
         missing = set[Tensor]()
-        for group, behaviour in zip(optimizer.param_groups, behaviours(optimizer), strict=True):
+        for group, profile in zip(optimizer.param_groups, profiles(optimizer), strict=True):
             for parameter in filter(self._responses.__contains__, group["params"]):
                 if _dense_gradient(parameter) is not None:
-                    self._responses[parameter].see_step(optimizer, group, parameter, behaviour.step == "proportional")
+                    self._responses[parameter].see_step(optimizer, group, parameter, profile.step == "proportional")
                 elif self._learns(parameter):
                     missing.add(parameter)
         if missing:  # the other workers subtract their part in this step, so the parts would not cancel

@@ -1,6 +1,6 @@
-"""On a thin line, sends the weights that a worker will soon have instead of those that it has now.
+"""On a slow line, sends the weights that a worker will soon have instead of those that it has now.
 
-A thin line swaps each weight only once in many steps. Two neighbours that agree right after a swap part again at once,
+A slow line swaps each weight only once in many steps. Two neighbours that agree right after a swap part again at once,
 because their momenta differ. So each sends its weights as momentum will have moved them halfway to the link's next swap
 of the same weights. The two then agree in the middle of that time, and what a gradient teaches reaches the others
 before it has taken full effect at home. Both ends still add opposite amounts, so the workers' mean does not move.

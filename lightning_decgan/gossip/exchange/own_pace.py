@@ -5,7 +5,7 @@ batches later; the swap stays open until then. The slower of two workers begins,
 fresh. Fast workers swap along the topology. A slow worker swaps with a fast one, and waits for the answer if that is
 quick, because otherwise its next gradient would be two of its long steps old.
 
-On a thin line a message takes most of a step, so its answer often comes just too late for the next one. A worker that
+On a slow line a message takes most of a step, so its answer often comes just too late for the next one. A worker that
 finds no free neighbour then posts the next fragment ahead, which keeps its uplink busy. A link has at most two open
 swaps, and they never carry the same parameters.
 
@@ -48,7 +48,7 @@ _UNTIMED_MASS = 1e-3  # scales the mass of a worker until its pace is known
 _LOOK_AHEAD = 8  # a worker looks for a free neighbour in this many rounds of the topology
 _HURRY = 0.05  # the fraction of a step for which a worker waits for the arithmetic of a hurried exchange,
 _HURRY_EXTRA_SECONDS = 0.001  # plus this time
-_STREAM_HURRY = 0.15  # that fraction on a thin line, which is idle for a whole step if the worker stops waiting
+_STREAM_HURRY = 0.15  # that fraction on a slow line, which is idle for a whole step if the worker stops waiting
 _SLOW_WAIT = 0.3  # the fraction of its step for which a slow worker waits for its fast partner's answer
 _NO_OVERLAP_WAIT_SECONDS = 1.0  # how long a worker waits for the answers with `overlap=False`
 
@@ -235,7 +235,7 @@ class OwnPaceExchange(Exchange):
         for neighbor, stake in self._planned.items():
             link = self._link(neighbor, self._plans)
             self._open.setdefault(neighbor, []).append(self._mass)
-            # On a thin line one snapshot may always be much older than the other, so only a sudden gap counts.
+            # On a slow line one snapshot may always be much older than the other, so only a sudden gap counts.
             head = self._head._replace(norm=norm, stake=stake, tolerance=self._head.tolerance + 2 * link.gap)
             self._post(link, link.swaps, self.snapshot, head)
             link.is_open = True

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from lightning_decgan.gossip.model.sameness import explain_differences, explain_other_code
+from lightning_decgan.gossip.model.consistency import explain_differences, explain_other_code
 from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.peers.membership.members import TICK_SECONDS, State
 from lightning_decgan.peers.protocols.transfer import BREAK_TIMEOUTS, check_not_over
@@ -16,7 +16,7 @@ from lightning_decgan.peers.rendezvous.open_run import refuse, report_refusal
 from lightning_decgan.peers.transport.mesh import Mesh
 
 
-def check_sameness(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
+def check_consistency(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
     """Compare what this worker trains with the run; if they differ, report the differences to both and refuse."""
 
     def ask_the_run() -> Any:

@@ -18,7 +18,7 @@ from lightning_decgan.gossip.joining.roles import is_known, is_large, parameters
 from lightning_decgan.gossip.joining.server import COPY, Age, Request, digest_layout
 from lightning_decgan.gossip.joining.training import Training, optimizer_states
 from lightning_decgan.gossip.model.origin import Origin
-from lightning_decgan.gossip.sharing.border import Border
+from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.membership.members import TICK_SECONDS, Row
 from lightning_decgan.peers.protocols.meter import Meter
@@ -51,7 +51,7 @@ class Fetcher:
         mesh: this worker's mesh.
         training: the front end that loads the copy.
         origin: this worker's initial weights, which the run's replace.
-        border: tells which buffers stay with this worker. Not even their fingerprints are sent.
+        sharing: tells which buffers stay with this worker. Not even their fingerprints are sent.
         interrupt: called during long waits; may raise.
         see_line: gets the bytes a second of the line, once a long download has measured it.
     """
@@ -61,7 +61,7 @@ class Fetcher:
         mesh: Mesh,
         training: Training,
         origin: Origin,
-        border: Border,
+        sharing: SharingPolicy,
         interrupt: Callable[[], None],
         see_line: Callable[[float], None],
     ) -> None:
@@ -69,7 +69,7 @@ class Fetcher:
         self._see_line = see_line
         self._meter = Meter(f"receiving {COPY}")
         module = training.modules()[0]
-        kept = border.kept_buffers(module)
+        kept = sharing.kept_buffers(module)
         buffers = {name: each for name, each in module.named_buffers() if id(each) not in kept and is_large(each)}
         initial = {f"initial {name}": each for name, each in origin.tensors.items() if is_large(each)}
         self._own: dict[str, Tensor] = parameters_of(training) | buffers | initial

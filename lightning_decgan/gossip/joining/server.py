@@ -18,9 +18,9 @@ from torch import Tensor
 from lightning_decgan.gossip.joining import packing
 from lightning_decgan.gossip.joining.roles import Roles, parameters_of
 from lightning_decgan.gossip.joining.training import Training, optimizer_states
+from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.model.origin import Origin
-from lightning_decgan.gossip.model.sameness import digest_lines
-from lightning_decgan.gossip.sharing.border import Border
+from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.gossip.tensors.device import needs_training_thread
 from lightning_decgan.gossip.tensors.vector import describe_tensors
 from lightning_decgan.malloc import release_freed_memory
@@ -81,8 +81,8 @@ class _Chain:
 class CopyServer:
     """Sends copies to the workers that ask this one."""
 
-    def __init__(self, mesh: Mesh, training: Training, origin: Origin, border: Border) -> None:
-        self._mesh, self._training, self._origin, self._border = mesh, training, origin, border
+    def __init__(self, mesh: Mesh, training: Training, origin: Origin, sharing: SharingPolicy) -> None:
+        self._mesh, self._training, self._origin, self._sharing = mesh, training, origin, sharing
         self._roles = Roles(training)
         self._chains: dict[Hashable, _Chain] = {}  # by all that decides what a copy holds
 
@@ -99,7 +99,7 @@ class CopyServer:
             request = Request(*message.head[1])
             if request.layout != digest_layout(training):
                 request = request._replace(layout="")
-            is_private = self._border.is_private()
+            is_private = self._sharing.is_private()
             state = {"training": training.copy(), "age": [*age]}
             if request.origin_digest != origin.digest():  # before the first step they equal the current weights
                 state["origin"] = origin.tensors if age.step else {}

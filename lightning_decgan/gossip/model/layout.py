@@ -13,8 +13,8 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers, held
-from lightning_decgan.gossip.sharing.border import Border
 from lightning_decgan.gossip.sharing.declarations import Declared
+from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.gossip.tensors.codebooks import Codebook, find_codebooks
 from lightning_decgan.gossip.tensors.vector import FlatVector, describe_tensors
 
@@ -26,7 +26,7 @@ class Layout:
         module: the model.
         optimizers: the optimizers that train the model.
         buffers: `"average"` if the model's floating-point buffers gossip as well.
-        border: decides which of these buffers stay with this worker.
+        sharing: decides which of these buffers stay with this worker.
 
     Attributes:
         trained: parameters that count as trained before any optimizer is known to hold them.
@@ -35,8 +35,8 @@ class Layout:
         codebooks: the codebooks that gossip, by the names of their rows.
     """
 
-    def __init__(self, module: Module, optimizers: Optimizers, buffers: str, border: Border) -> None:
-        self._module, self._optimizers, self._buffers, self._border = module, optimizers, buffers, border
+    def __init__(self, module: Module, optimizers: Optimizers, buffers: str, sharing: SharingPolicy) -> None:
+        self._module, self._optimizers, self._buffers, self._sharing = module, optimizers, buffers, sharing
         self.trained: set[Tensor] = set()
         self.also: Collection[str] = ()
         self.with_codebooks = True
@@ -79,7 +79,7 @@ class Layout:
             # Pruning masks are left out, because the average of different masks would prune less.
             masks = {f"{name.removesuffix('_orig')}_mask" for name, _ in module.named_parameters()}
             left_out = masks | caches(module).difference(self.also)
-            staying = self._border.kept_buffers(module)
+            staying = self._sharing.kept_buffers(module)
             left_out |= {name for name, buffer in module.named_buffers() if id(buffer) in staying}
             named |= {name: buffer for name, buffer in module.named_buffers() if name not in left_out}
         self._follow_codebooks(trained)
@@ -112,7 +112,7 @@ class Layout:
         """
         known = {codebook.layer: codebook for codebook in self.codebooks.values()}
         found = find_codebooks(self._module, trained) if self.with_codebooks else {}
-        declared = self._border.declarations.of
+        declared = self._sharing.declarations.of
         found = {path: entry for path, entry in found.items() if declared(f"{path}.{entry[1]}") is not Declared.OWN}
         self.codebooks = {
             f"{path} (codebook)": known.pop(layer) if layer in known else Codebook(layer, codes)

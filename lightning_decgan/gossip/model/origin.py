@@ -12,7 +12,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from lightning_decgan.gossip.model.sameness import digest_lines
+from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Span
 from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.peers.protocols.checksum import checksum

@@ -2,7 +2,7 @@
 
 Adam divides its step by the size of the gradients. One worker's gradients are mostly noise, so the mean of N workers'
 steps is about 1/√N of the step that DDP takes with the mean gradient. A factor of √N on each worker's step undoes that.
-It is only for optimizers whose step does not grow with the gradient; `behaviour.py` finds out which.
+It is only for optimizers whose step does not grow with the gradient; `profile.py` finds out which.
 
 At the start of a run the workers' gradients still agree, and √N would be too much. So the factor rises to it from 1.
 
@@ -21,8 +21,8 @@ from typing import Any, Literal
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.optimizers.behaviour import Behaviour, behaviours
-from lightning_decgan.gossip.optimizers.stand_in import is_third_party, with_inner
+from lightning_decgan.gossip.optimizers.probe import is_third_party, with_inner
+from lightning_decgan.gossip.optimizers.profile import OptimizerProfile, profiles
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -82,8 +82,8 @@ class LearningRateScale:
         inner_groups = (group for inner in with_inner(optimizer)[1:] for group in inner.param_groups)
         passed_on = {parameter for group in inner_groups for parameter in group["params"]}
         return [
-            1.0 if passed_on.issuperset(group["params"]) else self._factor(optimizer, group, behaviour)
-            for group, behaviour in zip(optimizer.param_groups, behaviours(optimizer), strict=True)
+            1.0 if passed_on.issuperset(group["params"]) else self._factor(optimizer, group, profile)
+            for group, profile in zip(optimizer.param_groups, profiles(optimizer), strict=True)
         ]
 
     def risen(self, optimizer: Optimizer, factor: float) -> float:
@@ -99,22 +99,22 @@ class LearningRateScale:
             if self._should_log():
                 _log.warning("%s", line)
 
-    def _factor(self, optimizer: Optimizer, group: dict[str, Any], behaviour: Behaviour) -> float:
+    def _factor(self, optimizer: Optimizer, group: dict[str, Any], profile: OptimizerProfile) -> float:
         root, name = self._root, type(optimizer).__name__
-        if behaviour.step == "unknown":
+        if profile.step == "unknown":
             self.log_once(
-                f"{name} could not be tried on a stand-in parameter ({behaviour.failure}), so its learning rate is not"
+                f"{name} could not be tried on a stand-in parameter ({profile.failure}), so its learning rate is not"
                 " scaled: if it divides its steps by the size of the gradients, as Adam does, set lr_scale to the"
                 " square root of the number of workers, and divide a decoupled weight decay by that"
             )
-        elif behaviour.failure:
+        elif profile.failure:
             self.log_once(
-                f"{name} could not be tried on a stand-in parameter ({behaviour.failure}), so it is treated like its"
+                f"{name} could not be tried on a stand-in parameter ({profile.failure}), so it is treated like its"
                 " base class; lr_scale sets another factor on its learning rate"
             )
-        elif behaviour.step in _WHY_NOT and is_third_party(optimizer):
-            self.log_once(f"the learning rate of {name} is not scaled, as {_WHY_NOT[behaviour.step]}")
-        if behaviour.step != "normalized":
+        elif profile.step in _WHY_NOT and is_third_party(optimizer):
+            self.log_once(f"the learning rate of {name} is not scaled, as {_WHY_NOT[profile.step]}")
+        if profile.step != "normalized":
             return 1.0
         if any(parameter.grad is not None and parameter.grad.is_sparse for parameter in group["params"]):
             self.log_once(f"{name} {_RARE_ROWS}")
@@ -126,7 +126,7 @@ class LearningRateScale:
 
     def limit_factor(self, optimizer: Optimizer) -> float:
         """Return the factor on the clipping threshold for an optimizer's gradients."""
-        steps = {behaviour.step for each in with_inner(optimizer) for behaviour in behaviours(each)}
+        steps = {profile.step for each in with_inner(optimizer) for profile in profiles(each)}
         if isinstance(self._setting, int | float) or steps - {"unknown"} != {"proportional"}:
             return 1.0
         if not self._wants_factor(optimizer):

@@ -19,10 +19,10 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from lightning_decgan.gossip.optimizers.behaviour import behaviours
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.momentum import Momentum
-from lightning_decgan.gossip.optimizers.stand_in import DECAY_NAMES, is_dense, is_third_party, with_inner
+from lightning_decgan.gossip.optimizers.probe import DECAY_NAMES, is_dense, is_third_party, with_inner
+from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.optimizers.unsharded import GroupOfOne, default_group, sharding_error
 from lightning_decgan.gossip.optimizers.weight_copies import CopyFinder, OverwriteDetector
 
@@ -162,11 +162,11 @@ class Optimizers:
 
     def _warn(self, optimizer: Optimizer, has_copies: bool) -> None:
         name = type(optimizer).__name__
-        for behaviour in behaviours(optimizer):
+        for profile in profiles(optimizer):
             # The stand-in knows only the copies in the state. Master weights elsewhere are found by their values.
-            if behaviour.loses_increments and (behaviour.copy_names or not has_copies):
+            if profile.loses_increments and (profile.copy_names or not has_copies):
                 self.scale.log_once(
-                    f"{name} keeps only {max(behaviour.kept, 0):.0%} of what gossip adds to the weights, so the workers"
+                    f"{name} keeps only {max(profile.kept, 0):.0%} of what gossip adds to the weights, so the workers"
                     " may stay apart. If it has a copy of the weights, keep that in optimizer.state[parameter], in the"
                     " parameter's shape; or use another optimizer"
                 )
@@ -220,7 +220,7 @@ class Optimizers:
         outer_factors = {id(rate): factor for other in self._steps if other is not step for rate, factor in other.rates}
         self._turn_off_sharding(step)
         scales = self.scale.factors(optimizer)
-        for group, behaviour, full_scale in zip(optimizer.param_groups, behaviours(optimizer), scales, strict=True):
+        for group, profile, full_scale in zip(optimizer.param_groups, profiles(optimizer), scales, strict=True):
             scale = self.scale.risen(optimizer, full_scale)
             rate, factor = group.get("lr"), self.pace_factor * scale
             outer_factor = outer_factors.get(id(rate))
@@ -228,12 +228,12 @@ class Optimizers:
             is_stretched = any(id(group) in other.stretched for other in self._steps)
             if rate is None or factor == 1.0 or is_scaled_already or is_stretched:
                 continue
-            if behaviour.starts_proportional and scale > 1:
+            if profile.starts_proportional and scale > 1:
                 self.scale.log_once(f"{type(optimizer).__name__} {_STARTS_PROPORTIONAL}")
             missing_factor = factor / (outer_factor or 1.0)
             # An optimizer that computes its next rate should see the user's. Its copies of the weights, and an
             # optimizer inside it, would not follow a stretched step.
-            if behaviour.changes_rate and not (self.copies or behaviour.copy_names or with_inner(optimizer)[1:]):
+            if profile.changes_rate and not (self.copies or profile.copy_names or with_inner(optimizer)[1:]):
                 step.stretch(group, missing_factor)
             else:
                 step.set(group, "lr", rate * missing_factor, missing_factor)
@@ -241,7 +241,7 @@ class Optimizers:
             # A rate that is a tensor belongs to a compiled step, which is compiled again for each new weight decay.
             divisor = 2 ** (round(8 * math.log2(full_scale)) / 8) if isinstance(rate, Tensor) else scale
             for name in DECAY_NAMES:
-                if behaviour.has_decoupled_decay and group.get(name):
+                if profile.has_decoupled_decay and group.get(name):
                     step.set(group, name, group[name] / divisor, 1 / divisor)
         self.momentum.see_step(optimizer)
         step.undo += self.before_update(optimizer)
@@ -250,7 +250,7 @@ class Optimizers:
 
     def _turn_off_sharding(self, step: _Step) -> None:
         name = type(step.optimizer).__name__
-        sharding = {behaviour.sharding for behaviour in behaviours(step.optimizer)}
+        sharding = {profile.sharding for profile in profiles(step.optimizer)}
         if "fixed" in sharding and self.scale.workers > 1:
             raise sharding_error(name)
         if "optional" in sharding:
@@ -259,7 +259,7 @@ class Optimizers:
 
     def _watch_for_overwriting(self, step: _Step) -> None:
         """Watch a real step of an optimizer whose stand-in has not shown that it keeps increments."""
-        if not any(each.failure or each.loses_increments for each in behaviours(step.optimizer)):
+        if not any(each.failure or each.loses_increments for each in profiles(step.optimizer)):
             return
         trained = (tensor for tensor in held([step.optimizer]) if tensor.grad is not None and is_dense(tensor))
         without_copy = (tensor for tensor in trained if not any(tensor in copies for copies in self.copies))

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.futures import Future
 from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.gossip.optimizers.stand_in import SIZE
+from lightning_decgan.gossip.optimizers.probe import SIZE
 from lightning_decgan.utils.temporary import changed
 
 

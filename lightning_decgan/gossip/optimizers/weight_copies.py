@@ -17,8 +17,8 @@ from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.gossip.optimizers.behaviour import behaviours
-from lightning_decgan.gossip.optimizers.stand_in import is_dense, resembles, sample, state_of, with_inner
+from lightning_decgan.gossip.optimizers.probe import is_dense, resembles, sample, state_of, with_inner
+from lightning_decgan.gossip.optimizers.profile import profiles
 
 _DEPTH = 5  # master weights are searched for this deep in an optimizer's attributes
 _FIRST_SEARCHES = 4  # the search runs after this many batches in a row, and then at powers of two
@@ -46,9 +46,9 @@ class CopyFinder:
 
     def _in_state(self) -> Iterator[tuple[Tensor, Tensor]]:
         family = with_inner(self._optimizer)
-        found = {behaviour for each in family for behaviour in behaviours(each)}
-        self._is_copy |= {name: False for behaviour in found for name in behaviour.state_names}
-        self._is_copy |= {name: True for behaviour in found for name in behaviour.copy_names}
+        found = {profile for each in family for profile in profiles(each)}
+        self._is_copy |= {name: False for profile in found for name in profile.state_names}
+        self._is_copy |= {name: True for profile in found for name in profile.copy_names}
         for parameter in sorted(_parameters(self._optimizer), key=Tensor.numel, reverse=True):
             for name, value in state_of(family, parameter):
                 if self._is_copy.get(name, True) and is_dense(value) and value.shape == parameter.shape:

@@ -36,7 +36,7 @@ class Freshness:
         amount: the number that the module's docstring describes.
         per_step: what a step of the run adds to it at present.
         tolerance: by how much it may differ from that of another worker, if both train and gossip as usual.
-        gap: by how much it differed from the neighbour's in the last swap. On a thin line that may be much more.
+        gap: by how much it differed from the neighbour's in the last swap. On a slow line that may be much more.
         steps: the steps that this worker has trained itself.
         is_stale: whether gossip has yet to replace this worker's weights.
     """

@@ -1,7 +1,7 @@
 """Decides which steps a worker skips, and when it waits for others, in runs without common rounds.
 
 A worker skips steps only if it is clearly slower than the fastest (`pace.py`), or has been away for long. All others
-train every step, and stay near each other (`slack.py`). So does a slower worker whose steps may not be skipped.
+train every step, and stay near each other (`lag_limit.py`). So does a slower worker whose steps may not be skipped.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import itertools
 from collections.abc import Callable
 
 from lightning_decgan.gossip.run.clock import CHOICES, BatchRecord, Clock, Position
+from lightning_decgan.gossip.run.lag_limit import LagLimit, allowed_lag_steps
 from lightning_decgan.gossip.run.roster import Roster
-from lightning_decgan.gossip.run.slack import Slack, slack_steps
 from lightning_decgan.peers.rendezvous.meeting import Peers
 
 _AWAY_SECONDS = 3.0  # the others do not wait for a worker that has missed more than this much of the run
@@ -27,12 +27,14 @@ class Pacing:
     def __init__(self, peers: Peers, clock: Clock, roster: Roster) -> None:
         self._mesh, self._world, self._collectives = peers.mesh, peers.world, peers.collectives
         self._clock, self._roster = clock, roster
-        self._slack = Slack(peers.mesh)
+        self._lag_limit = LagLimit(peers.mesh)
         self.has_skipped = False
         self._was_away = False  # this worker has missed much of the run, and skips steps until it has caught up
         self._is_held_up = False  # this worker has fallen behind at steps that it may not skip, so the others wait
         self._last_lag = 0  # the steps by which it stayed behind when it last chose what to skip
-        clock.on_record = lambda: self._slack.follow(clock.furthest.steps)  # also in the middle of this worker's step
+        clock.on_record = lambda: self._lag_limit.follow(
+            clock.furthest.steps
+        )  # also in the middle of this worker's step
 
     @property
     def skips(self) -> bool:
@@ -41,23 +43,23 @@ class Pacing:
 
     def note_progress(self, steps: int) -> None:
         """Record the steps that this worker has completed or skipped, and make the others wait if it cannot keep up."""
-        roster, slack = self._roster, self._slack
+        roster, limit = self._roster, self._lag_limit
         # A slower worker that trains every step uses up any slack for good, and would train on older schedules.
         sets_the_pace = roster.is_slower and not roster.may_skip
-        allowed_lag = roster.most_lag or slack_steps(0.0 if sets_the_pace else roster.step_seconds)
-        slack.done, slack.steps = steps, allowed_lag
+        allowed_lag = roster.most_lag or allowed_lag_steps(0.0 if sets_the_pace else roster.step_seconds)
+        limit.done, limit.steps = steps, allowed_lag
         behind = self._clock.furthest.steps - steps
-        has_caught_up = behind <= slack.steps // 4
-        is_away = behind > 2 * slack.steps and behind * roster.step_seconds > _AWAY_SECONDS
+        has_caught_up = behind <= limit.steps // 4
+        is_away = behind > 2 * limit.steps and behind * roster.step_seconds > _AWAY_SECONDS
         self._was_away = roster.may_skip and not has_caught_up and (self._was_away or is_away)
         self._is_held_up &= not has_caught_up
-        slack.is_needed = not self._world.is_outside and (self._is_held_up or roster.most_lag > 0 or not self.skips)
-        slack.follow(self._clock.furthest.steps)
+        limit.is_needed = not self._world.is_outside and (self._is_held_up or roster.most_lag > 0 or not self.skips)
+        limit.follow(self._clock.furthest.steps)
 
     def let_others_go_ahead(self) -> None:
         """Let the others run ahead of this worker until the next `note_progress`, because it pauses or has finished."""
-        self._slack.is_needed = False
-        self._slack.follow(self._clock.furthest.steps)
+        self._lag_limit.is_needed = False
+        self._lag_limit.follow(self._clock.furthest.steps)
 
     def choose(
         self, position: Position, may_skip: Callable[[BatchRecord], bool] = lambda record: True, is_idle: bool = False
@@ -74,12 +76,12 @@ class Pacing:
         # Even a worker that may skip every step lags: by the steps that any two workers may differ, by up to `CHOICES`
         # steps because it skips to a random recent batch, and by two of its own steps. If it lags by more and does not
         # gain, steps that it may not skip are holding it up, and the others must wait.
-        usual_lag = self._slack.steps + CHOICES + 2 / self._roster.weight.pace
-        lag = self._clock.furthest.steps - (records[-1].steps if records else self._slack.done)
+        usual_lag = self._lag_limit.steps + CHOICES + 2 / self._roster.weight.pace
+        lag = self._clock.furthest.steps - (records[-1].steps if records else self._lag_limit.done)
         self._is_held_up |= usual_lag < self._last_lag <= lag
         self._last_lag = lag
         return records
 
     def stragglers(self) -> list[int]:
         """Return the workers for which this one must wait before it begins its next step."""
-        return [] if self._world.is_outside else self._slack.stragglers()
+        return [] if self._world.is_outside else self._lag_limit.stragglers()

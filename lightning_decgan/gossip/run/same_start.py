@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_decgan.gossip.averaging.edits import fingerprints
-from lightning_decgan.gossip.model.sameness import digest_lines
+from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import refuse

@@ -1,7 +1,7 @@
 """Groups workers into sites. The workers of a site have the same data and shard it; most runs are a single site.
 
 Each worker publishes its number of samples and hashes of a few of them. Every worker derives the same sites from these,
-without a collective. Between sites only what `gossip/sharing/border.py` lists is sent and nothing is unpickled, and
+without a collective. Between sites only what `gossip/sharing/policy.py` lists is sent and nothing is unpickled, and
 every sample has the same weight (`pace.py`). A machine with `data="own"` publishes no hashes, and is a site of its own
 whatever the others say. With `site_per_worker=True` each of its workers is a site.
 """
@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 
 from torch.nn import Module
 
-from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.sharing.border import Border
 from lightning_decgan.gossip.sharing.declarations import Declarations, Declared
+from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.launch.invitation import STARTED_HERE, is_open_run
 from lightning_decgan.peers.membership.members import Row
 from lightning_decgan.peers.protocols.transfer import is_over
@@ -154,28 +154,28 @@ class Sites:
         rows = self._rows(self.own.workers)
         return [row.number for row in rows if self._settings.data != "own" or self.is_of_this_machine(row)]
 
-    def border(self, module: Module, callbacks: Mapping[str, Any] | None = None) -> Border:
+    def sharing(self, module: Module, callbacks: Mapping[str, Any] | None = None) -> SharingPolicy:
         """Return the object that decides what this worker may send of a model and its callbacks."""
         given = {kind: getattr(self._settings, kind.value) for kind in Declared}
         declarations = Declarations(module, callbacks or {}, given)
-        return Border(declarations, lambda: self.is_private, self._settings.named_in_log)
+        return SharingPolicy(declarations, lambda: self.is_private, self._settings.named_in_log)
 
     def describe_module(self, module: Module, with_buffers: bool = True) -> list[str]:
         """Return the lines by which workers compare a model, without the buffers that may stay at a site."""
-        border = self.border(module)
+        sharing = self.sharing(module)
         # A site may join at any time, and it must find the same lines.
         may_have_sites = self._settings.mode.is_open or self._settings.data == "own"
         left_out = [
             name
             for name, buffer in module.named_buffers()
-            if border.declarations.of(name) is Declared.OWN or (may_have_sites and not border.is_listed(name, buffer))
+            if sharing.declarations.of(name) is Declared.OWN or (may_have_sites and not sharing.is_listed(name, buffer))
         ]
-        return sameness.describe_module(module, with_buffers, left_out)
+        return consistency.describe_module(module, with_buffers, left_out)
 
     def start_alike(self, module: Module) -> None:
         """Check that all workers have the same model, and give it the first one's weights. All must call this."""
-        sameness.compare_workers(self._collectives, self.describe_module(module))
-        sameness.start_from_first(self._collectives, module, self.border(module))
+        consistency.compare_workers(self._collectives, self.describe_module(module))
+        consistency.start_from_first(self._collectives, module, self.sharing(module))
 
     def from_first_of_machine(self, what: str, value: Any) -> Any:
         """Return the JSON value of this machine's first worker. Its workers must call this; no other is sent it."""

@@ -1,6 +1,6 @@
 """Which parts of a program's state a worker may send to others.
 
-border.py         the list of what may leave a site
+policy.py         the list of what may leave a site
 declarations.py   what the user declares shared, or each worker's own
 names.py          the paths that name such state
 """

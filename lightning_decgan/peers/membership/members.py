@@ -13,7 +13,7 @@ If workers are behind routers, random recipients alone would leave some workers 
 lacks a link to some member also sends its table to the neighbours that relay for it, and its neighbours reply with
 their own tables.
 
-A worker whose heartbeat does not advance for `timeout` seconds is evicted; the log says "given up". Each worker decides
+A worker whose heartbeat does not advance for `timeout` seconds is evicted. Each worker decides
 that for itself, and lists its `evictions` in its own row. A worker that finds its own name there increments its
 `incarnation` number, which cancels the eviction. Of the two partitions, the one whose weights hold more training goes
 on. If they hold about the same, it is the larger one, and then the one with the oldest worker. The workers of the other

@@ -39,7 +39,7 @@ _BODIES: dict[str, int | Literal["model", "program"]] = {
     "result": "program",
     "message": "program",
     "edits": "program",
-    "welcome": "program",
+    "join state": "program",
 }
 _SWAP_MODELS, _SWAP_EXTRA_BYTES = 4, 16_000_000  # a codec may widen half precision, and pad small tensors
 _SITE_MODELS, _SITE_EXTRA_BYTES = 16, 1_000_000_000  # a checkpoint also holds optimizers, averages and the user's state

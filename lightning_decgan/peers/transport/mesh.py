@@ -277,7 +277,7 @@ class Mesh(Dispatcher):
         if self._error is not None:
             raise RuntimeError(f"worker {own.number} could not handle a message: {self._error!r}") from self._error
         if own.state is State.LEFT:
-            raise GivenUp(f"worker {own.number} was given up: {own.reason}. The others go on without it.")
+            raise GivenUp(f"worker {own.number} was evicted: {own.reason}. The others go on without it.")
         if self._has_failed:
             raise PeerError("this worker has failed")
         for (session, worker), traceback in [*self._failed.items()]:

@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Callable
 
-from lightning_decgan.gossip.sharing.border import token_for
+from lightning_decgan.gossip.sharing.policy import token_for
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import OpenRun

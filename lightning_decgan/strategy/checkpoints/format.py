@@ -29,7 +29,7 @@ from typing_extensions import override
 from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, TorchCheckpointIO, Trainer, takes
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy.checkpoints import migration
-from lightning_decgan.strategy.introspection.questions import WatchedRank
+from lightning_decgan.strategy.introspection.access_tracking import WatchedRank
 from lightning_decgan.utils.files import flush_to_disk, remove_unfinished, replaced
 
 MANIFEST_KEY = "decentralized_gossip"

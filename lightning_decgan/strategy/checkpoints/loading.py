@@ -12,11 +12,11 @@ from typing import Any
 from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, rank_zero_info
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.checkpoints import crossing, own_files, own_state
 from lightning_decgan.strategy.checkpoints import format as stored
+from lightning_decgan.strategy.checkpoints import own_files, own_state, site_filter
 from lightning_decgan.strategy.checkpoints.catalog import Catalog, renamed
 from lightning_decgan.strategy.checkpoints.disk_tasks import DiskTasks
-from lightning_decgan.strategy.checkpoints.sending import at_hand
+from lightning_decgan.strategy.checkpoints.sending import local_copy
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 
@@ -92,7 +92,7 @@ class Loader:
             path = self._catalog.file_of(first_path) or path
         elif not self._files.own_suffix and not all(are_own_copies):
             path = renamed(path, first_path)
-        source = nullcontext(path) if all(are_own_copies) else at_hand(path, run, completes=not is_private)
+        source = nullcontext(path) if all(are_own_copies) else local_copy(path, run, completes=not is_private)
         trusted_digests = own_files.of_all_workers(run.peers) if run.connection else own_files.digests
         with stored.explain_unpickling_error(path), source as file:
             is_of_other_site = file != path and (is_private or run.peers.collectives.is_between_sites())
@@ -101,7 +101,7 @@ class Loader:
         if file != path and is_private:
             if run.engine is None or (run.is_fitting and os.path.isfile(path)):  # else the state in memory is the best
                 run.read_own_checkpoint = partial(own_state.read, path, run, weights_only)
-            checkpoint = crossing.from_other(checkpoint, run)
+            checkpoint = site_filter.from_other(checkpoint, run)
         if file == path and run.settings.data == "own":
             self._catalog.resumed_paths.update(_kept_paths(checkpoint))
         manifest = stored.verify(path, checkpoint) or {}

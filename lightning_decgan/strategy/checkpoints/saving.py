@@ -28,7 +28,7 @@ from lightning_decgan.strategy.checkpoints.loading import Loader
 from lightning_decgan.strategy.checkpoints.shard import make_shard
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
-from lightning_decgan.strategy.introspection.questions import find_asker
+from lightning_decgan.strategy.introspection.access_tracking import find_caller
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.utils.files import stamp_of
 from lightning_decgan.utils.temporary import changed
@@ -74,7 +74,7 @@ class Checkpoints:
         elif not (self._run.is_outside and self._run.stage is Stage.TRAINING):
             # A hook may save another checkpoint meanwhile. `changed` restores this checkpoint's agreement after that.
             world = self._run.peers.world
-            is_users_call = bool(find_asker())
+            is_users_call = bool(find_caller())
             with (
                 world.among(world.participants),
                 changed(self, _together=agree(self._run, self._evaluations, filepath, is_users_call)),

@@ -19,7 +19,7 @@ import torch
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.objects import unpack
 from lightning_decgan.peers.protocols.transfer import Content, Offer, Ticket, download
-from lightning_decgan.strategy.checkpoints import crossing
+from lightning_decgan.strategy.checkpoints import site_filter
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.files import replaced
 
@@ -34,7 +34,7 @@ class StaysAtSite(PeerError):
 
 
 @contextmanager
-def at_hand(path: str, run: Run, is_wanted: bool = True, completes: bool = True) -> Iterator[str]:
+def local_copy(path: str, run: Run, is_wanted: bool = True, completes: bool = True) -> Iterator[str]:
     """Yield a path at which this worker can read the newest checkpoint of this name. All workers must call this.
 
     A worker that lacks the file receives a temporary copy, which is deleted after the block.
@@ -43,7 +43,7 @@ def at_hand(path: str, run: Run, is_wanted: bool = True, completes: bool = True)
         path: the checkpoint's path on this machine.
         run: this worker's `Run`.
         is_wanted: whether this worker needs the file. If not, it gets `path` back unchanged.
-        completes: whether to fill in what has stayed at another site. If not, the caller must use `crossing.py`.
+        completes: whether to fill in what has stayed at another site. If not, the caller must use `site_filter.py`.
 
     Raises:
         StaysAtSite: in a worker that lacks the file, if it cannot be sent.
@@ -79,13 +79,13 @@ def at_hand(path: str, run: Run, is_wanted: bool = True, completes: bool = True)
         with open(copy, "wb") as written:
             download(run.peers.mesh, Ticket(*ticket), Content(written), name)
         if completes and (is_of_other_site or run.settings.data == "own"):
-            torch.save(crossing.from_other(_read(copy), run), copy)
+            torch.save(site_filter.from_other(_read(copy), run), copy)
         yield copy
 
 
 def ensure_local(path: str, run: Run, is_wanted: bool) -> None:
     """Store the newest checkpoint of this name at `path` if this worker wants it. All workers must call this."""
-    with at_hand(path, run, is_wanted) as file:
+    with local_copy(path, run, is_wanted) as file:
         if path and file != path:
             with replaced(Path(path)) as temporary:
                 shutil.copyfile(file, temporary)
@@ -96,7 +96,7 @@ def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> Offer |
     content = Content(None if is_private else open(path, "rb"))  # noqa: SIM115
     if is_private:
         try:
-            checkpoint = crossing.for_others(_read(path), run)
+            checkpoint = site_filter.for_others(_read(path), run)
         except pickle.UnpicklingError:
             return None
         with content.at(0) as file:

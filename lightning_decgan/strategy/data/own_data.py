@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Subset, get_worker_info
 
 from lightning_decgan.gossip.run.sites import Data, Sites
-from lightning_decgan.strategy.data import deal
+from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.resume import drawing_from
 from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
 
@@ -157,4 +157,4 @@ def set_length(loader: Any, batches: int, place: tuple[int, int]) -> None:
     """
     if (sampler := sampler_of(loader)) is not None and batches:
         sampler.num_samples = batches * (batch_size_of(loader) or 1)
-        give_share(sampler, deal.in_turn(sampler.num_samples, *place))
+        give_share(sampler, sharding.in_turn(sampler.num_samples, *place))

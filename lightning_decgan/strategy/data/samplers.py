@@ -10,8 +10,8 @@ import numpy as np
 from torch.utils.data import DistributedSampler
 
 from lightning_decgan.compat.patches import patch_class
-from lightning_decgan.strategy.data import deal
-from lightning_decgan.strategy.data.deal import Capacity, Share
+from lightning_decgan.strategy.data import sharding
+from lightning_decgan.strategy.data.sharding import Capacity, Share
 
 # Samplers whose `__iter__` comes from these modules can be given a share; one that the user has written cannot.
 _KNOWN = ("torch.", "lightning.", "pytorch_lightning.", __name__)
@@ -58,7 +58,7 @@ def give_share(sampler: Any, share: Share | None, keeps_order: bool = False) -> 
                 vars(self).update(num_replicas=1, rank=0, num_samples=size, total_size=size)
                 order = list(cls.__iter__(self))
                 vars(self).update(attributes, kept_order=(self.epoch, order) if self.kept_order else None)
-            return (order[position % len(order)] for position in deal.places(self.share))
+            return (order[position % len(order)] for position in sharding.places(self.share))
 
         def __reduce_ex__(self: Any, protocol: int) -> Any:
             state = {name: value for name, value in vars(self).items() if name not in ("share", "kept_order")}
@@ -78,7 +78,9 @@ def give_share(sampler: Any, share: Share | None, keeps_order: bool = False) -> 
 def _interleaved(share: Share, samples: int) -> Share:
     """Spread a share evenly over all samples, which may be sorted by class. Shares that were disjoint stay so."""
     order = np.argsort(np.arange(samples) * _GOLDEN % 1)
-    return [[position, position + 1, 1] for position in sorted(int(order[at % samples]) for at in deal.places(share))]
+    return [
+        [position, position + 1, 1] for position in sorted(int(order[at % samples]) for at in sharding.places(share))
+    ]
 
 
 @contextmanager
@@ -105,10 +107,10 @@ def validating_by_pace(loaders: list[Any], batches: list[Any], paces: Mapping[in
         capacities = {
             worker: Capacity(batch_sizes[worker] or 1, pace, needs_batch=True) for worker, (pace, _) in paces.items()
         }
-        shares, _ = deal.deal_by_pace([[0, samples, 1]], capacities, loader.batch_sampler.drop_last)
+        shares, _ = sharding.shard_by_pace([[0, samples, 1]], capacities, loader.batch_sampler.drop_last)
         if all(shares.values()):  # hooks at the end of a validation expect at least one batch on each worker
             dealt[sampler] = sampler.num_samples
-            sampler.num_samples = deal.count(shares[own])
+            sampler.num_samples = sharding.count(shares[own])
             give_share(sampler, _interleaved(shares[own], samples))
             batches[index] = len(loader)
     try:

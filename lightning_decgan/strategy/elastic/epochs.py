@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.data import deal
-from lightning_decgan.strategy.data.deal import Capacity, Share
+from lightning_decgan.strategy.data import sharding
+from lightning_decgan.strategy.data.sharding import Capacity, Share
 from lightning_decgan.strategy.elastic.loaders import GOLDEN, Loaders
 from lightning_decgan.strategy.fit_state import Run
 
@@ -199,7 +199,7 @@ class Epochs:
         report = _Report(
             present=present,
             reason=self.plan.reason or self._own_reason(),
-            length=self._trainer.fit_loop.max_batches if self._run.questions.length_read_at else loaders.length,
+            length=self._trainer.fit_loop.max_batches if self._run.accesses.length_read_at else loaders.length,
             size=len(loaders.samplers[0].dataset) if loaders.samplers else 0,
             batch_size=loaders.batch_size,
             pace=roster.pace_of(this_worker),
@@ -220,8 +220,8 @@ class Epochs:
     def _own_reason(self) -> str:
         """Return why, as far as this worker knows, the epoch must have a fixed length; or ""."""
         trainer, loaders = self._trainer, self._loaders
-        if self._run.questions.length_read_at:
-            return f"the program may count on it ({self._run.questions.length_read_at})"
+        if self._run.accesses.length_read_at:
+            return f"the program may count on it ({self._run.accesses.length_read_at})"
         if trainer.max_steps == -1 and any(config.interval == "step" for config in trainer.lr_scheduler_configs):
             return "a schedule goes by steps"
         if loaders.is_limited:
@@ -244,7 +244,7 @@ class Epochs:
         with self._mesh.changed:
             statuses = [row.status for row in self._mesh.members.rows.values() if row.number == worker]
         taken = max((status.get("trained", 0) - self.plan.trained[worker] for status in statuses), default=0)
-        _, rest = deal.cut(self.plan.shares[worker], max(int(taken), 0))
+        _, rest = sharding.cut(self.plan.shares[worker], max(int(taken), 0))
         return rest
 
     # ---- plans ----
@@ -285,7 +285,7 @@ class Epochs:
             self._deal_evenly(reports, batches)
         else:
             done = min(int(size * batches / plan.length), size)
-            self._deal_by_pace([[done, size, 1]] if saved_rest is None else saved_rest, reports, batches)
+            self._shard_by_pace([[done, size, 1]] if saved_rest is None else saved_rest, reports, batches)
         seconds = [report.seconds for report in reports.values() if report.seconds] or [1.0]
         is_long = plan.length >= max(_LONG_BATCHES, _LONG_STEPS * max(seconds) / min(seconds))
         plan.is_exact = is_long or self._counts_epochs
@@ -320,11 +320,13 @@ class Epochs:
         if loaders.drops_last:
             samples -= samples % loaders.batch_size
         workers, done = len(reports), batches * loaders.batch_size
-        plan.shares = {worker: deal.in_turn(samples, rank, workers, done=done) for rank, worker in enumerate(reports)}
+        plan.shares = {
+            worker: sharding.in_turn(samples, rank, workers, done=done) for rank, worker in enumerate(reports)
+        }
         plan.length = max(math.ceil(samples / loaders.batch_size), batches + 1)
         self._note_deal(reports, batches)
 
-    def _deal_by_pace(self, rest: Share, reports: dict[int, _Report], batches: int) -> None:
+    def _shard_by_pace(self, rest: Share, reports: dict[int, _Report], batches: int) -> None:
         """Divide the samples in `rest` by the workers' paces, and end the epoch when they are used up."""
         plan = self.plan
         fastest = max(report.pace for report in reports.values())
@@ -332,12 +334,12 @@ class Epochs:
             worker: Capacity(report.batch_size, report.pace / fastest, needs_batch=not report.has_trained)
             for worker, report in reports.items()
         }
-        plan.shares, batches_left = deal.deal_by_pace(
+        plan.shares, batches_left = sharding.shard_by_pace(
             rest, capacities, self._loaders.drops_last, self._trainer.accumulate_grad_batches
         )
         for worker, share in plan.shares.items():
-            if deal.count(share) % capacities[worker].batch_size == 1:  # BatchNorm cannot train on a single sample
-                first_sample, _ = deal.cut(share, 1)
+            if sharding.count(share) % capacities[worker].batch_size == 1:  # BatchNorm cannot train on a single sample
+                first_sample, _ = sharding.cut(share, 1)
                 share += first_sample
         plan.length = batches + batches_left
         self._note_deal(reports, batches)
@@ -350,7 +352,8 @@ class Epochs:
         plan.trained = {worker: report.trained for worker, report in reports.items()}
         fast = {worker: report for worker, report in reports.items() if report.pace == max(plan.paces.values())}
         counts = {
-            worker: math.ceil(deal.count(plan.shares[worker]) / report.batch_size) for worker, report in fast.items()
+            worker: math.ceil(sharding.count(plan.shares[worker]) / report.batch_size)
+            for worker, report in fast.items()
         }
         plan.last_batches = {worker: batches + count for worker, count in counts.items()}
 
@@ -375,10 +378,10 @@ class Epochs:
             return
         lost = next(iter(reports.values())).lost  # all workers use the first one's estimate
         batches_left = plan.length - batches
-        fits = all(deal.count(report.rest) <= batches_left * report.batch_size for report in reports.values())
+        fits = all(sharding.count(report.rest) <= batches_left * report.batch_size for report in reports.values())
         if not only_if_needed or lost or not fits:
             rest = [span for report in reports.values() for span in report.rest]
-            self._deal_by_pace(rest + lost, reports, batches)
+            self._shard_by_pace(rest + lost, reports, batches)
             internals.set_length(self._trainer, plan.length, keeps_validations=True)
             self._take_share(batches)
 
@@ -409,7 +412,7 @@ class Epochs:
         earlier_paces = paces[: workers.index(self._mesh.worker)]
         start = int(size * sum(earlier_paces) / sum(paces))
         start += int(GOLDEN * size) * self.plan.epoch + self.batches_trained * batch_size
-        return deal.in_turn(int(self.plan.length) * batch_size, start=start)
+        return sharding.in_turn(int(self.plan.length) * batch_size, start=start)
 
     def _share_of_told_length(self, sampler: Any, batches: int) -> Share:
         """Return this worker's share, split as by DDP, for an epoch of fixed length.
@@ -423,7 +426,7 @@ class Epochs:
         rotation = epoch if self._engine.roster.slower else 0
         start = 0 if workers == sampler.num_replicas else workers * samples * epoch
         done = batches * self._loaders.batch_size if len(self._loaders.samplers) == 1 else 0
-        return deal.in_turn(samples, (rank + rotation) % workers, workers, start, done)
+        return sharding.in_turn(samples, (rank + rotation) % workers, workers, start, done)
 
     def _say_passes(self) -> None:
         """Tell the user if an epoch is clearly more or less than one pass through the data."""

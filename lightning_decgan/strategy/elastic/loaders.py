@@ -21,9 +21,9 @@ from lightning_decgan.engine.core import Engine
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.data import deal
-from lightning_decgan.strategy.data.deal import Share
+from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
+from lightning_decgan.strategy.data.sharding import Share
 from lightning_decgan.strategy.fit_state import Run
 
 _COMPARED_BATCHES = 64  # for this many batches, a worker checks whether another began with the same batch
@@ -88,7 +88,7 @@ class Loaders:
     @property
     def rest(self) -> Share:
         """The part of its share that this worker has not drawn yet."""
-        _, rest = deal.cut(self._share, self._taken * self.batch_size)
+        _, rest = sharding.cut(self._share, self._taken * self.batch_size)
         return rest
 
     # ---- batches ----
@@ -122,7 +122,7 @@ class Loaders:
         for sampler in self.samplers:
             size = len(sampler.dataset)
             start = int(GOLDEN * size * (self._engine.peers.mesh.worker + 1)) + self._fetched * self.batch_size
-            share = deal.in_turn(max(size, self.batch_size), start=start)
+            share = sharding.in_turn(max(size, self.batch_size), start=start)
             give_share(sampler, share, keeps_order=bool(sampler.kept_order))
         internals.fetch_anew(self._trainer, is_endless=bool(self.samplers))
 

@@ -21,14 +21,14 @@ from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import samplers
 from lightning_decgan.strategy.elastic.epochs import Epochs
+from lightning_decgan.strategy.elastic.join_state import JoinStates
 from lightning_decgan.strategy.elastic.loaders import Loaders
 from lightning_decgan.strategy.elastic.rates import RunsRates
 from lightning_decgan.strategy.elastic.skipping import Skipping
-from lightning_decgan.strategy.elastic.welcome import Welcomes
 from lightning_decgan.strategy.evaluation import means
 from lightning_decgan.strategy.fit_state import Stage
 from lightning_decgan.strategy.introspection import snapshots
-from lightning_decgan.strategy.introspection.handover import WELCOME_BYTES
+from lightning_decgan.strategy.introspection.state_transfer import JOIN_STATE_BYTES
 from lightning_decgan.strategy.loop.steps import NotTrained, Steps
 from lightning_decgan.utils.temporary import changed
 
@@ -41,8 +41,8 @@ class OwnSteps(Steps):
         self._loaders = Loaders(self._run, self._engine)
         self._epochs = Epochs(self._run, self._engine, self._loaders)
         self._skipping = Skipping(self._run, self._engine, self._adapter, self._epochs, self._evaluations.means)
-        self._welcomes = Welcomes(self._engine, self._describe)
-        self._welcome: dict[str, Any] | None = None  # kept until this joining worker reaches the epoch that it names
+        self._join_states = JoinStates(self._engine, self._describe)
+        self._join_state: dict[str, Any] | None = None  # kept until this joining worker reaches the epoch that it names
         self._until_first_batch = ExitStack()  # holds what is undone before a joining worker's first batch
         self._stream_has_ended = False  # whether this worker's stream has ended in this epoch
         self._rates = RunsRates(self._engine)
@@ -77,9 +77,9 @@ class OwnSteps(Steps):
     def _advance(self, train: Callable[[], None]) -> None:
         trainer = self._trainer
         batches_before = self._batches.total.ready
-        questions = self._run.questions
+        accesses = self._run.accesses
         try:
-            with changed(self._world, watched=questions.watch_rank), changed(questions, is_in_batch=True):
+            with changed(self._world, watched=accesses.watch_rank), changed(accesses, is_in_batch=True):
                 train()
         except NotTrained:
             self.follow_stop()
@@ -95,7 +95,7 @@ class OwnSteps(Steps):
             self._engine.end_batch(self._loaders.samples, record, is_urgent)
             self._engine.roster.may_skip &= self._skipping.is_possible
             if not record.is_within_step:
-                self._adapter.handover.warn_of_other_objects(self._say)
+                self._adapter.state_transfer.warn_of_other_objects(self._say)
 
     @override
     def before_optimizer_step(self) -> None:
@@ -110,14 +110,14 @@ class OwnSteps(Steps):
         self._loaders.follow()
         while True:
             self._engine.between_batches()
-            self._follow_welcome()
+            self._follow_join_state()
             batches = self._batches.current.ready
             # The position that matches collectives across workers. The -1 sorts it before the batch itself.
             before_next_batch = self._trainer.current_epoch, batches + 1, -1
             if self._world.moment != before_next_batch:
                 self._world.enter(before_next_batch)
                 self._run.follow_members()
-                self._welcomes.greet()
+                self._join_states.send_to_newcomers()
             self._leave_if_epoch_has_ended()
             if self._has_other_epochs():
                 self._mesh.join_again("it has trained apart from the others, in epochs of another length")
@@ -127,7 +127,7 @@ class OwnSteps(Steps):
             if records := self._skipping.choose():
                 self._skip(records)
                 raise NotTrained
-            if not self._wait_for_others(was_furthest) and not self._welcomes.is_due:
+            if not self._wait_for_others(was_furthest) and not self._join_states.is_due:
                 self._skipping.begin_batch()
                 return
 
@@ -148,7 +148,7 @@ class OwnSteps(Steps):
         Each side of a partition plans its own epochs. When the sides meet again, a worker that has joined one of them
         in the meantime was never evicted by the other, and so would go on with the epochs of its side.
         """
-        is_settled = not self._world.is_outside and not self._welcomes.is_due
+        is_settled = not self._world.is_outside and not self._join_states.is_due
         records = self._engine.clock.furthest, self._engine.clock.end
         return self._run.settings.mode.is_open and is_settled and any(map(self._epochs.contradicts, records))
 
@@ -161,7 +161,7 @@ class OwnSteps(Steps):
             # Another idle worker may have got the record first, and may already wait in a collective after the batch.
             is_in_batch = not engine.peers.collectives.awaited.keys().isdisjoint(self._workers_to_follow())
             is_awaited = is_in_batch or self._epochs.is_called or self._early_ends.is_told(epoch)
-            return is_awaited or engine.clock.furthest.position > position or self._welcomes.is_due
+            return is_awaited or engine.clock.furthest.position > position or self._join_states.is_due
 
         if not (was_furthest and self._workers_to_follow()):
             engine.wait_for_stragglers(or_until=self._has_other_epochs)
@@ -246,17 +246,17 @@ class OwnSteps(Steps):
 
     @override
     def _enter_epoch(self) -> None:
-        if self._welcomes.is_due or self._welcome:
-            self._go_to_epoch_of_welcome()
+        if self._join_states.is_due or self._join_state:
+            self._go_to_epoch_of_join_state()
         self._stream_has_ended = False
         self._skipping.note_hooks()
         super()._enter_epoch()
         self._run.follow_members()
-        self._welcomes.greet()
+        self._join_states.send_to_newcomers()
 
     @override
     def end_epoch(self, original: Callable[[], None]) -> None:
-        if self._welcome is None:
+        if self._join_state is None:
             self._loaders.end_epoch(self._epochs.batches_trained)
             super().end_epoch(original)
         else:  # This worker has just joined, and the run has already left this epoch.
@@ -268,7 +268,7 @@ class OwnSteps(Steps):
     def _describe(self) -> dict[str, Any]:
         """Return what a joining worker needs at its first batch: counters, the epoch's plan and the user's attributes.
 
-        This message is called a welcome, and `welcome.py` sends it.
+        This message is called a join state, and `join_state.py` sends it.
         """
         is_before_hooks = self._is_at_epoch_start
         record = self._adapter.batch_record()
@@ -278,13 +278,13 @@ class OwnSteps(Steps):
             "loaded_in": internals.loaded_in(self._trainer),
             "next_check": self._time_limits.next_check,
             "epochs": self._epochs.describe(),
-            "program": self._adapter.describe_program(WELCOME_BYTES),
+            "program": self._adapter.describe_program(JOIN_STATE_BYTES),
         }
 
-    def _wait_for_welcome(self) -> dict[str, Any]:
-        """Wait for this worker's welcome. If all others have gone meanwhile, make one from the furthest record."""
-        if (welcome := self._welcomes.wait()) is not None:
-            return welcome
+    def _wait_for_join_state(self) -> dict[str, Any]:
+        """Wait for this worker's join state. If all others have gone meanwhile, make one from the furthest record."""
+        if (join_state := self._join_states.wait()) is not None:
+            return join_state
         own_record = self._adapter.batch_record()
         furthest = self._engine.clock.furthest
         record = furthest if furthest.position > own_record.position else own_record
@@ -292,47 +292,47 @@ class OwnSteps(Steps):
             record = record._replace(epoch=record.epoch + 1, batch=0, is_last=False)
         since = self._mesh.members.own.since
         self._mesh.update(since=min(since, (self._mesh.session, record.epoch, 0)))
-        self._welcomes.forget()
+        self._join_states.forget()
         return self._describe() | {"record": [*record], "is_before_hooks": False, "epochs": None}
 
-    def _go_to_epoch_of_welcome(self) -> None:
-        """Move a joining worker to the epoch that its welcome names, before Lightning runs the epoch's start hooks."""
+    def _go_to_epoch_of_join_state(self) -> None:
+        """Move a joining worker to the epoch of its join state, before Lightning runs the epoch's start hooks."""
         trainer, first_missed = self._trainer, self._adapter.first_missed_epoch
-        welcome = self._welcome = self._welcome or self._wait_for_welcome()
-        record = BatchRecord(*welcome["record"])
-        self._adapter.take_over_program(welcome["program"], range(first_missed, record.epoch))
+        join_state = self._join_state = self._join_state or self._wait_for_join_state()
+        record = BatchRecord(*join_state["record"])
+        self._adapter.take_over_program(join_state["program"], range(first_missed, record.epoch))
         with self._world.among(Participants.ECHO):
-            internals.load_as_in_epoch(trainer, welcome["loaded_in"])
+            internals.load_as_in_epoch(trainer, join_state["loaded_in"])
         internals.set_epoch(trainer, record.epoch)
         self._adapter.move_to(record)
-        if welcome["is_before_hooks"]:
-            self._take_welcome(welcome)
+        if join_state["is_before_hooks"]:
+            self._take_join_state(join_state)
         else:
             self._until_first_batch.enter_context(self._adapter.ignoring_known_parameters())
 
-    def _follow_welcome(self) -> None:
-        """Before a batch, move a worker that has joined to the position that the others' welcome names."""
-        if self._welcomes.is_due:  # the others had evicted this worker, and it has joined again
-            self._welcome = self._wait_for_welcome()
-            record = BatchRecord(*self._welcome["record"])
-            if self._welcome["is_before_hooks"] or record.epoch != self._trainer.current_epoch:
-                raise StopIteration  # end this epoch; `_enter_epoch` then goes to the welcome's
-        if self._welcome is not None:
-            self._take_welcome(self._welcome)
+    def _follow_join_state(self) -> None:
+        """Before a batch, move a worker that has joined to the position that the others' join state names."""
+        if self._join_states.is_due:  # the others had evicted this worker, and it has joined again
+            self._join_state = self._wait_for_join_state()
+            record = BatchRecord(*self._join_state["record"])
+            if self._join_state["is_before_hooks"] or record.epoch != self._trainer.current_epoch:
+                raise StopIteration  # end this epoch; `_enter_epoch` then goes to the join state's
+        if self._join_state is not None:
+            self._take_join_state(self._join_state)
 
-    def _take_welcome(self, welcome: dict[str, Any]) -> None:
-        """Load the counters, the user's state and the epoch's plan from a welcome."""
-        record = BatchRecord(*welcome["record"])
-        self._welcome = None
+    def _take_join_state(self, join_state: dict[str, Any]) -> None:
+        """Load the counters, the user's state and the epoch's plan from a join state."""
+        record = BatchRecord(*join_state["record"])
+        self._join_state = None
         self._until_first_batch.close()
         self._loaders.follow()
-        self._adapter.take_over_program(welcome["program"])
+        self._adapter.take_over_program(join_state["program"])
         self._adapter.move_to(record)
-        self._epochs.take_over(welcome["epochs"], record.batch)
+        self._epochs.take_over(join_state["epochs"], record.batch)
         self._skipping.begin_as_newcomer()
-        self._adapter.handover.report(self._say)
+        self._adapter.state_transfer.report(self._say)
         self._rates.has_joined = True
-        self._time_limits.next_check = welcome["next_check"]
+        self._time_limits.next_check = join_state["next_check"]
         self._time_limits.begin_timing()
 
     # ---- validations ----

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.optimizers.behaviour import behaviours
+from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.elastic.epochs import Epochs
@@ -131,7 +131,7 @@ class Skipping:
         changed = map(program.attribute, program.find_changes() if self._has_run_hooks else ())
         self._shares_buffers = not batches and any(attribute and attribute.is_buffer for attribute in changed)
         self._has_run_hooks = self._has_just_skipped = False
-        self._run.questions.rank_read_at = self._run.questions.first_only_at = ""
+        self._run.accesses.rank_read_at = self._run.accesses.first_only_at = ""
         self._engine.optimizers.stepped.clear()
         self._step_before = self._trainer.global_step
         self._savers_before = self._adapter.savers()
@@ -174,7 +174,7 @@ class Skipping:
 
     def _reasons_in_batch(self) -> Iterator[Reason]:
         """Yield what forbids skipping the batch just trained, apart from changes to attributes."""
-        trainer, questions = self._trainer, self._run.questions
+        trainer, accesses = self._trainer, self._run.accesses
         call, moment = self._engine.peers.collectives.last
         if self._adapter.savers() != self._savers_before:
             yield _CHECKPOINT
@@ -182,12 +182,12 @@ class Skipping:
             yield Reason(f"they call {call}")
         if self._shares_buffers:
             yield _BUFFERS
-        if questions.rank_read_at:
-            yield Reason(f"they read the rank ({questions.rank_read_at})", _TEST_STEP_FIRST)
-        elif questions.first_only_at:
-            yield Reason(f"they check for rank 0 ({questions.first_only_at})", _CALL_RARELY, is_for_first=True)
+        if accesses.rank_read_at:
+            yield Reason(f"they read the rank ({accesses.rank_read_at})", _TEST_STEP_FIRST)
+        elif accesses.first_only_at:
+            yield Reason(f"they check for rank 0 ({accesses.first_only_at})", _CALL_RARELY, is_for_first=True)
         for optimizer in self._engine.optimizers.stepped:  # such a schedule may count the optimizer's own steps
-            if any(behaviour.changes_rate for behaviour in behaviours(optimizer)):
+            if any(profile.changes_rate for profile in profiles(optimizer)):
                 yield Reason(f"{type(optimizer).__name__} changes its own learning rate", "Use a scheduler for that")
         _, _, logging_steps = internals.read_counts(trainer)
         if trainer.loggers and trainer.log_every_n_steps and (logging_steps + 1) % trainer.log_every_n_steps == 0:

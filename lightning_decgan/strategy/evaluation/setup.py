@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import MisconfigurationException
-from lightning_decgan.gossip.model import sameness
+from lightning_decgan.gossip.model import consistency
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import resume
@@ -75,7 +75,7 @@ class Evaluations:
         if run.stage is None:
             # From the same random numbers all workers would generate the same images.
             self.scripts_state = resume.get_random_state()
-            sameness.draw_own_random_numbers(run.trainer.global_rank)
+            consistency.draw_own_random_numbers(run.trainer.global_rank)
             return
         # In the sanity check all workers still have the same model.
         if self.has_mean and not (run.trainer.sanity_checking and self.model == "consensus"):

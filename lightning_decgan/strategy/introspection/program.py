@@ -1,6 +1,7 @@
 """Watches the state that the user's code (the program) keeps in its module, callbacks, data, settings and variables.
 
-`step_changes.py` decides from the changes whether a step may be skipped, and `handover.py` what a joining worker gets.
+`step_changes.py` decides from the changes whether a step may be skipped, and `state_transfer.py` what a joining worker
+gets.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from typing import Any
 
 from lightning_decgan.compat.lightning_api import ProgressBar
 from lightning_decgan.gossip.optimizers.lr_scale import GROUP_KEY
-from lightning_decgan.gossip.sharing.border import Border
 from lightning_decgan.gossip.sharing.declarations import Declared
+from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.strategy.introspection import snapshots
+from lightning_decgan.strategy.introspection.access_tracking import is_library
 from lightning_decgan.strategy.introspection.attributes import Attribute, Attributes
 from lightning_decgan.strategy.introspection.copies import WeightShapes
-from lightning_decgan.strategy.introspection.questions import is_library
 from lightning_decgan.strategy.introspection.variables import Variables, is_variable, name_of
 from lightning_decgan.strategy.introspection.versions import Version, has_state, is_small_tensor
 
@@ -58,7 +59,7 @@ class ProgramState:
 
     Args:
         trainer: the Trainer whose module, callbacks and optimizers are watched.
-        border: decides which attributes may be sent and taken over.
+        sharing: decides which attributes may be sent and taken over.
 
     Attributes:
         changed: all paths that have changed at any time.
@@ -66,10 +67,10 @@ class ProgramState:
         weight_copies: the paths that may hold a copy of some weights outside the module, such as a moving average.
     """
 
-    def __init__(self, trainer: Any, border: Border | None = None) -> None:
+    def __init__(self, trainer: Any, sharing: SharingPolicy | None = None) -> None:
         module = trainer.lightning_module
-        self._trainer, self._border = trainer, border or Border.without_sites(module)
-        self._declared = lru_cache(4096)(self._border.declarations.of)
+        self._trainer, self._sharing = trainer, sharing or SharingPolicy.without_sites(module)
+        self._declared = lru_cache(4096)(self._sharing.declarations.of)
         self._attributes = Attributes()
         self._optimizers: dict[str, Any] = {}
         self.changed: set[str] = set()
@@ -202,25 +203,25 @@ class ProgramState:
         keys = value if isinstance(value, dict) and has_state(value) else ()
         if any(self.declared(f"{path}.{key}") is Declared.OWN for key in keys):
             return False
-        return self._border.allows(path.partition(".")[2] if _is_of_group(path) else path.removeprefix("self."), value)
+        return self._sharing.allows(path.partition(".")[2] if _is_of_group(path) else path.removeprefix("self."), value)
 
     def name_staying(self, paths: Iterable[str]) -> None:
         """Name in the log those of these attributes that may not leave this site."""
         staying = (path for path in paths if not self.may_cross(path, self.value(path)))
-        self._border.name_in_log(path.removeprefix("self.") for path in staying)
+        self._sharing.name_in_log(path.removeprefix("self.") for path in staying)
 
     def name_variables(self, paths: Iterable[str]) -> list[str]:
         """Return the undeclared variables among some paths, as other workers may be told them."""
         paths = filter(is_variable, paths)
         names = sorted({name_of(self.whole_of(path)) for path in paths if self.declared(path) is not Declared.OWN})
-        return ["a variable at another site"] if names and self._border.is_private() else names
+        return ["a variable at another site"] if names and self._sharing.is_private() else names
 
     def public_path(self, path: str) -> str:
         """Return a path as other workers may be told it, with `*` in place of a part that may come from data."""
-        if self._is_setting(path) or is_variable(path) or not self._border.is_private():
+        if self._is_setting(path) or is_variable(path) or not self._sharing.is_private():
             return path
         root, _, rest = path.partition(".")
-        known = f"self.{self._border.known_part(rest)}" if root == "self" else self._border.known_part(path) or root
+        known = f"self.{self._sharing.known_part(rest)}" if root == "self" else self._sharing.known_part(path) or root
         return path if known == path else f"{known.removesuffix('.')}.*"
 
     def _is_setting(self, path: str) -> bool:

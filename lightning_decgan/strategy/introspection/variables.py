@@ -19,7 +19,7 @@ import numpy as np
 from torch import Tensor
 from torch.nn import Module
 
-from lightning_decgan.strategy.introspection.questions import is_library
+from lightning_decgan.strategy.introspection.access_tracking import is_library
 from lightning_decgan.strategy.introspection.versions import CONTAINERS, is_config
 
 _PREFIX = "variable "

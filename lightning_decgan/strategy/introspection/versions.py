@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import Dataset
 from torchmetrics import Metric, MetricCollection
 
-from lightning_decgan.strategy.introspection.questions import is_library
+from lightning_decgan.strategy.introspection.access_tracking import is_library
 
 PLAIN = (bool, int, float, str, type(None))
 CONTAINERS = (list, tuple, set, deque, dict)

@@ -17,14 +17,14 @@ from lightning_decgan.compat.lightning_api import BaseFinetuning, ModelCheckpoin
 from lightning_decgan.compat.patches import patch
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules, set_rates
-from lightning_decgan.gossip.sharing.border import Border, token_for, without_rest_of_storage
+from lightning_decgan.gossip.sharing.policy import SharingPolicy, token_for, without_rest_of_storage
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.checkpoints import crossing, site_paths
+from lightning_decgan.strategy.checkpoints import site_filter, site_paths
 from lightning_decgan.strategy.checkpoints.format import with_plain_settings
 from lightning_decgan.strategy.fit_state import Run
-from lightning_decgan.strategy.introspection.handover import COPY_BYTES, Handover
 from lightning_decgan.strategy.introspection.program import ProgramState
+from lightning_decgan.strategy.introspection.state_transfer import COPY_BYTES, StateTransfer
 from lightning_decgan.strategy.introspection.step_changes import StepChanges
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 
@@ -32,7 +32,7 @@ _MOST_ITEMS = 16  # how many items of a list in the module's attributes are sear
 # These settings of the Trainer must be the same on all workers.
 _LIMITS = ("max_epochs", "max_steps", "accumulate_grad_batches", "val_check_interval", "check_val_every_n_epoch")
 # These keys of a checkpoint are not sent to a joining worker, which gets its hyperparameters from its own script.
-_HYPERPARAMETER_KEYS = {f"{prefix}{name}" for prefix in ("", "datamodule_") for name in crossing.HYPERPARAMETER_KEYS}
+_HYPERPARAMETER_KEYS = {f"{prefix}{name}" for prefix in ("", "datamodule_") for name in site_filter.HYPERPARAMETER_KEYS}
 
 
 class TrainerAdapter:
@@ -44,14 +44,14 @@ class TrainerAdapter:
         evaluate: the strategy's argument of that name, which must be the same on all workers.
 
     Attributes:
-        program, changes, handover: watch the attributes of the user's module and callbacks, for workers that skip
+        program, changes, state_transfer: watch the attributes of the user's module and callbacks, for workers that skip
             batches or join late. They exist only in asynchronous runs (`gossip/run/mode.py`).
         first_missed_epoch: for a worker that joins, the first epoch whose hooks it has not run.
     """
 
     program: ProgramState
     changes: StepChanges
-    handover: Handover
+    state_transfer: StateTransfer
 
     def __init__(self, run: Run, files: Files, evaluate: str) -> None:
         self._run, self._files, self._evaluate = run, files, evaluate
@@ -61,8 +61,8 @@ class TrainerAdapter:
     def begin_training(self) -> None:
         """Start watching the user's state. Call this after the start hooks, before the engine begins or joins."""
         if not self._run.settings.mode.has_rounds:
-            self.program = ProgramState(self._trainer, self._run.border)
-            self.changes, self.handover = StepChanges(self.program), Handover(self.program)
+            self.program = ProgramState(self._trainer, self._run.sharing)
+            self.changes, self.state_transfer = StepChanges(self.program), StateTransfer(self.program)
 
     def modules(self) -> list[Module]:
         """Return the LightningModule, followed by the averaged copies that `WeightAveraging` callbacks keep of it."""
@@ -89,13 +89,13 @@ class TrainerAdapter:
         text is sent, unless the attribute is declared shared.
         """
         trainer = self._trainer
-        border = self._run.border.between_sites(self._run.settings.data == "own")
+        sharing = self._run.sharing.between_sites(self._run.settings.data == "own")
         lines = [f"evaluate: {self._evaluate}", *(f"Trainer({name}={getattr(trainer, name)})" for name in _LIMITS)]
-        owners = {**border.declarations.callbacks, "self": trainer.lightning_module, "DataModule": trainer.datamodule}
+        owners = {**sharing.declarations.callbacks, "self": trainer.lightning_module, "DataModule": trainer.datamodule}
         for name, owner in owners.items():
             path, texts = f"{name}.same_for_all", getattr(owner, "same_for_all", None) or []
             texts = [texts] if isinstance(texts, str) else [*texts]
-            is_readable = border.allows(path.removeprefix("self."), texts)
+            is_readable = sharing.allows(path.removeprefix("self."), texts)
             lines += [text if is_readable else f"{path}, hashed for --data own: {token_for(text)}" for text in texts]
         return lines
 
@@ -133,7 +133,7 @@ class TrainerAdapter:
             "program": self.describe_program(COPY_BYTES),
             "files": self._files.describe(),
         }
-        return crossing.for_others(checkpoint, self._run) | {"joining": joining}
+        return site_filter.for_others(checkpoint, self._run) | {"joining": joining}
 
     def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
         """Load what `copy` has returned, as Lightning does for a resumed run. `is_new` is false on a rejoin."""
@@ -151,7 +151,7 @@ class TrainerAdapter:
         self._run_missed_hooks(program, range(first_missed, record.epoch + 1))
         # This comes first, because a ModelCheckpoint ignores state that was saved for another folder.
         self._load_savers(program["savers"])
-        internals.load_checkpoint(trainer, crossing.from_other(copy, self._run), prepare_optimizers)
+        internals.load_checkpoint(trainer, site_filter.from_other(copy, self._run), prepare_optimizers)
         self.take_over_program(program)
         self._files.join(joining["files"])
         # Drop the queued messages about changes that hooks made to the first worker's model: the copy includes them.
@@ -171,7 +171,7 @@ class TrainerAdapter:
 
     def describe_program(self, room_bytes: int) -> dict[str, Any]:
         """Return the training state except weights, optimizer moments and counters, as plain values and tensors."""
-        run, border = self._run, self._run.border
+        run, sharing = self._run, self._run.sharing
         names = {parameter: name for name, parameter in self._run.module.named_parameters()}
         program = {
             "trained": [name for parameter, name in names.items() if parameter.requires_grad],
@@ -181,37 +181,37 @@ class TrainerAdapter:
             ],
             "rates": self.batch_record().rates,
             "schedulers": [scheduler.state_dict() for scheduler in self.schedulers()],
-            "metrics": self._logged_values(border),
+            "metrics": self._logged_values(sharing),
             "savers": [site_paths.public_state(run, state) for state in self.savers()],
             "callbacks": [
-                crossing.callback_state_for_others(callback, callback.state_dict(), run, border)
+                site_filter.callback_state_for_others(callback, callback.state_dict(), run, sharing)
                 for callback in self._stop_and_save_callbacks()
             ],
         }
-        return with_plain_settings(program) | {"state": self.handover.describe(room_bytes)}
+        return with_plain_settings(program) | {"state": self.state_transfer.describe(room_bytes)}
 
-    def _logged_values(self, border: Border) -> dict[str, Any]:
+    def _logged_values(self, sharing: SharingPolicy) -> dict[str, Any]:
         """Return the last logged values that may be sent. A name that a callback monitors is the program's own."""
         trainer = self._trainer
-        if not border.is_private():
+        if not sharing.is_private():
             return dict(trainer.callback_metrics)
         monitors = [getattr(owner, "monitor", None) for owner in (*trainer.callbacks, *trainer.lr_scheduler_configs)]
         return {
             name: without_rest_of_storage(value)
             for name, value in trainer.callback_metrics.items()
-            if border.allows("" if name in monitors else re.sub(r"_(step|epoch)$", "", name), value)
+            if sharing.allows("" if name in monitors else re.sub(r"_(step|epoch)$", "", name), value)
         }
 
     def take_over_program(self, program: dict[str, Any], missed_epochs: Iterable[int] = ()) -> None:
         """Load the result of `describe_program`; `missed_epochs` are those whose hooks this worker has not run."""
         self._run_missed_hooks(program, missed_epochs)
         self._follow_optimizers(program)
-        self.handover.take_over(program["state"])
+        self.state_transfer.take_over(program["state"])
         metrics, states = move_data_to_device([program["metrics"], program["callbacks"]], self._run.module.device)
         self._trainer.callback_metrics.update(metrics)
         self._load_savers(program["savers"])
         for callback, state in zip(self._stop_and_save_callbacks(), states, strict=False):
-            if completed := crossing.callback_state_from_other(callback, state, self._run):
+            if completed := site_filter.callback_state_from_other(callback, state, self._run):
                 callback.load_state_dict(completed)
         for scheduler, state in zip(self.schedulers(), program["schedulers"], strict=False):
             # If keys are missing, a callback has replaced the scheduler with one of another kind.
@@ -228,7 +228,7 @@ class TrainerAdapter:
         trainer = self._trainer
         with self._run.peers.world.among(Participants.ECHO), self.ignoring_known_parameters():
             for epoch in epochs:
-                if not self.handover.differing(program["state"]["kinds"]):
+                if not self.state_transfer.differing(program["state"]["kinds"]):
                     break
                 with internals.in_epoch(trainer, epoch):
                     internals.call_hook(trainer, "on_train_epoch_start")

@@ -29,7 +29,7 @@ class Notices:
 
     def __init__(self, engine: Engine, edits: Edits, trainer: Any) -> None:
         self._mesh, self._world = engine.peers.mesh, engine.peers.world
-        self._edits, self._trainer, self._border = edits, trainer, engine.border
+        self._edits, self._trainer, self._sharing = edits, trainer, engine.sharing
         self._may_wait = engine.settings.mode.has_rounds and engine.settings.max_delay == 0
         # The worker that has promised a notice for the next epoch, if any.
         self._promised_by = None if self._world.is_outside else self._world.workers[0]
@@ -51,7 +51,7 @@ class Notices:
         is_due, self.is_due = self.is_due, False
         is_joining, self._is_joining = self._is_joining, False
         if is_due and self._world.is_first and len(mesh.view.rows) > 1:
-            notice = self._edits.make_notice(self._border)
+            notice = self._edits.make_notice(self._sharing)
             promises_next = self._may_wait and self.is_due_each_epoch
             if any(notice.values()) or self.is_due_each_epoch or self._promised_by == mesh.worker:
                 body = pack(notice)
@@ -67,7 +67,7 @@ class Notices:
             (session, _), promises_next = message.head
             if session == mesh.session:
                 self._promised_by = message.worker if promises_next else None
-                self._edits.follow(unpack(message.body), self._border)
+                self._edits.follow(unpack(message.body), self._sharing)
 
     def _wait_for(self, first: int, epoch: list[int], most_seconds: float) -> None:
         mesh, deadline = self._mesh, time.perf_counter() + most_seconds

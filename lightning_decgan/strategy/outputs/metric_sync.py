@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torchmetrics import Metric
 
-from lightning_decgan.gossip.sharing.border import token_for
+from lightning_decgan.gossip.sharing.policy import token_for
 from lightning_decgan.peers.backend import reduction
 from lightning_decgan.strategy import internals, like_ddp
 from lightning_decgan.strategy.fit_state import Run
@@ -43,7 +43,7 @@ class Logs:
         finally:
             self._logged = None
 
-    def sync(self, asker: _Sync, value: Tensor, reduce_op: Any) -> Tensor:
+    def sync(self, caller: _Sync, value: Tensor, reduce_op: Any) -> Tensor:
         """Return what Lightning should take as the reduced `value`.
 
         Lightning asks once for a step's value, and twice for an epoch's mean: for the sum and for the number of
@@ -54,14 +54,14 @@ class Logs:
                 like_ddp.reduce(self._run, value, reduce_op)
             return value
         # This is the second call for a mean. The first has returned the finished mean, so Lightning must divide by one.
-        if asker.result is not None:
-            asker.result = None
+        if caller.result is not None:
+            caller.result = None
             return torch.ones_like(value)
-        metric = next((pending for pending in self._due().values() if pending.meta.sync.fn is asker), None)
+        metric = next((pending for pending in self._due().values() if pending.meta.sync.fn is caller), None)
         if metric is None:
             return value
         result = self.reduce(until=metric)
-        asker.result = result if metric.meta.is_mean_reduction else None
+        caller.result = result if metric.meta.is_mean_reduction else None
         return result
 
     def _is_monitored(self, name: str) -> bool:

@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.gossip.run.sites import Data, data_of
-from lightning_decgan.gossip.sharing.border import Border, completed, is_single_number
+from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed, is_single_number
 from lightning_decgan.peers.protocols import results
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.protocols.world import Participants
@@ -37,8 +37,8 @@ _MAPPED_BYTES, _MOST_MAPPINGS = 1 << 27, 8
 _NEXT_FIT_SECONDS = 60.0  # how long a worker that has just missed a `fit` waits for the run to begin another
 
 
-class _QuietBorder(Border):
-    """A border that logs nothing, as most results are never sent. The worker that loads one names what it lacks."""
+class _QuietSharingPolicy(SharingPolicy):
+    """A policy that logs nothing, as most results are never sent. The worker that loads one names what it lacks."""
 
     def name_in_log(self, paths: object) -> None:
         """Do nothing."""
@@ -50,9 +50,9 @@ def keep_result(run: Run) -> None:
     if open_run is None or run.is_outside or not open_run.is_first_of_command(run.peers):
         return
     try:
-        border = _QuietBorder(run.border.declarations, lambda: True, set())
+        sharing = _QuietSharingPolicy(run.sharing.declarations, lambda: True, set())
         with run.peers.world.among(Participants.SOLO):  # the user's `state_dict` may have collectives
-            weights = border.select(run.module.state_dict())
+            weights = sharing.select(run.module.state_dict())
         savers = savers_of(trainer)
         monitors = [saver.monitor for saver in savers]
         _, logged = internals.last_logged(trainer)
@@ -60,11 +60,11 @@ def keep_result(run: Run) -> None:
             "work": mesh.members.own.status["work"],
             "digests": [*data_of(mesh.members.own).digests],
             "weights": weights,
-            "savers": [_describe_saver(saver, weights, border) for saver in savers],
+            "savers": [_describe_saver(saver, weights, sharing) for saver in savers],
             "logged": {
                 name: float(value)
                 for name, value in logged.items()
-                if is_single_number(value) and border.allows("" if name in monitors else name, value)
+                if is_single_number(value) and sharing.allows("" if name in monitors else name, value)
             },
         }
         _keep(result, open_run, mesh.session)
@@ -80,7 +80,7 @@ def _keep(result: dict[str, Any], open_run: OpenRun, session: int) -> None:
             torch.save(result, file)
 
 
-def _describe_saver(saver: ModelCheckpoint, final: Mapping[str, Any], border: Border) -> dict[str, Any]:
+def _describe_saver(saver: ModelCheckpoint, final: Mapping[str, Any], sharing: SharingPolicy) -> dict[str, Any]:
     """Return a callback's best score, and the weights at each of its `PATHS`; None for a file that cannot be read."""
     described: dict[str, Any] = {"score": None if saver.best_model_score is None else float(saver.best_model_score)}
     known = final
@@ -88,15 +88,15 @@ def _describe_saver(saver: ModelCheckpoint, final: Mapping[str, Any], border: Bo
         described[attribute] = None
         others = [final] if known is final else [known, final]
         with suppress(Exception):  # it may be at a URL, hold pickled objects, or have a plugin's format
-            described[attribute] = known = _read_weights(getattr(saver, attribute), border, others)
+            described[attribute] = known = _read_weights(getattr(saver, attribute), sharing, others)
     return described
 
 
-def _read_weights(path: str, border: Border, others: list[Mapping[str, Any]]) -> dict[str, Any]:
+def _read_weights(path: str, sharing: SharingPolicy, others: list[Mapping[str, Any]]) -> dict[str, Any]:
     """Return a checkpoint's weights, with the tensors of `others` where they are equal, as those are saved once."""
 
     def map_file() -> dict[str, Any]:
-        return border.select(torch.load(path, "cpu", weights_only=True, mmap=True)["state_dict"])
+        return sharing.select(torch.load(path, "cpu", weights_only=True, mmap=True)["state_dict"])
 
     weights = map_file()
     # What was read of a mapped file stays in this process's memory, so a large one is mapped anew for each part.

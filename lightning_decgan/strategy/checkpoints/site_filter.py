@@ -1,4 +1,4 @@
-"""Takes a Lightning checkpoint apart for the list in `gossip/sharing/border.py`, and completes it where it arrives.
+"""Takes a Lightning checkpoint apart for the list in `gossip/sharing/policy.py`, and completes it where it arrives.
 
 The receiver puts its own hyperparameters, buffers and other state in the place of what has stayed at the sender's site.
 So hooks find all their entries, and a file that was sent loads like any other. A site that resumes takes that state
@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import PACKAGE, ModelCheckpoint
-from lightning_decgan.gossip.sharing.border import STAYS, Border, completed, is_incomplete
 from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.gossip.sharing.names import methods, strings_in
+from lightning_decgan.gossip.sharing.policy import STAYS, SharingPolicy, completed, is_incomplete
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_paths
@@ -38,16 +38,16 @@ _BY_NAME = "callbacks_by_name"  # replaces "callbacks" between sites, as a `stat
 
 def for_others(checkpoint: Mapping[str, Any], run: Run) -> dict[str, Any]:
     """Return the part of a checkpoint that other workers may get."""
-    return _select(checkpoint, run, run.border.between_sites(run.sites.is_private))
+    return _select(checkpoint, run, run.sharing.between_sites(run.sites.is_private))
 
 
 def from_other(checkpoint: dict[str, Any], run: Run) -> dict[str, Any]:
     """Return the result of another worker's `for_others`, completed with this worker's own state and paths."""
-    callbacks = run.border.declarations.callbacks
+    callbacks = run.sharing.declarations.callbacks
     if _BY_NAME in checkpoint:
         named = checkpoint.pop(_BY_NAME).items()
         checkpoint["callbacks"] = {callbacks[name].state_key: state for name, state in named if name in callbacks}
-    checkpoint = _select(checkpoint, run, run.border.between_sites(False))  # the sender may have other declarations
+    checkpoint = _select(checkpoint, run, run.sharing.between_sites(False))  # the sender may have other declarations
     read, run.read_own_checkpoint = run.read_own_checkpoint, dict  # later copies must not set the state back
     saved = read() if run.sites.is_private or is_incomplete(checkpoint) else {}
     states, saved_states = checkpoint.get("callbacks", {}), saved.get("callbacks", {})
@@ -64,14 +64,14 @@ def from_other(checkpoint: dict[str, Any], run: Run) -> dict[str, Any]:
     return checkpoint
 
 
-def callback_state_for_others(callback: Any, state: Any, run: Run, border: Border) -> Any:
+def callback_state_for_others(callback: Any, state: Any, run: Run, sharing: SharingPolicy) -> Any:
     """Return the part of a callback's state that other workers may get."""
     if not isinstance(state, Mapping):
-        return {STAYS: True} if border.is_private() else state
-    if isinstance(callback, ModelCheckpoint) and border.is_private():
+        return {STAYS: True} if sharing.is_private() else state
+    if isinstance(callback, ModelCheckpoint) and sharing.is_private():
         state = site_paths.public_state(run, state)
-    name = next(name for name, known in border.declarations.callbacks.items() if known is callback)
-    return border.select(state, name, _keys_of_lightning(callback))
+    name = next(name for name, known in sharing.declarations.callbacks.items() if known is callback)
+    return sharing.select(state, name, _keys_of_lightning(callback))
 
 
 def callback_state_from_other(callback: Any, state: Any, run: Run, saved: Any = None) -> Any:
@@ -91,22 +91,22 @@ def callback_state_from_other(callback: Any, state: Any, run: Run, saved: Any = 
     return completed(state, own) if own and isinstance(own, Mapping) else {}
 
 
-def _select(checkpoint: Mapping[str, Any], run: Run, border: Border) -> dict[str, Any]:
+def _select(checkpoint: Mapping[str, Any], run: Run, sharing: SharingPolicy) -> dict[str, Any]:
     entries = dict(checkpoint)
-    is_private = border.is_private()
-    sent = {"state_dict": border.select(entries.pop("state_dict"))} if "state_dict" in entries else {}
+    is_private = sharing.is_private()
+    sent = {"state_dict": sharing.select(entries.pop("state_dict"))} if "state_dict" in entries else {}
     if (states := entries.pop("callbacks", None)) is not None:
         selected = sent[_BY_NAME if is_private else "callbacks"] = {} if is_private else {**states}
-        for name, callback in border.declarations.callbacks.items():
+        for name, callback in sharing.declarations.callbacks.items():
             if (key := callback.state_key) in states:
-                selected[name if is_private else key] = callback_state_for_others(callback, states[key], run, border)
+                selected[name if is_private else key] = callback_state_for_others(callback, states[key], run, sharing)
     if is_private:
-        sent |= _take_out_data(entries, run, border)
+        sent |= _take_out_data(entries, run, sharing)
     trusted = (*_OF_THE_TRAINER, type(run.trainer.precision_plugin).__qualname__)
-    return {**border.select(entries, trusted=trusted), **sent}
+    return {**sharing.select(entries, trusted=trusted), **sent}
 
 
-def _take_out_data(entries: dict[str, Any], run: Run, border: Border) -> dict[str, Any]:
+def _take_out_data(entries: dict[str, Any], run: Run, sharing: SharingPolicy) -> dict[str, Any]:
     """Remove the hyperparameters and the state of the DataModule and its loaders; return what is sent instead."""
     replacements = entries.pop(FOR_OTHER_SITES, {})
     sent = {key: value for key, value in replacements.items() if value is not None}
@@ -116,8 +116,8 @@ def _take_out_data(entries: dict[str, Any], run: Run, border: Border) -> dict[st
         if key in (datamodule, MANIFEST_KEY, *replacements) or str(key).startswith("datamodule_"):
             del entries[key]
     if hyperparameters := {key: entries.pop(key) for key in HYPERPARAMETER_KEYS if key in entries}:
-        sent |= hyperparameters if border.declarations.of("hparams") is Declared.SHARED else {STAYS: True}
-        border.name_in_log(["hparams"])
+        sent |= hyperparameters if sharing.declarations.of("hparams") is Declared.SHARED else {STAYS: True}
+        sharing.name_in_log(["hparams"])
     if "loops" in entries:
         entries["loops"] = {name: {**loop, "state_dict": {}} for name, loop in entries["loops"].items()}
     return sent

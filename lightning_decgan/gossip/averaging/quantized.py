@@ -66,7 +66,7 @@ class _Part(NamedTuple):
         return sum(rounded_bytes(self.length, bits) for bits in _passes(self.bits))
 
 
-class ShortMean:
+class QuantizedAverage:
     """One rounded mean. All workers must call `plan`, and then `send`.
 
     Args:

@@ -16,18 +16,18 @@ _LEAST_STEPS, _MOST_STEPS = 4, 64  # within these limits on their number
 _SILENT_SECONDS = 1.5  # the limit of a worker that has been silent for this long is ignored
 
 
-def slack_steps(step_seconds: float) -> int:
+def allowed_lag_steps(step_seconds: float) -> int:
     """Return by how many steps workers may differ, given the fastest worker's step time (0 if not known yet).
 
     Example:
-        >>> [slack_steps(seconds) for seconds in (0.0, 0.001, 0.1, 5.0)]
+        >>> [allowed_lag_steps(seconds) for seconds in (0.0, 0.001, 0.1, 5.0)]
         [4, 64, 10, 4]
     """
     steps = math.ceil(_SLACK_SECONDS / (step_seconds or math.inf))
     return min(max(steps, _LEAST_STEPS), _MOST_STEPS)
 
 
-class Slack:
+class LagLimit:
     """Publishes this worker's limit, which is the last step that the others may begin, and reads their limits.
 
     Attributes:
@@ -38,7 +38,7 @@ class Slack:
 
     def __init__(self, mesh: Mesh) -> None:
         self._mesh, self._session = mesh, mesh.session
-        self.steps, self.done, self.is_needed = slack_steps(0.0), 0, False
+        self.steps, self.done, self.is_needed = allowed_lag_steps(0.0), 0, False
         self._limit: int | None = None
 
     def follow(self, furthest: int) -> None:

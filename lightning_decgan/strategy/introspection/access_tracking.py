@@ -29,7 +29,7 @@ def is_library(module: str) -> bool:
     return module.partition(".")[0] in _LIBRARIES
 
 
-def find_asker() -> str:
+def find_caller() -> str:
     """Return the file and line of the user's code that led to this call; "" if the call is Lightning's own."""
     frame: FrameType | None = sys._getframe(1)
     for _ in range(_MOST_FRAMES):
@@ -66,7 +66,7 @@ def _is_users(module: str) -> bool:
     return not is_library(module) and module.partition(".")[0] not in _PLUMBING
 
 
-class Questions:
+class AccessTracker:
     """Records the file and line at which the user's code first asked each question.
 
     Each attribute is "" until then, and a reader may clear it.
@@ -84,7 +84,7 @@ class Questions:
 
     def note_length(self) -> None:
         """Record that a length was read, if the user's code read it."""
-        self.length_read_at = self.length_read_at or find_asker()
+        self.length_read_at = self.length_read_at or find_caller()
 
     def note_rank(self) -> None:
         """Record that a rank was read, if the user's code read it."""
@@ -100,7 +100,7 @@ class Questions:
 
     def _note_test(self) -> None:
         self.note_rank()
-        self.first_only_at = self.first_only_at or find_asker()
+        self.first_only_at = self.first_only_at or find_caller()
 
 
 _TESTS: tuple[Callable[..., bool], ...] = eq, ne, lt, le, gt, ge, truth

@@ -41,7 +41,7 @@ _MOST_ENTRIES = 10_000  # a larger dictionary within a state dict is sent whole 
 _MOST_NAMES = 12  # in one line of the log
 
 
-class Border:
+class SharingPolicy:
     """Decides which parts of one model's state this worker may send.
 
     Args:
@@ -54,13 +54,13 @@ class Border:
         self.declarations, self.is_private, self._logged = declarations, is_private, logged
 
     @classmethod
-    def without_sites(cls, module: Module) -> Border:
-        """Return the border of a model that has no settings, and whose workers all have the same data."""
+    def without_sites(cls, module: Module) -> SharingPolicy:
+        """Return the sharing policy of a model that has no settings, and whose workers all have the same data."""
         return cls(Declarations(module, {}, {}), lambda: False, set())
 
-    def between_sites(self, is_private: bool) -> Border:
-        """Return a border that applies the list always or never, whichever workers there are."""
-        return Border(self.declarations, lambda: is_private, self._logged)
+    def between_sites(self, is_private: bool) -> SharingPolicy:
+        """Return a sharing policy that applies the list always or never, whichever workers there are."""
+        return SharingPolicy(self.declarations, lambda: is_private, self._logged)
 
     # ---- names ----
 
@@ -146,8 +146,8 @@ class Border:
         is_private = self.is_private()
         for module in modules:
             declarations = Declarations(module, self.declarations.callbacks, self.declarations.given)
-            border = Border(declarations, lambda: is_private, self._logged)
-            buffers = {name: buffer for name, buffer in module.named_buffers() if not border.allows(name, buffer)}
+            sharing = SharingPolicy(declarations, lambda: is_private, self._logged)
+            buffers = {name: buffer for name, buffer in module.named_buffers() if not sharing.allows(name, buffer)}
             kept.update(map(id, buffers.values()))
             if module is self.declarations.module:
                 self.name_in_log(buffers)
@@ -279,12 +279,12 @@ def describe_error(error: BaseException, is_private: bool) -> str:
 
 
 def is_incomplete(state: Any) -> bool:
-    """Whether `Border.select` has removed anything from this state."""
+    """Whether `SharingPolicy.select` has removed anything from this state."""
     return isinstance(state, dict) and (STAYS in state or any(map(is_incomplete, state.values())))
 
 
 def completed(received: Any, own: Any) -> Any:
-    """Fill in, in place, what `Border.select` has removed from a state dict, from this worker's `own`.
+    """Fill in, in place, what `SharingPolicy.select` has removed from a state dict, from this worker's `own`.
 
     Example:
         >>> completed({"count": 7, STAYS: True}, {"count": 0, "images": []})

@@ -13,7 +13,7 @@ from torch.nn.utils import parametrizations, prune
 
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.gossip.sharing.border import completed
+from lightning_decgan.gossip.sharing.policy import completed
 from lightning_decgan.peers.rendezvous.meeting import alone
 from lightning_decgan.strategy.checkpoints import site_paths
 from lightning_decgan.strategy.introspection.program import ProgramState
@@ -33,12 +33,12 @@ class Block(nn.Module):
         self.made_later = 1
 
 
-def border_of(module, data="own", **declared):
-    return Sites(alone(), Settings(data=data, **declared)).border(module)
+def sharing_of(module, data="own", **declared):
+    return Sites(alone(), Settings(data=data, **declared)).sharing(module)
 
 
 def kept(module, **settings):
-    ids = border_of(module, **settings).kept_buffers(module)
+    ids = sharing_of(module, **settings).kept_buffers(module)
     return [name for name, buffer in module.named_buffers() if id(buffer) in ids]
 
 
@@ -49,22 +49,22 @@ def test_of_the_buffers_only_those_of_unknown_kind_stay():
     changes = nn.utils.spectral_norm, parametrizations.spectral_norm, lambda layer: prune.identity(layer, "weight")
     model = nn.Sequential(Block(), codebook, nn.BatchNorm1d(2), *(change(nn.Linear(2, 2)) for change in changes))
     assert kept(model) == ["0.queue", "1.last_batch"]
-    assert model.state_dict().keys() - border_of(model).select(model.state_dict()).keys() == {*kept(model)}
+    assert model.state_dict().keys() - sharing_of(model).select(model.state_dict()).keys() == {*kept(model)}
     assert kept(model, shared_attributes=["*.queue", "1"], own_attributes=["1.embed"]) == ["1.embed"]
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_the_weights_of_a_scripted_network_leave():
     model = nn.Sequential(torch.jit.script(nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))))
-    (border := border_of(model)).declarations.check()
-    assert border.select(model.state_dict()).keys() >= dict(model.named_parameters()).keys()
+    (sharing := sharing_of(model)).declarations.check()
+    assert sharing.select(model.state_dict()).keys() >= dict(model.named_parameters()).keys()
     assert kept(model, data="shared") == []
 
 
 def test_what_is_declared_own_stays_also_where_data_is_shared():
     sender, receiver = Block(), Block()
-    border = border_of(sender, "shared", own_attributes=["self.mask"])
-    state = completed(border.select(sender.state_dict()), receiver.state_dict())
+    sharing = sharing_of(sender, "shared", own_attributes=["self.mask"])
+    state = completed(sharing.select(sender.state_dict()), receiver.state_dict())
     assert torch.equal(state["mask"], receiver.mask)
     assert torch.equal(state["queue"], sender.queue)
 
@@ -72,7 +72,7 @@ def test_what_is_declared_own_stays_also_where_data_is_shared():
 def test_a_callbacks_average_of_the_parameters_leaves_without_the_buffers_in_it():
     model = nn.ModuleDict({"net": Block()})
     average = torch.optim.swa_utils.AveragedModel(model)
-    sent = border_of(model).select(average.state_dict(), "Averages")
+    sent = sharing_of(model).select(average.state_dict(), "Averages")
     assert ("module.net.weight" in sent, "module.net.queue" in sent) == (True, False)
 
 
@@ -88,13 +88,13 @@ def test_a_callbacks_average_of_the_parameters_leaves_without_the_buffers_in_it(
 )
 def test_a_wrong_declaration_is_refused(declared, message):
     with pytest.raises((ValueError, TypeError), match=message):
-        border_of(nn.Sequential(Block()), **declared).declarations.check()
+        sharing_of(nn.Sequential(Block()), **declared).declarations.check()
 
 
 def test_an_attribute_that_a_step_will_create_can_be_declared():
-    border = border_of(nn.Sequential(Block()), shared_attributes=["0.made_later"])
-    border.declarations.check()
-    assert border.allows("0.made_later", [1, 2])
+    sharing = sharing_of(nn.Sequential(Block()), shared_attributes=["0.made_later"])
+    sharing.declarations.check()
+    assert sharing.allows("0.made_later", [1, 2])
 
 
 def test_flags_add_to_the_scripts_declarations_and_a_run_changes_nothing(monkeypatch):
@@ -114,7 +114,7 @@ def test_only_a_worker_that_this_machine_has_started_is_of_its_site(monkeypatch,
 
 def test_another_site_can_set_counters_but_no_path_and_no_declaration():
     module = (trainer := make_trainer()).lightning_module
-    state = ProgramState(trainer, border_of(module, own_attributes=["total"]))
+    state = ProgramState(trainer, sharing_of(module, own_attributes=["total"]))
     values = {"self.calls": 7, "self.total": 7, "self.outputs": "/scratch", "self.shared_attributes": "*"}
     state.assign(state.restore(values))
     assert (module.calls, module.total, module.outputs, hasattr(module, "shared_attributes")) == (7, 0, [], False)

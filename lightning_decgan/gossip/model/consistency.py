@@ -15,8 +15,8 @@ import numpy as np
 import torch
 
 from lightning_decgan.gossip.model.layout import caches
-from lightning_decgan.gossip.sharing.border import Border
 from lightning_decgan.gossip.sharing.names import OF_THE_MACHINE
+from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.gossip.tensors.vector import describe_tensors
 from lightning_decgan.peers.protocols.averages import copy_from_first
 from lightning_decgan.peers.protocols.collectives import Collectives
@@ -63,10 +63,10 @@ def compare_workers(
 
 
 def start_from_first(
-    collectives: Collectives, module: torch.nn.Module, border: Border, kept: Collection[int] = ()
+    collectives: Collectives, module: torch.nn.Module, sharing: SharingPolicy, kept: Collection[int] = ()
 ) -> None:
     """Copy the first worker's parameters and matching buffers into a module, except tensors whose id is in `kept`."""
-    staying = border.kept_buffers(module)
+    staying = sharing.kept_buffers(module)
     dense = ((name, buffer) for name, buffer in module.named_buffers() if buffer.layout == torch.strided)
     buffers = {name: buffer for name, buffer in dense if id(buffer) not in staying}
     lines = dict(zip(buffers, describe_tensors(buffers.items(), "buffer"), strict=True))

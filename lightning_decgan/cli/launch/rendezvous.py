@@ -46,7 +46,7 @@ class NotFound(Exception):
     """The run cannot be reached, or refuses this command. The message says what to do."""
 
 
-class Lobby:
+class Rendezvous:
     """Answers the other commands, on a thread of its own, until it is closed.
 
     Args:
@@ -64,7 +64,7 @@ class Lobby:
         self._links: list[Link] = []
         self._is_closed, self._lock = False, threading.Lock()
         self._door = dial.Door({Key.SECRET: key}, self._answer, min_workers)
-        self._thread = threading.Thread(target=_run, args=(self._serve(listener),), name="lobby", daemon=True)
+        self._thread = threading.Thread(target=_run, args=(self._serve(listener),), name="rendezvous", daemon=True)
         self._thread.start()
 
     def wait(self, say: Callable[[str], None], is_cancelled: Callable[[], bool]) -> Ranks:
@@ -115,7 +115,7 @@ class Lobby:
                 link.close(dial.CALL_SECONDS)
             elif not self._is_full:
                 dial.refuse(link, self._news, is_final=False)
-            else:  # the caller wants a worker, and calls again as soon as the lobby has closed
+            else:  # the caller wants a worker, and calls again as soon as the rendezvous has closed
                 self._links = [*(held for held in self._links if not held.writer.is_closing()), link]
                 asyncio.get_running_loop().call_later(2 * _GONE_SECONDS, link.close)
 

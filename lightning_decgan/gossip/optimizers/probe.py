@@ -73,7 +73,7 @@ def resembles(thing: Any, weights: Tensor) -> bool:
     return bool((sample(thing) - values).norm() < 0.3 * values.norm())
 
 
-class StandIn:
+class Probe:
     """A copy of an optimizer with one group, which holds one parameter.
 
     Args:

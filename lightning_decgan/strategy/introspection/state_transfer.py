@@ -26,10 +26,10 @@ from lightning_decgan.strategy.introspection.variables import is_variable, name_
 from lightning_decgan.strategy.introspection.versions import has_state, is_number
 
 # The room for undeclared attributes: in the copy of the training, and in the message at the first batch.
-COPY_BYTES, WELCOME_BYTES = 32_000_000, 2_000_000
+COPY_BYTES, JOIN_STATE_BYTES = 32_000_000, 2_000_000
 
 
-class Handover:
+class StateTransfer:
     """Describes this worker's attributes for a joining worker, and takes over those of another worker.
 
     Attributes:

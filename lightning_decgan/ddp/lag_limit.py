@@ -22,7 +22,7 @@ _EXIT_SECONDS = 300.0  # how long a worker whose script has ended stays for the 
 _Position = tuple[int, ...]  # the session, the collectives in it, and the steps since the last one
 
 
-class Tether:
+class ScriptLagLimit:
     """Reports this worker's steps to all others, and waits for those that are behind."""
 
     def __init__(self, peers: Peers) -> None:

@@ -28,11 +28,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.optimizers.stand_in import (
+from lightning_decgan.gossip.optimizers.probe import (
     DECAY_NAMES,
     SIZE,
     Keeps,
-    StandIn,
+    Probe,
     is_step_wrapper,
     is_third_party,
     resembles,
@@ -53,7 +53,7 @@ StepKind = Literal["normalized", "proportional", "own rate", "no rate", "unknown
 
 
 @dataclass(frozen=True)
-class Behaviour:
+class OptimizerProfile:
     """What an optimizer does to the parameters of one group.
 
     Attributes:
@@ -86,12 +86,14 @@ class Behaviour:
         return self.kept < 0.8
 
 
-_by_settings: dict[tuple[Any, ...], Behaviour] = {}  # a model may have hundreds of groups that differ only in rate
+_by_settings: dict[
+    tuple[Any, ...], OptimizerProfile
+] = {}  # a model may have hundreds of groups that differ only in rate
 _one_trial = threading.RLock()  # a trial replaces some of torch's globals
-_by_optimizer = WeakKeyDictionary[Optimizer, list[Behaviour]]()
+_by_optimizer = WeakKeyDictionary[Optimizer, list[OptimizerProfile]]()
 
 
-def behaviours(optimizer: Optimizer) -> list[Behaviour]:
+def profiles(optimizer: Optimizer) -> list[OptimizerProfile]:
     """Return what an optimizer does to each of its groups. Only the first call takes time."""
     if len(_by_optimizer.get(optimizer, ())) != len(optimizer.param_groups):
         _by_optimizer[optimizer] = [
@@ -100,9 +102,9 @@ def behaviours(optimizer: Optimizer) -> list[Behaviour]:
     return _by_optimizer.get(optimizer, [])
 
 
-def _look_up(optimizer: Optimizer, group: Mapping[str, Any]) -> Behaviour:
+def _look_up(optimizer: Optimizer, group: Mapping[str, Any]) -> OptimizerProfile:
     if not group["params"]:
-        return Behaviour()
+        return OptimizerProfile()
     parameter = max(group["params"], key=Tensor.numel)
     parts = [
         (type(each), _settings(vars(each)), _settings(getattr(each, "defaults", {}))) for each in with_inner(optimizer)
@@ -157,16 +159,16 @@ def _without_traces(device: torch.device) -> Iterator[None]:
         np.random.set_state(numpy_state)
 
 
-def _judge(optimizer: Optimizer, parameter: Tensor, device: torch.device) -> Behaviour:
+def _judge(optimizer: Optimizer, parameter: Tensor, device: torch.device) -> OptimizerProfile:
     """Try an optimizer as if there were two workers, and again as the only worker if it shards its step."""
     if hasattr(optimizer, "consolidate_state_dict"):  # ZeRO: its constructor has divided the parameters
-        return Behaviour(sharding="fixed")
+        return OptimizerProfile(sharding="fixed")
     try:
         with default_group(ListeningGroup()):
             return _first_that_works(optimizer, parameter, device)
     except CollectiveCalled as collective:
         if not collective.spreads_weights:
-            as_base = Behaviour()
+            as_base = OptimizerProfile()
             with suppress(CollectiveCalled), default_group(ListeningGroup()):
                 as_base = _first_that_works(optimizer, parameter, device, first_class=1)
             return replace(as_base, failure="its step calls a collective")
@@ -176,7 +178,9 @@ def _judge(optimizer: Optimizer, parameter: Tensor, device: torch.device) -> Beh
     return replace(alone, sharding="fixed" if alone.failure or has_own_group else "optional")
 
 
-def _first_that_works(optimizer: Optimizer, parameter: Tensor, device: torch.device, first_class: int = 0) -> Behaviour:
+def _first_that_works(
+    optimizer: Optimizer, parameter: Tensor, device: torch.device, first_class: int = 0
+) -> OptimizerProfile:
     """Try the ways to run a stand-in. If the optimizer's own step fails in all, try those of its base classes."""
     classes = [cls for cls in type(optimizer).__mro__ if "step" in vars(cls) and cls is not Optimizer]
     failure = ""
@@ -186,13 +190,13 @@ def _first_that_works(optimizer: Optimizer, parameter: Tensor, device: torch.dev
             return found if cls is classes[0] else replace(found, failure=failure)
         except Exception as error:  # the step is anybody's code
             failure = failure or f"{type(error).__name__}: {error!s:.100}"
-    return Behaviour(failure=failure)
+    return OptimizerProfile(failure=failure)
 
 
 class _Run(NamedTuple):
     """A stand-in after its steps, and how its weights have moved in the second half of them."""
 
-    stand_in: StandIn
+    probe: Probe
     move: Tensor
     has_changed_rate: bool
 
@@ -223,7 +227,7 @@ class _Trial:
         self._rate, self._steps = _RATE, _STEPS
         self._takes_closure = not {"closure", "kwargs"}.isdisjoint(inspect.signature(self.step).parameters)
 
-    def judge(self) -> Behaviour:
+    def judge(self) -> OptimizerProfile:
         plain = self._run()
         if plain.distance < 0.1 * _RATE:  # a long warm-up, or an optimizer that expects a rate of 1
             self._rate = 0.5
@@ -237,7 +241,7 @@ class _Trial:
         if step == "own rate":  # these gradients never turn round, so at a high rate its steps explode
             self._rate = _RATE
             plain = self._run()
-        state, weight = plain.stand_in.state(), plain.stand_in.weight
+        state, weight = plain.probe.state(), plain.probe.weight
         copies = {name: value for name, value in state if resembles(value, weight) or resembles(value, self._start)}
         kept = self._kept(plain, ())
         if copies and kept < 0.98:
@@ -249,7 +253,7 @@ class _Trial:
         is_decoupled = step == "normalized" and self._is_decay_decoupled()
         is_late = step == "normalized" and self._steps == _MANY_STEPS  # the short runs have looked proportional
         names = frozenset(dict(state))
-        found = Behaviour(step, is_decoupled, names, frozenset(copies), kept)
+        found = OptimizerProfile(step, is_decoupled, names, frozenset(copies), kept)
         return replace(found, starts_proportional=is_late, changes_rate=plain.has_changed_rate)
 
     def _kind_of_step(self, plain: _Run) -> StepKind:
@@ -296,33 +300,33 @@ class _Trial:
             incremented: if given, the weights and these entries of the state get an increment halfway.
         """
         _seed(self.device)
-        stand_in = StandIn(self.optimizer, self.parameter, self._start, self.keeps)
-        stand_in.set("lr", rate * self._rate)
-        stand_in.set_decay(decay)
-        rates_before = _rates(stand_in.optimizer)
-        if callable(getattr(stand_in.optimizer, "train", None)):  # schedule-free optimizers have modes
-            stand_in.optimizer.train()
+        probe = Probe(self.optimizer, self.parameter, self._start, self.keeps)
+        probe.set("lr", rate * self._rate)
+        probe.set_decay(decay)
+        rates_before = _rates(probe.optimizer)
+        if callable(getattr(probe.optimizer, "train", None)):  # schedule-free optimizers have modes
+            probe.optimizer.train()
         for values in self._gradients[: steps // 2]:
-            self._take_step(stand_in, gradient * values)
-        halfway = stand_in.weight.detach().clone()
+            self._take_step(probe, gradient * values)
+        halfway = probe.weight.detach().clone()
         if incremented is not None:
-            for tensor in {stand_in.weight, *(value for name, value in stand_in.state() if name in incremented)}:
+            for tensor in {probe.weight, *(value for name, value in probe.state() if name in incremented)}:
                 tensor.detach().add_(self._increment)
         for values in self._gradients[steps // 2 : steps]:
-            self._take_step(stand_in, gradient * values)
-        if not stand_in.weight.isfinite().all():
+            self._take_step(probe, gradient * values)
+        if not probe.weight.isfinite().all():
             raise FloatingPointError("its steps are not finite")
-        return _Run(stand_in, stand_in.weight.detach() - halfway, _rates(stand_in.optimizer) != rates_before)
+        return _Run(probe, probe.weight.detach() - halfway, _rates(probe.optimizer) != rates_before)
 
-    def _take_step(self, stand_in: StandIn, gradient: Tensor) -> None:
+    def _take_step(self, probe: Probe, gradient: Tensor) -> None:
         def closure() -> Tensor:
-            stand_in.weight.grad = gradient.to_sparse(1) if self.is_sparse else gradient.clone()
+            probe.weight.grad = gradient.to_sparse(1) if self.is_sparse else gradient.clone()
             return gradient.new_ones(())
 
         closure()
-        if hasattr(stand_in.optimizer, "extrapolate"):  # the first half of an extragradient step
-            stand_in.optimizer.extrapolate()
-        self.step(stand_in.optimizer, **({"closure": closure} if self._takes_closure else {}))
+        if hasattr(probe.optimizer, "extrapolate"):  # the first half of an extragradient step
+            probe.optimizer.extrapolate()
+        self.step(probe.optimizer, **({"closure": closure} if self._takes_closure else {}))
 
 
 def _rates(optimizer: Optimizer) -> list[float]:

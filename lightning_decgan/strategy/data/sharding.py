@@ -3,7 +3,7 @@
 All workers draw the same order of the samples. A worker's share is a list of ranges of positions in that order, each
 written as `[start, stop, step]`. A position beyond the end wraps around to the beginning.
 
-Shares are made in two ways. `in_turn` is DDP's split, which each worker computes for itself. `deal_by_pace` sizes the
+Shares are made in two ways. `in_turn` is DDP's split, which each worker computes for itself. `shard_by_pace` sizes the
 shares by the workers' speeds, and needs a meeting. `samplers.give_share` makes a loader yield either.
 """
 
@@ -76,7 +76,7 @@ def in_turn(samples: int, rank: int = 0, workers: int = 1, start: int = 0, done:
     return _as_share([range(start + rank, start + rank + samples * workers, workers)[done:]])
 
 
-def deal_by_pace(
+def shard_by_pace(
     rest: Share, capacities: Mapping[int, Capacity], drop_last: bool = False, accumulated: int = 1
 ) -> tuple[dict[int, Share], int]:
     """Divide samples in whole batches so that all workers finish at the same time.
@@ -90,7 +90,7 @@ def deal_by_pace(
         accumulated: the number of batches per optimizer step. A worker that skips gets samples for whole steps.
 
     Example:
-        >>> deal_by_pace([[0, 100, 1]], {0: Capacity(4), 1: Capacity(4, pace=0.25)})
+        >>> shard_by_pace([[0, 100, 1]], {0: Capacity(4), 1: Capacity(4, pace=0.25)})
         ({0: [[0, 84, 1]], 1: [[84, 100, 1]]}, 21)
     """
     fast = {worker: capacity.batch_size for worker, capacity in capacities.items() if capacity.pace == 1.0}

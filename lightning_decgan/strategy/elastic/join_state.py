@@ -1,12 +1,12 @@
-"""Sends a joining worker a welcome: the exact training state at the first batch in which it takes part.
+"""Sends a joining worker its join state: the exact training state at the first batch in which it takes part.
 
 The worker's copy of the training (`gossip/joining/`) is some steps old by then. Gossip corrects the weights. But
 the counters, the attributes of the user's objects, the state of checkpoint callbacks and the plan of the epoch must be
 exactly those of the other workers. So each worker that reaches that batch sends them, and the joining worker uses the
-first welcome that arrives.
+first join state that arrives.
 
 The others may learn of that batch too late, when they are already in a collective. There they wait for the worker, and
-cannot welcome it. The worker then announces a later first batch, which lets them go on.
+cannot send the state. The worker then announces a later first batch, which lets them go on.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.transport.dispatcher import Message
 
-_ASK_SECONDS = 2.0  # after this long, a joining worker asks again, as a broken link may have lost its welcome
+_ASK_SECONDS = 2.0  # after this long, a joining worker asks again, as a broken link may have lost its join state
 
 
-class Welcomes:
-    """Sends welcomes to joining workers, and waits for this worker's own welcome.
+class JoinStates:
+    """Sends join states to joining workers, and waits for this worker's own join state.
 
     Args:
         engine: this worker's engine, which must not have joined yet.
@@ -40,55 +40,55 @@ class Welcomes:
         self._since = self._mesh.members.own.since  # a worker announces a new first batch each time it joins
         self._known = self._members()
         self._sent: dict[int, tuple[Any, np.ndarray]] = {}  # the head and body of the message to each newcomer
-        self._mesh.on("welcome again", self._send_again)
+        self._mesh.on("join state again", self._send_again)
 
     @property
     def is_due(self) -> bool:
-        """Whether this worker has joined, and has yet to `wait` for its welcome."""
+        """Whether this worker has joined, and has yet to `wait` for its join state."""
         return self._mesh.members.own.since != self._since
 
-    def greet(self) -> None:
-        """Send a welcome to each worker that takes part from the current batch on."""
+    def send_to_newcomers(self) -> None:
+        """Send a join state to each worker that takes part from the current batch on."""
         members = self._members()
         newcomers = [worker for worker, since in members.items() if self._known.get(worker) != since]
         self._known = members
-        self._sent = {worker: welcome for worker, welcome in self._sent.items() if worker in members}
+        self._sent = {worker: join_state for worker, join_state in self._sent.items() if worker in members}
         if self._world.is_outside:
             return
         for worker in newcomers:
             if worker != self._mesh.worker and members[worker] > self._since:
                 self._sent[worker] = [*members[worker]], pack(self._describe())
-                self._mesh.send(worker, "welcome", *self._sent[worker])
+                self._mesh.send(worker, "join state", *self._sent[worker])
 
     def wait(self) -> dict[str, Any] | None:
-        """Wait for this worker's welcome and return it; None if no worker is left to send one.
+        """Wait for this worker's join state and return it; None if no worker is left to send one.
 
         Raises:
             RunEnded: the training has ended before this worker's first batch.
         """
         mesh = self._mesh
-        inbox = mesh.inbox["welcome"]
+        inbox = mesh.inbox["join state"]
         asked = time.perf_counter()
 
         def earlier_workers() -> list[int]:
-            """Return the workers that take part from an earlier batch than this one, and so can welcome it."""
+            """Return the workers that take part from an earlier batch than this one, and so can send the state."""
             since, rows = mesh.members.own.since, mesh.view.rows
             return [worker for worker in mesh.view.workers if rows[worker].since < since]
 
         def is_done_waiting() -> bool:
             with mesh.changed:
-                # Drop welcomes for a first batch that this worker has since replaced with another.
+                # Drop join states for a first batch that this worker has since replaced with another.
                 while inbox and tuple(inbox[0].head) != mesh.members.own.since:
                     inbox.popleft()
                 return bool(inbox) or not earlier_workers() or is_over(mesh)
 
         def is_in_vain() -> bool:
-            """Ask for the welcome again if that is due, and return whether the others can no longer send one."""
+            """Ask for the join state again if that is due, and return whether the others can no longer send one."""
             nonlocal asked
             if time.perf_counter() - asked < _ASK_SECONDS:
                 return False
             asked = time.perf_counter()
-            mesh.send_all("welcome again", None)
+            mesh.send_all("join state again", None)
             return any(worker in self._engine.peers.collectives.awaited for worker in earlier_workers())
 
         self._engine.between_batches()  # this pauses while there are too few workers
@@ -104,7 +104,7 @@ class Welcomes:
         return unpack(inbox.popleft().body) if inbox else None
 
     def forget(self) -> None:
-        """Stop expecting a welcome, after this worker has itself changed the batch from which it takes part."""
+        """Stop expecting a join state, after this worker has itself changed the batch from which it takes part."""
         self._since = self._mesh.members.own.since
 
     def _members(self) -> dict[int, tuple[int, ...]]:
@@ -114,4 +114,4 @@ class Welcomes:
 
     def _send_again(self, request: Message) -> None:
         if request.worker in self._sent:
-            self._mesh.send(request, "welcome", *self._sent[request.worker])
+            self._mesh.send(request, "join state", *self._sent[request.worker])

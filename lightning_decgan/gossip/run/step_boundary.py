@@ -8,15 +8,15 @@ from torch.optim import Optimizer
 _IDLE_STEPS = 5
 
 
-class Turns:
+class StepBoundary:
     """Ends a step when every optimizer that is in use has stepped.
 
     Attributes:
         idle_steps: for each known optimizer, the others' steps since its last one.
 
     Example: an optimizer that is seen for the first time ends a step, so that later steps end with the last one.
-        >>> turns = Turns()
-        >>> [turns.ends_step(name) for name in "DGDGDDG"]
+        >>> boundary = StepBoundary()
+        >>> [boundary.ends_step(name) for name in "DGDGDDG"]
         [True, True, False, True, False, False, True]
     """
 
