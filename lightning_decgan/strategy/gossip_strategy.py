@@ -204,10 +204,30 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         world_timeout: timedelta = default_pg_timeout,
         start_method: Literal["popen", "spawn", "fork", "forkserver"] = "popen",
     ) -> None:
-        gossip = topology, rounds, overlap, max_delay, compression, gossip_every, outer, buffers, seed
-        faults = timeout, on_failure, min_workers, world_timeout
-        sites = data, site_weight, shared_attributes, own_attributes, site_correction, site_per_worker
-        settings = Settings(*gossip, *faults, pace, max_mbit, lr_scale, *sites)
+        settings = Settings(
+            topology=topology,
+            rounds=rounds,
+            overlap=overlap,
+            max_delay=max_delay,
+            compression=compression,
+            gossip_every=gossip_every,
+            outer=outer,
+            buffers=buffers,
+            seed=seed,
+            timeout=timeout,
+            on_failure=on_failure,
+            min_workers=min_workers,
+            world_timeout=world_timeout,
+            pace=pace,
+            max_mbit=max_mbit,
+            lr_scale=lr_scale,
+            data=data,
+            site_weight=site_weight,
+            shared_attributes=shared_attributes,
+            own_attributes=own_attributes,
+            site_correction=site_correction,
+            site_per_worker=site_per_worker,
+        )
         check_choice("evaluate", evaluate, ("consensus", "local"))
         check_choice("start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
         self.tamper: Tamper | None = None  # set by FaultInjector to corrupt outgoing messages
