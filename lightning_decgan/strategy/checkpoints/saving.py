@@ -1,6 +1,6 @@
 """Saves and removes the checkpoints of a run. `format.py` describes what they hold.
 
-There is one way to save: all workers meet (`agreement.py`), each writes its shard if there are shards, and then one
+All workers meet (`agreement.py`), each writes its shard if there are shards, and then one
 worker writes the file.
 """
 
