@@ -90,7 +90,7 @@ def main() -> None:
     """Measure the shapes."""
     parser = make_parser(__doc__, "several_devices")
     parser.add_argument("--shapes", nargs="+", default=["2x1", "2x2", "2x4", "3x2"], help="machines x devices")
-    parser.add_argument("--steps", type=int, default=80)
+    parser.add_argument("--steps", type=int, default=60)
     options = parser.parse_args()
     cases = [{"shape": shape} for shape in options.shapes]
     write_report(table(measure_all(cases, lambda case: measure(case, options.steps), options, "steps")), options)
