@@ -1,4 +1,4 @@
-"""All that depends on the internals or the version of another library.
+"""The names that the package imports from Lightning, and its patches of other libraries.
 
 lightning_api.py   what the package takes from Lightning
 patches.py         every method that the package replaces

@@ -8,5 +8,5 @@
     watch.py       warns of a script that trains without gossip
 
 `hooks.py` is imported during `import torch`, which may itself be part of any import of this package. So it,
-`wrapper.py` and `watch.py` import the rest of the package only when they are called.
+`wrapper.py` and `watch.py` import only `compat/patches.py` at once, and the rest of the package when they are called.
 """

@@ -41,7 +41,7 @@ class Averager:
 
     @property
     def lag(self) -> Lag:
-        """How many steps this worker has missed since the last mean."""
+        """Whether this worker has missed steps since the last mean, and still does."""
         if not self._settings.mode.has_rounds and not self._freshness_watch.counts_in_mean():
             return Lag.STALE
         if not self._pacing.has_skipped:

@@ -11,7 +11,8 @@ A front end makes these calls:
     take_average     compute the average of all workers                              averager.py
     release          stop the gossip
 
-The strategy makes these calls from Lightning's hooks, and `driver.py` makes them for hand-written loops.
+The strategy makes these calls from Lightning's hooks. For hand-written loops, `driver.py` makes those up to
+`end_batch`. `average` also gives the model the result of `take_average`.
 
 A run "has rounds" if all workers exchange parameters after the same batches. With `pace="own"`, `data="own"` or `decgan
 run` it is asynchronous instead: two neighbours exchange whenever both are ready (`gossip/run/mode.py`).
@@ -285,7 +286,7 @@ class Engine:
     def between_batches(self) -> None:
         """Send the state to joining workers, and rejoin after an eviction.
 
-        Call this between two batches if the run is asynchronous (`pace="own"`, `data="own"` or `decgan run`).
+        Call this between two batches if workers can miss batches (`PacePolicy.pairs_by_moment`).
         """
         self._serve_and_pause()
         if self.peers.mesh.members.own.state is State.JOINING:

@@ -4,7 +4,8 @@
 2. It copies the training state of a fast worker, unless it was away for only a few seconds. On a slow line that copy is
    rounded, or has no weights if the worker's own are recent.
 3. It announces a batch that the run will reach shortly, and is a member from that batch on.
-4. Unless its weights are exact and fresh, they count for nothing until gossip has replaced them (`run/freshness.py`).
+4. Unless its weights are exact and fresh, they count for nothing until gossip has replaced them
+(`gossip/run/freshness.py`).
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
     base_strategy.py     its base class: this worker's rank, its device, and collectives
     fit_state.py         the state that all parts share: the module, the other workers, the stage of a `fit`
     rerouting.py         routes methods of Lightning to the strategy
-    internals.py         every access to the private parts of Lightning
+    internals.py         reads and sets the private state of Lightning's loops
     loop/, elastic/      the training loop, and what it needs when workers differ in speed or come and go
     introspection/       observes the state that the user's code keeps
     data/, evaluation/   each worker's share of the samples; which model is validated
@@ -12,7 +12,7 @@
     outputs/             logged values, and where files go
     autoload.py          registers the strategy's name. Installed entry points import it by this path
     startup/             replaces DDP with gossip under `decgan run`, and checks settings
-    launchers.py         starts workers
+    launchers.py         starts workers; leaving.py lets one leave at a signal
     like_ddp.py          provides what scripts expect of DDP
 
 The strategy is imported on first use, because `autoload` is in this package and is imported at every `import torch`.

@@ -1,1 +1,1 @@
-"""The parts of the training loop that every run has."""
+"""The training loop. `elastic/` extends it for workers that differ in speed, or come and go."""

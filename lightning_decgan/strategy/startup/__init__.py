@@ -1,1 +1,1 @@
-"""What happens before a worker connects: the choice of its strategy and its device, and checks of its settings."""
+"""What happens before a worker trains: the choice of its strategy and device, checks, and fits that it has missed."""
