@@ -138,6 +138,8 @@ class Node:
         is_own_state = state["gossip"] and (state["worker"], state["workers"]) == (worker, self.world_size)
         if all(self.engine.peers.collectives.gather_values("load_state_dict", bool(is_own_state)).values()):
             self.engine.exchanges.resume(state["gossip"])
+        else:
+            self.engine.gossiper.exchange.begin_outer_step()
         self._driver.begin_step()
         consistency.draw_own_random_numbers(self.engine.peers.mesh.worker, self.engine.steps)
 

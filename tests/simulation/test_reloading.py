@@ -212,3 +212,23 @@ def test_a_nodes_state_on_one_machine_only_is_refused(lab, front_end):
         loop.train(8, noise=1)
 
     assert_refused(run(lab, front_end, script))
+
+
+@pytest.mark.parametrize("pace", ["equal", "own"])
+@simulated
+def test_the_outer_step_does_not_take_a_resumed_checkpoint_for_an_update(lab, pace):
+    def resume():
+        layer = nn.Linear(SIZE, 1, bias=False)
+        optimizer = torch.optim.SGD(layer.parameters())
+        with Node(layer, [optimizer], outer=OuterNesterov(), pace=pace) as node:
+            node.load_state_dict(node.state_dict() | {"state_dict": {"weight": BEST}, "steps": 50, "gossip": None})
+            while node.progress < 70:
+                time.sleep(0.2)
+                optimizer.step()
+                node.step()
+        return layer.weight.detach()
+
+    workers = lab.torchrun(resume, [lab.network.add()] * 2)
+    lab.finish()
+    for worker in workers:
+        torch.testing.assert_close(worker.result, BEST)
