@@ -41,13 +41,13 @@ class Stripes:
 
     def __init__(self) -> None:
         self.open: dict[int, Stripe] = {}
-        self._boundary = deque[int]()  # the stripes that the other end knows too
+        self._turns = deque[int]()  # the stripes that the other end knows too
         self._is_closed = False
 
     @property
     def are_in_use(self) -> bool:
         """Whether pieces go over stripes."""
-        return bool(self._boundary)
+        return bool(self._turns)
 
     @property
     def may_grow(self) -> bool:
@@ -64,19 +64,19 @@ class Stripes:
 
     def use(self, number: int) -> None:
         """Send pieces on a stripe from now on. Raises a ValueError unless it is open and unused."""
-        if type(number) is not int or number not in self.open or number in self._boundary:
+        if type(number) is not int or number not in self.open or number in self._turns:
             raise ValueError(f"this link has no new stripe {number!r:.20}")
-        self._boundary.append(number)
+        self._turns.append(number)
 
     def next_free(self) -> int | None:
         """Return the next stripe that has room for a piece, if any. Raises an OSError if one has broken."""
-        for _ in range(len(self._boundary)):
-            self._boundary.rotate()
-            transport = self.open[self._boundary[0]].flow.transport
+        for _ in range(len(self._turns)):
+            self._turns.rotate()
+            transport = self.open[self._turns[0]].flow.transport
             if transport.is_closing():
                 raise ConnectionResetError("a stripe has ended")
             if not transport.get_write_buffer_size():
-                return self._boundary[0]
+                return self._turns[0]
         return None
 
     def abort(self) -> None:
