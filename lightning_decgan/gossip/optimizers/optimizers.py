@@ -265,7 +265,9 @@ class Optimizers:
         without_copy = (tensor for tensor in trained if not any(tensor in copies for copies in self.copies))
         if (largest := max(without_copy, key=Tensor.numel, default=None)) is not None:
             step.enter(torch.compiler.set_stance("force_eager"))  # compiled code cannot be watched
-            step.undo.append(partial(OverwriteDetector(largest).__enter__().end, step.optimizer))
+            detector = OverwriteDetector(largest).__enter__()
+            # It must not see the other callbacks read the parameter, and its error must not keep them from running.
+            step.undo = [detector.stop, *step.undo, partial(detector.check, step.optimizer)]
 
 
 def held(optimizers: Sequence[Optimizer]) -> list[Tensor]:

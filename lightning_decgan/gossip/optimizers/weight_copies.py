@@ -93,9 +93,12 @@ class OverwriteDetector(TorchDispatchMode):
         tensors = (leaf for leaf in tree_leaves(things) if is_dense(leaf))
         return any(tensor.untyped_storage().data_ptr() == self._memory for tensor in tensors)
 
-    def end(self, optimizer: Optimizer) -> None:
-        """Stop watching, and raise a RuntimeError if the step has overwritten the parameter without reading it."""
+    def stop(self) -> None:
+        """Stop watching."""
         self.__exit__(None, None, None)
+
+    def check(self, optimizer: Optimizer) -> None:
+        """Raise a RuntimeError if the step has overwritten the parameter without reading it."""
         is_replaced = self._parameter.untyped_storage().data_ptr() != self._memory
         if (self._is_written or is_replaced) and not self._is_read:
             raise RuntimeError(
