@@ -36,6 +36,15 @@ def without_data(record):
     return [entry[:-1] for entry in record if entry[0] != "on_validation_batch_end"]
 
 
+def without_copies(record, expected):
+    """A copy for a newcomer calls `on_save_checkpoint` too, perhaps right after a checkpoint with the same counters."""
+    kept = []
+    for entry in record:
+        if entry[0] != "on_save_checkpoint" or kept.count(entry) < expected.count(entry):
+            kept.append(entry)
+    return kept
+
+
 @pytest.fixture(scope="module")
 def ddp(tmp_path_factory):
     found = records(tmp_path_factory.mktemp("ddp"), "python", "none", SEEDS)
@@ -73,8 +82,7 @@ def test_a_worker_that_joins_has_the_end_of_ddps_record(tmp_path, seed):
     expected = without_data(records(tmp_path / "ddp", "python", "none", [seed], DIES_AT)[str(seed), "whole", "0"])
     found = records(tmp_path, "decgan run", "neither", [seed], DIES_AT)
     first, newcomer = (without_data(found[str(seed), "whole", place]) for place in "01")
-    is_for_copy = lambda entry: entry[0] == "on_save_checkpoint" and entry not in expected  # noqa: E731
-    assert [entry for entry in first if not is_for_copy(entry)] == expected
+    assert without_copies(first, expected) == expected
     newcomer = newcomer[[entry[0] for entry in newcomer].index("on_train_batch_start") :]
     trained = {entry[2] for entry in newcomer if entry[0] == "on_train_batch_end"}
     rest = expected[expected.index(newcomer[0]) :]
