@@ -14,6 +14,8 @@ FIDELITY_READY := $(FIDELITY_VENV)/.ready
 OLD_LIGHTNINGS := lightning-2.1.0 pytorch_lightning-2.2.5
 # One thread a worker: four workers on two cores would otherwise fight for them.
 export OMP_NUM_THREADS ?= 1
+# Without stored bytecode, each worker would compile the package and its test again.
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo test test-all test-slow test-fidelity test-old coverage lint format docs wheel generator clean help
 
@@ -23,7 +25,6 @@ help:  ## what can be made
 $(READY): pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[dev]"
-	$(BIN)/python -m compileall -q lightning_decgan  # where Python may not write bytecode, each worker would compile it
 	touch $@
 
 $(FIDELITY_READY): pyproject.toml constraints.txt

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import multiprocessing
 import os
@@ -80,3 +81,7 @@ def new_interpreters(request: pytest.FixtureRequest, no_environment_variable_lea
         if request.node.get_closest_marker("new_interpreters"):
             patch.setenv(interpreters.TURNED_OFF, "1")
         yield
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # or each full collection would go through all imported libraries
