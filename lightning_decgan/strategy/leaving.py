@@ -42,6 +42,8 @@ class Leaving:
         if not was_asked and hasattr(signal, "pthread_kill"):  # Windows lacks it
             arguments = threading.get_ident(), signal.getsignal(signal.SIGTERM)
             threading.Thread(target=self._repeat, args=arguments, name="leaving", daemon=True).start()
+        if _is_at_edge_of_lock(frame):
+            return  # the signal comes again
         if has_waited_long or self._run.is_outside or self._run.peers.collectives.missing:
             raise SIGTERMException
 
@@ -51,6 +53,11 @@ class Leaving:
             if self._run.trainer.interrupted or signal.getsignal(signal.SIGTERM) is not handler:
                 return
             signal.pthread_kill(thread, signal.SIGTERM)
+
+
+def _is_at_edge_of_lock(frame: FrameType | None) -> bool:
+    """Whether a `with` block is taking or releasing a condition. An exception there would leave it locked for good."""
+    return frame is not None and _module_of(frame) == "threading" and frame.f_code.co_name in ("__enter__", "__exit__")
 
 
 def _waiting_call(frame: FrameType | None) -> FrameType | None:
