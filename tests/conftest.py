@@ -17,7 +17,7 @@ logging.getLogger("lightning_decgan").setLevel(logging.INFO)  # as in a worker, 
 interpreters.install()
 offline.install()
 
-collect_ignore = ["distributed/behaviours.py", "preloaded.py"]  # these act when they are imported
+collect_ignore = ["preloaded.py"]  # it acts when it is imported
 
 # What Lightning and pytest set in the process that makes a Trainer, and never take back.
 _SET_BY_OTHERS = {

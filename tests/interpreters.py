@@ -25,7 +25,8 @@ import types
 from pathlib import Path
 
 TURNED_OFF = "NEW_INTERPRETERS"
-_MODULES = "lightning_decgan.", "torch.distributed.run"  # what `python -m` may run in a fork
+# What `python -m` may run in a fork.
+_MODULES = "lightning_decgan.", "tests.distributed.", "tests.programs.", "torch.distributed.run"
 _PR_SET_CHILD_SUBREAPER = 36
 _MOST_REQUEST_BYTES = 1 << 20
 

@@ -23,7 +23,7 @@ CALLED_BY_THE_TRAINER = {
     "setup", "setup_distributed", "setup_environment", "setup_optimizers", "setup_precision_plugin", "teardown",
     "test_step", "training_step", "validation_step", "backward", "load_model_state_dict", "load_optimizer_state_dict",
 }  # fmt: skip
-"""`test_like_ddp.py` runs these through programs."""
+"""The programs in `tests/programs/` call these."""
 
 VALUES = (
     "distributed_sampler_kwargs", "global_rank", "handles_gradient_accumulation", "is_distributed", "is_global_zero",

@@ -18,9 +18,9 @@ from lightning_decgan.metrics import ClassifierFeatures, network_digest
 from lightning_decgan.peers.protocols import averages
 from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.strategy import DecentralizedGossipStrategy
-from tests.distributed import users_modules as users
 from tests.distributed.models import UsersGAN, make_trainer
 from tests.distributed.workers import Outcomes, run_cases
+from tests.programs import modules as users
 
 pytestmark = pytest.mark.processes
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from tests.distributed.workers import free_port
 
@@ -299,3 +300,23 @@ def test_ray_train_starts_the_workers(tmp_path: Path) -> None:
             MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port),
         )  # fmt: skip
     _assert_trained(run.finish())
+
+
+@pytest.mark.parametrize("evaluate", ["consensus", "local"])
+def test_the_main_worker_may_save_alone_at_the_end_of_a_script(evaluate: str, tmp_path: Path) -> None:
+    """Many scripts do so, though Lightning wants all to save."""
+    (tmp_path / "train.py").write_text(
+        "from lightning.pytorch import Trainer\n"
+        "from lightning.pytorch.demos.boring_classes import BoringModel\n"
+        "from lightning_decgan import DecentralizedGossipStrategy\n"
+        f"strategy = DecentralizedGossipStrategy(evaluate='{evaluate}')\n"
+        "trainer = Trainer(strategy=strategy, accelerator='cpu', devices=2, max_steps=3, logger=False,\n"
+        "    enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False, limit_val_batches=0)\n"
+        "trainer.fit(BoringModel())\n"
+        "if trainer.is_global_zero:\n"
+        "    trainer.save_checkpoint('final.ckpt')\n"
+    )
+    ended = subprocess.run([sys.executable, "train.py"], cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert ended.returncode == 0, ended.stderr[-3000:]
+    assert torch.load(tmp_path / "final.ckpt", weights_only=True)["global_step"] == 3
+    assert [file.name for file in tmp_path.glob("*ckpt*")] == ["final.ckpt"]

@@ -8,6 +8,7 @@ from __future__ import annotations
 import csv
 import os
 import signal
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +21,9 @@ from torchmetrics import SumMetric
 
 from lightning_decgan.callbacks import BadParameters, FaultInjector, Kill
 from lightning_decgan.strategy import DecentralizedGossipStrategy
-from tests.distributed import users_modules as users
 from tests.distributed.models import make_trainer
 from tests.distributed.workers import run_workers
+from tests.programs import modules as users
 
 pytestmark = pytest.mark.processes
 
@@ -180,3 +181,32 @@ def measure() -> float:
 
 def test_torchmetrics_are_of_those_who_are_left() -> None:
     assert run_workers(3, measure, lost={0}) == [2.0, 2.0]
+
+
+def _until_none() -> str:
+    seed_everything(1, verbose=False)
+    strategy = DecentralizedGossipStrategy(timeout=timedelta(hours=1))
+    try:
+        make_trainer(strategy, 2, max_epochs=1).fit(users.SometimesNone())
+    except BaseException as error:
+        return f"{type(error).__name__}: {error}"
+    return "no error"
+
+
+def test_an_error_on_one_worker_ends_all_and_is_told_once() -> None:
+    """Lightning forbids `None` from an automatic training_step among several workers."""
+    first, second = run_workers(2, _until_none)
+    assert first.startswith("WorkerFailed: worker 1 has failed:\n\nTraceback")
+    assert "returning None in distributed training is not supported" in first
+    assert "returning None in distributed training is not supported" in second
+
+
+def _fit_alone() -> list[int]:
+    model = users.Regression()
+    trainer = make_trainer("decentralized_gossip", 1, max_epochs=1)
+    trainer.fit(model)
+    return [trainer.strategy.totals.steps, trainer.strategy.totals.swaps]
+
+
+def test_a_worker_alone_trains_and_gossips_with_nobody() -> None:
+    assert run_workers(1, _fit_alone) == [[12, 0]]

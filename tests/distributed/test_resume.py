@@ -23,9 +23,9 @@ from lightning_decgan.optim import OptimisticAdam
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, CheckpointError
 from lightning_decgan.strategy.fit_state import Run
-from tests.distributed import users_modules as users
 from tests.distributed.models import UsersGAN, make_trainer
 from tests.distributed.workers import Outcomes, run_cases, run_workers
+from tests.programs import modules as users
 
 pytestmark = pytest.mark.processes
 

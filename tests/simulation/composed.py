@@ -25,8 +25,8 @@ from torch.utils.data import DataLoader
 from lightning_decgan import DecentralizedGossipStrategy
 from tests.distributed import workers as real
 from tests.distributed.models import make_trainer
+from tests.programs.traits import LOADERS, RATE, SCHEDULES, TRAITS
 from tests.simulation.runners import simulate
-from tests.simulation.traits import LOADERS, RATE, SCHEDULES, TRAITS
 
 STEP_SECONDS = 0.05
 HOOKS = [

@@ -5,15 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.callbacks import BaseFinetuning, EarlyStopping
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 from torch.nn.utils import prune
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, TensorDataset
 
+from tests.programs.catalogue import pl
+
 INPUTS, OUTPUTS, BATCH = 4, 3, 4
+LINEAR_BYTES = 4 * (INPUTS * OUTPUTS + OUTPUTS)
 
 
 def pairs(count: int) -> TensorDataset:
@@ -21,7 +22,7 @@ def pairs(count: int) -> TensorDataset:
     return TensorDataset(*(torch.randn(count, size, generator=generator) for size in (INPUTS, OUTPUTS)))
 
 
-class Regression(LightningModule):
+class Regression(pl.LightningModule):
     """Automatic optimization, one optimizer: the module of every tutorial. 6 batches of each of 2 workers."""
 
     batches = 6
@@ -163,13 +164,13 @@ class ThreeDtypes(Regression):
         return (self.net(x.double()) + self.single(x)).float() + self.coarse.float()
 
 
-class Unfreeze(BaseFinetuning):
+class Unfreeze(pl.callbacks.BaseFinetuning):
     """The backbone joins after two epochs."""
 
-    def freeze_before_training(self, pl_module: LightningModule) -> None:
+    def freeze_before_training(self, pl_module: pl.LightningModule) -> None:
         self.freeze(pl_module.backbone)
 
-    def finetune_function(self, pl_module: LightningModule, epoch: int, optimizer: Optimizer) -> None:
+    def finetune_function(self, pl_module: pl.LightningModule, epoch: int, optimizer: Optimizer) -> None:
         if epoch == 2:
             self.unfreeze_and_add_param_group(pl_module.backbone, optimizer, lr=0.01)
         elif epoch > 2:
@@ -251,18 +252,3 @@ class SometimesNone(Regression):
 
     def training_step(self, batch: Any, batch_idx: int) -> Any:
         return None if self.global_rank == 1 and batch_idx == 1 else self.loss(batch)
-
-
-def compiled() -> Any:
-    return torch.compile(Regression(), backend="eager")
-
-
-def stop_early() -> EarlyStopping:
-    """Of patience 1 on `Plateau`'s metric: worker 1 wants to stop after the second epoch, worker 0 never."""
-    return EarlyStopping("mine", patience=1)
-
-
-def own_module(trainer: Trainer) -> LightningModule:
-    """The module without what torch.compile puts round it."""
-    assert trainer.lightning_module is not None
-    return trainer.lightning_module

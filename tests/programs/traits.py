@@ -1,4 +1,4 @@
-"""The parts from which `composed.py` makes programs: ways to keep state, to plan learning rates and to load data."""
+"""The parts from which `composed.py` draws programs: ways to keep state, to plan learning rates and to load data."""
 
 import math
 import os

@@ -1,0 +1,100 @@
+"""What programs do in a validation, and what they decide from it."""
+
+import copy
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from tests.programs import modules
+from tests.programs.catalogue import Setting, expect, pl, program
+from tests.programs.common import Classifier, Validates, fit_in_rounds, images, near, trainer
+
+
+@program(Setting.FIRST_IS_SLOWER)
+def phase_after_validation(folder):
+    class Model(Validates):
+        def on_validation_epoch_end(self):
+            self.target = 2.0 if self.trainer.callback_metrics["loss"] < 0.01 else self.target
+
+    expect(Model().fit(max_epochs=3).w.mean().item(), near(2.0))
+
+
+@program(Setting.FIRST_IS_SLOWER)
+def validation_outputs_are_gathered(folder):
+    class Model(Validates):
+        def on_validation_epoch_start(self):
+            self.outputs = []
+
+        def on_validation_batch_end(self, outputs, batch, batch_idx):
+            self.outputs.append(batch)
+
+        def on_validation_epoch_end(self):
+            own = torch.cat(self.outputs)
+            dist.all_gather(parts := [torch.zeros_like(own) for _ in range(2)], own)
+            self.found += [sorted(self.all_gather(own).flatten().tolist()), sorted(torch.cat(parts).tolist())]
+
+    expect(Model().fit(max_epochs=3).found, [[*range(60)]] * 6)
+
+
+@program(Setting.EQUAL_WORKERS, Setting.SECOND_IS_SLOWER)
+def scores_of_a_sorted_validation_set_are_computed_at_the_end(folder):
+    class Model(Validates):
+        def on_validation_epoch_start(self):
+            self.outputs = []
+
+        def on_validation_batch_end(self, outputs, batch, batch_idx):
+            self.outputs += batch.tolist()
+
+        def on_validation_epoch_end(self):
+            self.log("mean", sum(self.outputs) / len(self.outputs), sync_dist=True)
+            self.log("classes", float(len({sample // 15 for sample in self.outputs})), sync_dist=True)
+            self.log("count", float(len(self.outputs)), sync_dist=True, reduce_fx="sum")
+
+    logged = Model().fit(max_epochs=1).trainer.callback_metrics
+    expect([logged[name].item() for name in ("mean", "classes", "count")], pytest.approx([29.5, 4, 60]))
+
+
+@program(Setting.SECOND_IS_SLOWER)
+def collective_in_validation_steps(folder):
+    class Model(Validates):
+        def on_validation_batch_end(self, outputs, batch, batch_idx):
+            self.found += self.all_gather(batch).flatten().tolist()
+
+    expect(Counter(Model().fit(max_epochs=3).found), dict.fromkeys(range(60), 3))
+
+
+class SwapsWeights(Classifier):
+    """Validates with other weights, as users do who keep a moving average by hand, and keeps a threshold of its own."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("threshold", torch.zeros(1))
+
+    def on_validation_start(self) -> None:
+        self.kept = copy.deepcopy(self.model.state_dict())
+        self.model.requires_grad_(False).weight.fill_(0.5)
+        self.model.requires_grad_(True)
+
+    def on_validation_end(self) -> None:
+        self.model.load_state_dict(self.kept)
+        self.threshold.fill_(0.7)
+
+    def on_train_epoch_start(self) -> None:
+        if self.current_epoch:
+            assert torch.equal(self.model.weight, self.kept["weight"])
+            assert self.threshold.item() > 0.6
+
+
+@program(Setting.SCRIPT)
+def validation_with_other_weights_by_hand(folder: Path) -> None:
+    trainer(max_epochs=2, num_sanity_val_steps=0).fit(SwapsWeights(), images(), images(16))
+
+
+@program(Setting.ROUNDS)
+def early_stopping_on_one_worker_stops_both_in_the_same_epoch(folder):
+    """Worker 1 wants to stop after the second epoch, and worker 0 never."""
+    workers = fit_in_rounds(modules.Plateau, max_epochs=6, callbacks=[pl.callbacks.EarlyStopping("mine", patience=1)])
+    expect([(worker["epochs"], worker["swaps"]) for worker in workers], [(2, 12)] * 2)
