@@ -45,18 +45,21 @@ def ranks(trainer):
 def program(seed, make_strategy, seconds=0.0, machines=2):
     """Train, and return all that the program has seen, its rate at each batch, and the traits that went wrong."""
     choose, seen, rates = random.Random(seed), [], {}
+    # The notes are no state of the program. Behind these methods the strategy does not read them after each batch.
+    note, note_rates = seen.append, rates.update
     schedule, loader = choose.choice([*SCHEDULES.values()]), choose.choice([*LOADERS.values()])
     samples = range(choose.choice([192, 203, 241]))
 
     class Model(LightningModule):
         def training_step(self, batch, batch_idx):
             time.sleep(seconds)
-            rate = rates[self.current_epoch, batch_idx] = self.trainer.optimizers[0].param_groups[0]["lr"]
-            seen.append((batch_idx, batch.tolist(), rate))
+            rate = self.trainer.optimizers[0].param_groups[0]["lr"]
+            note_rates({(self.current_epoch, batch_idx): rate})
+            note((batch_idx, batch.tolist(), rate))
             return self.drop(self.net(batch[:, None] / 200)).square().mean()
 
         def validation_step(self, batch, batch_idx):
-            seen.append(batch.tolist())
+            note(batch.tolist())
 
         def configure_optimizers(self):
             optimizer = torch.optim.Adam(self.parameters(), RATE)
@@ -71,7 +74,7 @@ def program(seed, make_strategy, seconds=0.0, machines=2):
 
     def hook(name):
         def record(self, trainer, *_, **__):
-            seen.append((name, trainer.current_epoch, trainer.global_step, "epoch" in name and ranks(trainer)))
+            note((name, trainer.current_epoch, trainer.global_step, "epoch" in name and ranks(trainer)))
 
         return record
 
@@ -85,7 +88,7 @@ def program(seed, make_strategy, seconds=0.0, machines=2):
     settings |= choose.choice([{}, {"val_check_interval": 0.5}, {"limit_val_batches": 0}, {"limit_train_batches": 22}])
     settings |= {"accumulate_grad_batches": accumulated, "callbacks": [recorder, *traits], "num_nodes": machines}
     trainer = make_trainer(make_strategy(), 1, **settings)
-    seen.append(ranks(trainer))
+    note(ranks(trainer))
     trainer.fit(model)
     batches = trainer.fit_loop.total_batch_idx + 1
     return seen, rates, [trait.name for trait in traits if not trait.is_right(trainer, batches)]
