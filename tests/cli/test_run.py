@@ -84,7 +84,7 @@ def test_a_command_that_cannot_work_is_refused(decgan, tmp_path, words, error):
 
 
 def test_no_worker_looks_much_longer_for_a_run_than_the_first(decgan, tmp_path, monkeypatch):
-    monkeypatch.setattr("lightning_decgan.cli.commands.run._Supervisor.look_for", lambda *_, **__: None)
+    monkeypatch.setattr("lightning_decgan.cli.commands.run.Supervisor.look_for", lambda *_, **__: None)
     script = "import os; open(os.environ['LOCAL_RANK'], 'w').write(os.environ['DECGAN_WAIT'])"
     (tmp_path / "script.py").write_text(script)
     decgan("run", "--join", "198.51.100.1:7117/key", "--wait", 20, "--workers", 2, "script.py", cwd=tmp_path)
@@ -135,7 +135,7 @@ while len([*pathlib.Path().glob("saw *")]) < 4:
 def test_a_recipe_joins_a_run_by_either_command(decgan, tmp_path, monkeypatch):
     started = []
     monkeypatch.setattr(
-        "lightning_decgan.cli.commands.run._Supervisor",
+        "lightning_decgan.cli.commands.run.Supervisor",
         lambda command, *_: started.append(command) or Mock(wait=lambda _: 0),
     )
     join = ("--join", "198.51.100.1:7117/key")

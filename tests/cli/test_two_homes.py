@@ -16,7 +16,7 @@ def started(tmp_path, monkeypatch):
     commands = []
     (tmp_path / "script.py").write_text("")
     monkeypatch.setattr(
-        "lightning_decgan.cli.commands.run._Supervisor",
+        "lightning_decgan.cli.commands.run.Supervisor",
         lambda command, *_: commands.append(command) or Mock(wait=lambda _: 0),
     )
     monkeypatch.setattr("lightning_decgan.cli.launch.inviting.own_address", lambda: "192.168.1.2")
