@@ -40,6 +40,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import Strategy
 from shaped_network import NetworkUnavailable, ShapedNetwork
 
+from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import Invitation
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -354,8 +355,8 @@ def invite(folder: Path, address: str, port: int, may_begin: bool) -> None:
     folder.mkdir(exist_ok=True)
     if not (file := folder / "invitations").exists():
         file.write_text(f"{Invitation(address, port, 'the-key-of-a-benchmark')}\n")
-    os.environ.update(DECGAN_INVITATIONS=str(file), DECGAN_WAIT="600", LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
-    os.environ.update(WORLD_SIZE="1", **({"DECGAN_MAY_BEGIN": "1"} if may_begin else {}))
+    os.environ.update(Launch(str(file), wait=600, may_begin=may_begin).variables())
+    os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", WORLD_SIZE="1")
 
 
 def own_number() -> int:

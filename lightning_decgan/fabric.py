@@ -23,7 +23,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
-from lightning_decgan.compat.lightning_api import PACKAGE, ClusterEnvironment, LightningEnvironment, set_rank_zero
+from lightning_decgan.compat.lightning_api import PACKAGE, ClusterEnvironment, set_rank_zero
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.engine.plain_loop import PlainLoop
 from lightning_decgan.gossip.model import consistency
@@ -39,7 +39,7 @@ from lightning_decgan.gossip.sharing.policy import describe_error
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import OpenRun, refuse, report_refusal
+from lightning_decgan.peers.rendezvous.open_run import current_launcher, refuse, report_refusal
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.data import own_data
@@ -202,26 +202,21 @@ class DecentralizedGossipStrategy(Strategy):
 
     @override
     def _configure_launcher(self) -> None:
-        if OpenRun.of_this_process():  # also under `srun`
-            self.cluster_environment = LightningEnvironment()
-        environment = self._set_ranks()
+        if self.settings.mode.is_open:  # also under `srun`
+            self.cluster_environment = start.OpenEnvironment()
+        else:
+            start.check_fork(self._start_method, self.parallel_devices)
+            DDPStrategy._configure_launcher(self)  # type: ignore[arg-type]
+        workers = start.count_workers(self._set_ranks(), self.num_nodes, self.num_processes)
+        self.settings.make_topology(workers)  # raises any error before a process is started
         # If this were set earlier, Fabric would refuse a checkpoint plugin of the user's.
         self._checkpoint_io = self._checkpoint_io or _Checkpoints()
-        workers = 1
-        if not self.settings.mode.is_open:
-            start.check_fork(self._start_method, self.parallel_devices)
-            workers = start.count_workers(environment, self.num_nodes, self.num_processes)
-            DDPStrategy._configure_launcher(self)  # type: ignore[arg-type]
-        self.settings.make_topology(workers)  # raises any error before a process is started
 
     def _set_ranks(self) -> ClusterEnvironment:
         environment = self.cluster_environment
-        rank = self.node_rank * self.num_processes + self.local_rank
-        size = self.num_nodes * self.num_processes
-        if self.settings.mode.is_open:
-            rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-        environment.set_global_rank(rank)
-        environment.set_world_size(size)
+        # An environment ignores these if its launcher has set the ranks.
+        environment.set_global_rank(self.node_rank * self.num_processes + self.local_rank)
+        environment.set_world_size(self.num_nodes * self.num_processes)
         set_rank_zero(self.global_rank)
         return environment
 
@@ -379,8 +374,7 @@ class DecentralizedGossipStrategy(Strategy):
 
     @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        if open_run := OpenRun.of_this_process():
-            open_run.restart.note_loaded(str(path))
+        current_launcher().restart.note_loaded(str(path))
         load = super().load_checkpoint
         if isinstance(state, Optimizer):  # from `fabric.load_raw`
             load_state(state, load(path, None, *args, **kwargs))

@@ -25,7 +25,9 @@ from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.config import check_keys, is_referred_to, trained_steps
 from lightning_decgan.cli.options.words import nearest
 from lightning_decgan.cli.run_folder.runs import OWN_CURVES
-from lightning_decgan.launch.invitation import FOLDERS, is_open_run
+from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.launch.journal import Note
 from lightning_decgan.utils.checks import check_integer
 from lightning_decgan.utils.files import import_from_here
 
@@ -152,8 +154,6 @@ def make(config: DictConfig, key: str, **arguments: Any) -> Any:
         from lightning_decgan.compat.lightning_api import MisconfigurationException
 
         cause = error.__cause__
-        if is_open_run() and isinstance(cause, TimeoutError):
-            raise cause from None  # the others were not found: `decgan run` tries again, but not after bad input
         # Hydra wraps whatever a constructor raises; only a refusal of arguments is bad input
         refusals = (ValueError, TypeError, OSError, ImportError, HydraException, MisconfigurationException)
         if cause is not None and not isinstance(cause, refusals):
@@ -226,9 +226,8 @@ def _check_trainer(config: DictConfig) -> None:
         if not Path(config.ckpt_path).is_file():
             raise UsageError(f"ckpt_path must be a checkpoint to go on from, found no {config.ckpt_path}")
         trained = trained_steps(config.ckpt_path)
-        file = os.environ.get("DECGAN_INVITATIONS")
         # A worker that has died in the last validation is started again with all steps done.
-        is_again = file is not None and Path(file).with_name(FOLDERS).is_file()
+        is_again = Launch.read().journal.has(Note.RUN_FOLDER, os.environ.get("LOCAL_RANK", "0"))
         if trained >= config.steps and not is_again:
             raise UsageError(
                 f"steps must be more than the {trained} done before, found {config.steps}: say steps=+2000"

@@ -5,8 +5,11 @@ from __future__ import annotations
 import logging
 import os
 import time
-from pathlib import Path
 from typing import Any
+
+from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.invitation import HOW_TO_CONNECT
+from lightning_decgan.launch.journal import Note
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -30,10 +33,8 @@ class Watch:
             self._judge()
 
     def _judge(self) -> None:
-        from lightning_decgan.launch.invitation import CONNECTED, HOW_TO_CONNECT
-
         place = os.environ.get("LOCAL_RANK", "0")
-        if Path(os.environ["DECGAN_INVITATIONS"]).with_name(CONNECTED.format(place=place)).exists():
+        if Launch.read().journal.has(Note.CONNECTED, place):
             from lightning_decgan.ddp import worker
 
             self._is_over = True

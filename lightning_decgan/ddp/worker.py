@@ -19,7 +19,6 @@ import threading
 from collections.abc import Collection
 from contextlib import ExitStack
 from datetime import timedelta
-from pathlib import Path
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -44,7 +43,8 @@ from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.run.step_boundary import StepBoundary
 from lightning_decgan.gossip.tensors.codebooks import find_codebooks
-from lightning_decgan.launch.invitation import FIXED, run_options
+from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import refuse, report_refusal
@@ -164,13 +164,14 @@ class Worker:
             reason = f"nobody can join a script for torchrun after it has begun. {_TOGETHER}"
             report_refusal(mesh, reason)
             refuse(reason)
-        Path(os.environ["DECGAN_INVITATIONS"]).with_name(FIXED).touch()
+        launch = Launch.read()
+        launch.journal.add(Note.FIXED)
         if (world.rank, world.size) != self._planned:
             refuse(
                 f"the script was started as rank {self._planned[0]} of {self._planned[1]}, but is rank {world.rank} of"
                 f" {world.size}: a worker has ended, or has not called init_process_group in time"
             )
-        if run_options().get("pace") == "own":
+        if launch.options.get("pace") == "own":
             refuse("--pace must be equal for a script that counts its own steps, found own: use Lightning or a Node")
         self._is_fixed = True
         self._peers.collectives.advice = _OTHER_CALLS

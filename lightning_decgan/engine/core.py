@@ -58,7 +58,7 @@ from lightning_decgan.peers.membership.members import State
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.peers.transport.waits import Wait, waiting
 from lightning_decgan.utils.temporary import changed
 
@@ -94,7 +94,7 @@ class Engine:
     ) -> None:
         self.peers, self.settings, self._training = peers, settings, training
         self.policy, self.interrupt, self.same_start = policy or settings.policy, interrupt, same_start
-        self._open_run = OpenRun.of_this_process()  # None unless `decgan run` has started this process
+        self.launcher = current_launcher()
         mesh, world, collectives, swaps = peers
         module = training.modules()[0]
 
@@ -184,8 +184,7 @@ class Engine:
         self.clock.is_shared = not self.settings.mode.has_rounds
         self.recorder.begin()
         mesh.on("about", lambda message: message.head == session and self._about)
-        if self._open_run is not None:
-            self._open_run.note_end(False)
+        self.launcher.restart.note_begin()
         if self.exchanges.may_use_auto and not is_resumed:  # hooks may have set the weights since this engine was made
             self.exchanges.origin.take(self.gossiper.vector)
         if mesh.members.own.state is State.JOINING:
@@ -256,8 +255,7 @@ class Engine:
         """
         collectives, roster = self.peers.collectives, self.roster
         self.optimizers.is_training = False
-        if self._open_run is not None:
-            self._open_run.note_batch(self.steps)
+        self.launcher.restart.note_batch(self.steps)
         has_stepped = self.steps > self._steps_before_batch
         waited_seconds = collectives.seconds - self._collective_seconds_before_batch
         roster.stopwatch.stop(samples, self.steps if has_stepped else None, waited_seconds)
@@ -324,8 +322,7 @@ class Engine:
             raise WorkerLost(f"{remaining} workers are left, fewer than min_workers={self.settings.min_workers}")
         if self.roster.is_due and not self.settings.mode.has_rounds:
             self.publish_status()
-        if self._open_run is not None:
-            self._open_run.follow(mesh)
+        self.launcher.follow(mesh)
 
     def publish_status(self) -> None:
         """Publish this worker's speed and distance from its neighbours, and recompute the averaging weights."""
@@ -371,8 +368,7 @@ class Engine:
         self.peers.world.enter((LAST, LAST, 0))
         self.recorder.flush()
         self.peers.mesh.tell(over=self.peers.mesh.session)
-        if self._open_run is not None:
-            self._open_run.note_end(True)
+        self.launcher.restart.note_end()
 
     def release(self) -> None:
         """Stop gossiping, also after an error."""

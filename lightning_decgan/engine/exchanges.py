@@ -63,7 +63,7 @@ class Exchanges:
         self._drift, self._recorder = drift, recorder
         mesh = peers.mesh
         self.origin, self.correction = Origin(), Correction(training.optimizers)
-        self.topology = settings.make_topology(1 if settings.mode.is_open else mesh.place.workers)
+        self.topology = settings.make_topology(mesh.place.workers)
         self._compression = settings.compression
         self._bandwidth_check: BandwidthCheck | None = None  # set while the run may still switch to `Auto`
         is_on_several_machines = len({row.endpoint.machine for row in mesh.view.rows.values()}) > 1

@@ -35,7 +35,7 @@ from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.peers.transport.waits import Wait, waiting
 
 _log = logging.getLogger("lightning_decgan")
@@ -103,8 +103,7 @@ class Joiner:
             with busy_with("joining the run"):
                 self._enter(is_new=about is not None)
         except RunEnded:
-            if open_run := OpenRun.of_this_process():
-                open_run.note_end(True)  # no worker should be restarted for a run that has ended
+            current_launcher().restart.note_end()  # no worker should be restarted for a run that has ended
             raise
         worker.peers.swaps.open(has_rounds=False)
         worker.roster.note_changes(self._steps)

@@ -22,7 +22,7 @@ from lightning_decgan.peers.transport.place import Place
 
 def connect(settings: Settings) -> Peers:
     """Connect to the workers that `decgan run` or torchrun has started; without either, this worker is alone."""
-    workers = 1 if settings.mode.is_open else int(os.environ.get("WORLD_SIZE", "1"))
+    workers = int(os.environ.get("WORLD_SIZE", "1"))
     settings.make_topology(workers)  # raise for an invalid topology before waiting for any worker
     return connection.connect(settings, workers, lambda: _find_place(workers))
 

@@ -1,5 +1,6 @@
 """What `decgan run` and its workers both know. Nothing here imports torch, so that the command starts quickly.
 
-invitation.py   a run's address and key, and the variables and files through which the two talk
-journal.py      the record of a machine's progress and checkpoints
+invitation.py    a run's address and key, the exit codes, and why a call may have failed
+description.py   what the command tells each worker that it starts
+journal.py       what the command and its workers record while they run
 """

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import errno
 import ipaddress
-import json
 import os
 import re
 import socket
-from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
 
 _SHORTEST_KEY = 16
 # Python's `is_private` also counts loopback and documentation addresses, and not those of providers and Tailscale.
@@ -32,29 +28,8 @@ WORKERS_LOST = 75
 JOINS_AGAIN = 76
 """The exit code of a worker that has left a run that goes on: started again, it joins the others."""
 
-OVER = "over"
-"""A file beside the invitations, once a worker of this machine has come to the end of the training."""
-
 TOGETHER = "together"
-"""A file beside the invitations until the first batch of a run: as many bytes as this machine has workers to come."""
-
-STARTING = "starting"
-"""A file beside the invitations while `decgan run` listens at the port of a new run, until a worker removes it."""
-
-CONNECTED = "connected-{place}"
-"""A file beside the invitations, once the script of this machine's worker has begun to look for the run."""
-
-STARTED_HERE = "worker-{name}"
-"""A file beside the invitations for each worker with `data="own"`, by which it proves to be of this machine."""
-
-SURPLUS = "surplus-{place}"
-"""A file beside the invitations with the GPUs that the script lists, if there is none among them for this worker."""
-
-TRAINED = "trained"
-"""A file beside the invitations, once a worker of this machine has completed a batch."""
-
-FIXED = "fixed"
-"""A file beside the invitations if the script is one for torchrun, whose workers cannot be started again."""
+"""The name of a file that nothing reads."""
 
 ONE_MACHINE = (
     "A script that counts its workers with torch.cuda.device_count(), or spawns them, sees only one machine. decgan run"
@@ -74,15 +49,6 @@ RUN_OPTIONS = ("pace", "max_mbit", "min_workers", "data", "lr_scale")
 
 MACHINE_OPTIONS = ("site_weight", "shared_attributes", "own_attributes")
 """The settings that `decgan run` has flags for, and that a machine never takes from another."""
-
-FOLDERS = "folders"
-"""A file beside the invitations: the run folders that workers of this machine have made."""
-
-JOINS = "joins"
-"""A file beside the invitations, if this machine joins a run that another has begun."""
-
-OFFER = "offer"
-"""A file beside the invitations: what workers tell whoever calls with the key, such as `decgan train`'s options."""
 
 
 class WrongKey(ConnectionError):
@@ -124,18 +90,6 @@ class Invitation:
 def is_open_run() -> bool:
     """Whether `decgan run` has started this process."""
     return "DECGAN_INVITATIONS" in os.environ
-
-
-def run_options() -> dict[str, Any]:
-    """The settings of the strategy that were given to the `decgan run` that has started this process."""
-    return dict(json.loads(os.environ.get("DECGAN_OPTIONS", "{}")))
-
-
-def read_offer() -> str:
-    """The text of the file `OFFER`; empty if there is none."""
-    with suppress(KeyError, OSError):
-        return Path(os.environ["DECGAN_INVITATIONS"]).with_name(OFFER).read_text()
-    return ""
 
 
 def check_workers(workers: int) -> None:

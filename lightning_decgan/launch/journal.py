@@ -1,15 +1,48 @@
-"""Records how far the workers of one `decgan run` have trained, and which checkpoints their machine has.
+"""Records what the workers of one `decgan run` have done, how far they have trained, and which checkpoints they have.
 
 The records are files in the command's private folder, so they outlive a worker that dies. This module imports no torch.
 """
 
 from __future__ import annotations
 
+import enum
 import json
 import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
+
+
+class Note(enum.Enum):
+    """A fact that the journal holds once for the command, or once for each worker.
+
+    Attributes:
+        STARTING: the command listens at the port of a new run. The worker that needs the port removes this note.
+        CONNECTED: the worker of a local rank has begun to look for the run.
+        ABSENT: the worker of a local rank has failed for good, or is not needed. The others begin without it.
+        STARTED_HERE: the worker of a name has `data="own"`. The note proves to the others that it is of this machine.
+        FIXED: the script is one for torchrun, whose workers cannot be started again.
+        TRAINED: a worker has completed a batch.
+        OVER: a worker has come to the end of the training.
+        GIVEN_UP: the training cannot be resumed, so the command ends all its workers.
+        OTHER_SCRIPT: a worker has warned that the script differs from the run's.
+        CONTACTS: invitations to the run's workers, one on each line, once this machine has taken part.
+        OFFER: what workers tell whoever calls with the key, such as the options of `decgan train`.
+        RUN_FOLDER: where the worker of a local rank has last written the results of `decgan train`.
+    """
+
+    STARTING = enum.auto()
+    CONNECTED = enum.auto()
+    ABSENT = enum.auto()
+    STARTED_HERE = enum.auto()
+    FIXED = enum.auto()
+    TRAINED = enum.auto()
+    OVER = enum.auto()
+    GIVEN_UP = enum.auto()
+    OTHER_SCRIPT = enum.auto()
+    CONTACTS = enum.auto()
+    OFFER = enum.auto()
+    RUN_FOLDER = enum.auto()
 
 
 class Training(NamedTuple):
@@ -43,14 +76,36 @@ class Journal:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
 
+    def file(self, note: Note, worker: int | str = "") -> Path:
+        """Return the file of a note. `worker` says whose it is, if each worker has one."""
+        return self.folder / f"{note.name}{worker}"
+
+    def add(self, note: Note, worker: int | str = "", text: str = "") -> None:
+        """Write a note, or replace its text."""
+        _replace(self.file(note, worker), text)
+
+    def has(self, note: Note, worker: int | str = "") -> bool:
+        """Whether a note has been written."""
+        return os.path.exists(self.file(note, worker))
+
+    def text(self, note: Note, worker: int | str = "") -> str:
+        """Return the text of a note, or "" if there is none."""
+        with suppress(OSError):
+            return self.file(note, worker).read_text()
+        return ""
+
+    def remove(self, note: Note) -> None:
+        """Remove a note if it is there."""
+        with suppress(OSError):
+            self.file(note).unlink()
+
     def training(self) -> Training | None:
         """Return the latest training, or None if the script has not begun one."""
         return next((Training(*fields) for fields in self._read("training")), None)
 
     def note_training(self, training: Training) -> None:
         """Replace the record of the latest training."""
-        with suppress(OSError):
-            write_privately(self.folder / "training", json.dumps(training))
+        _replace(self.folder / "training", json.dumps(training))
 
     def note_checkpoint(self, path: str, step: int, can_resume: bool) -> None:
         """Record a checkpoint of the latest training."""
@@ -81,15 +136,6 @@ class Journal:
         """Return the folders in which workers have begun to write checkpoints."""
         return self._read("checkpoint-folders")
 
-    def give_up(self) -> None:
-        """Tell the command that the training cannot be resumed, so that it ends all its workers."""
-        self._append("given-up", True)
-
-    @property
-    def is_given_up(self) -> bool:
-        """Whether a worker has called `give_up`."""
-        return bool(self._read("given-up"))
-
     def _append(self, name: str, record: Any) -> None:
         with suppress(OSError), (self.folder / name).open("a") as file:
             file.write(f"\n{json.dumps(record)}")
@@ -103,12 +149,13 @@ class Journal:
         return records
 
 
-def write_privately(file: Path, text: str) -> None:
+def _replace(file: Path, text: str) -> None:
     """Replace a file in the private folder of `decgan run` atomically."""
     # Do not use `files.replaced`: if the private folder is gone, it would create one where others can read the key.
     unfinished = file.with_suffix(f".{os.getpid()}")
-    unfinished.write_text(text)
-    unfinished.replace(file)
+    with suppress(OSError):
+        unfinished.write_text(text)
+        unfinished.replace(file)
 
 
 def _absolute(path: str) -> str:

@@ -13,6 +13,7 @@ from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.data.resume import DataOrder, drawing_from
@@ -112,10 +113,8 @@ class Run:
     @property
     def is_first_of_machine(self) -> bool:
         """Whether this worker has the lowest ID among the remaining workers of its machine."""
-        rows = self.peers.mesh.view.rows
-        own_row = self.peers.mesh.members.own
-        earlier_rows = (row for worker, row in rows.items() if worker < own_row.number)
-        return all(row.endpoint.machine != own_row.endpoint.machine for row in earlier_rows)
+        mesh = self.peers.mesh
+        return is_first_of_machine(mesh.members.own, [*mesh.view.rows.values()])
 
     def tell_rank(self) -> None:
         """Give Lightning's rank-zero decorators this worker's rank."""

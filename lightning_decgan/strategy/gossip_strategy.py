@@ -278,10 +278,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             start.tell_of_local_batchnorm()
         # This is the first point at which the number of workers is known, and the last before any process starts.
         assert self.cluster_environment is not None
-        if self.is_open:
-            workers = 1
-        else:
-            workers = start.count_workers(self.cluster_environment, self.num_nodes, self.num_processes)
+        workers = start.count_workers(self.cluster_environment, self.num_nodes, self.num_processes)
         self.run.topology = self.settings.make_topology(workers)
         # If this were set earlier, the Trainer would refuse a checkpoint plugin of the user's.
         self._checkpoint_io = self._checkpoint_io or WholeFiles()
@@ -326,8 +323,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         assert isinstance(launcher, ScriptLauncher | SpawnLauncher)
         reset_seed()
         self.set_world_ranks()
-        is_script = isinstance(launcher, ScriptLauncher)
-        workers = 1 if self.is_open else start.check_number(environment.world_size(), is_script)
+        workers = environment.world_size()
+        if isinstance(launcher, ScriptLauncher) and not self.is_open:
+            start.check_number(workers)
         place = partial(start.find_place, environment, self.num_nodes, self.run_name)
         self.run.connection = connect(self.settings, workers, place, check_workers=launcher.check_workers)
         launcher.all_have_met()

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -15,6 +16,7 @@ from lightning_decgan.cli.commands.run import _AddressWatch
 from lightning_decgan.cli.drawing.charts import read_metrics
 from lightning_decgan.cli.launch.inviting import reserve
 from lightning_decgan.cli.options.config import trained_steps
+from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import Invitation, is_here
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from tests.cli.conftest import GOSSIP
@@ -22,8 +24,11 @@ from tests.distributed.workers import free_port
 
 AS_A_WORKER = """
 import os, pathlib
-for name in ("connected-" + os.environ["LOCAL_RANK"], "trained"):  # what a worker that has trained leaves behind
-    pathlib.Path(os.environ["DECGAN_INVITATIONS"]).with_name(name).touch()
+from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.journal import Note
+journal = Launch.read().journal  # gets the notes of a worker that has trained
+journal.add(Note.CONNECTED, os.environ["LOCAL_RANK"])
+journal.add(Note.TRAINED)
 """
 SCRIPT = f"""{AS_A_WORKER}
 import sys
@@ -34,6 +39,12 @@ if sys.argv[1] == "76" and len(open("started").readlines()) > 4:
     sys.exit(0)  # it was evicted four times
 sys.exit(int(sys.argv[1]))
 """
+
+
+@pytest.fixture(autouse=True)
+def quick_looks(monkeypatch):
+    monkeypatch.setattr("lightning_decgan.cli.launch.supervisor._LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("lightning_decgan.cli.launch.rendezvous._CALL_AGAIN_SECONDS", 0.05)
 
 
 @pytest.fixture(autouse=True)
@@ -274,15 +285,14 @@ def test_a_run_that_cannot_go_on_ends_all_workers_clears_up_and_says_how_to_resu
     script = """
 import time
 from lightning_decgan.utils.files import replaced
-from lightning_decgan.launch.journal import Journal, Training
+from lightning_decgan.launch.journal import Training
 if os.environ["LOCAL_RANK"] == "1":
     time.sleep(3600)
-journal = Journal(pathlib.Path(os.environ["DECGAN_INVITATIONS"]).parent)
 journal.note_training(Training(0, 0.0))
 pathlib.Path("a.ckpt").touch()
 journal.note_checkpoint("a.ckpt", 7, True)
 journal.note_writing("b.ckpt")
-journal.give_up()
+journal.add(Note.GIVEN_UP)
 with replaced(pathlib.Path("b.ckpt")) as half:
     half.touch()
     os._exit(9)
@@ -318,7 +328,7 @@ def test_a_joiner_leaves_the_port_to_the_command_that_has_reserved_it(decgan, tm
             monkeypatch.setenv(name, value)
     (tmp_path / "invitations").write_text(f"127.0.0.1:{port}/key")
     with pytest.raises(SystemExit):  # it has not begun a run of its own
-        OpenRun(tmp_path / "invitations", seconds=0, may_begin=True).connect(10, 60)
+        OpenRun(replace(Launch.read(), invitations=str(tmp_path / "invitations"), wait=0)).connect(10, 60)
 
 
 def test_a_first_machine_with_a_new_address_prints_the_new_command_once(monkeypatch, capsys):

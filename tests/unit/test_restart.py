@@ -11,7 +11,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.demos.boring_classes import BoringModel
 
 from lightning_decgan import DecentralizedGossipStrategy
-from lightning_decgan.launch.journal import Journal
+from lightning_decgan.launch.journal import Journal, Note
 from lightning_decgan.peers.rendezvous.restart import Restart
 from lightning_decgan.utils.files import remove_unfinished, replaced
 from tests.distributed.workers import run_workers
@@ -67,7 +67,7 @@ def test_a_script_keeps_the_newer_checkpoint_that_it_has_found_itself(journal):
 def test_without_a_checkpoint_of_this_run_the_command_ends(journal, caplog, name):
     with pytest.raises(SystemExit):
         alone(journal).choose(name and str(journal.folder / name))
-    assert journal.is_given_up
+    assert journal.has(Note.GIVEN_UP)
     assert "had reached at least step 150" in caplog.text
 
 

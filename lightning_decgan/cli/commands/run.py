@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import ipaddress
-import json
 import os
 import shlex
 import socket
@@ -22,13 +21,11 @@ from lightning_decgan.cli.launch.command import worker_command
 from lightning_decgan.cli.launch.inviting import hide_key, invite, own_address, printed, reserve
 from lightning_decgan.cli.launch.misplaced import check_flags
 from lightning_decgan.cli.launch.supervisor import RETURN_SECONDS, SIBLING_SECONDS, Supervisor, say
+from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import (
-    JOINS,
     MACHINE_OPTIONS,
     MOST_WORKERS,
     RUN_OPTIONS,
-    STARTING,
-    TOGETHER,
     WORKERS_LOST,
     Invitation,
     explain_private_address,
@@ -122,12 +119,7 @@ def main(argv: Sequence[str]) -> int:
     print(text, flush=True)
     os.environ.setdefault("OMP_NUM_THREADS", str(max(usable_cores() // workers, 1)))
     options = {name: value for name in (*RUN_OPTIONS, *MACHINE_OPTIONS) if (value := getattr(arguments, name))}
-    variables = {"DECGAN_OPTIONS": json.dumps(options), "DECGAN_BEGAN": str(time.time())}
-    variables |= {"MASTER_ADDR": run.address, "MASTER_PORT": str(run.port)} if "MASTER_ADDR" not in os.environ else {}
-    if not arguments.workers:  # a script that lists its GPUs may need fewer
-        variables["DECGAN_WORKER_PER_GPU"] = "1"
-    if listener is None:  # another `decgan run` was here first
-        variables["DECGAN_PORT_IS_TAKEN"] = "1"
+    variables = {} if "MASTER_ADDR" in os.environ else {"MASTER_ADDR": run.address, "MASTER_PORT": str(run.port)}
     # A sweep of `decgan train` may find all its runs done.
     must_connect = arguments.script != "train" and not {"-h", "--help"} & {*arguments.arguments}
     with tempfile.TemporaryDirectory(prefix="decgan-run-") as folder:
@@ -140,11 +132,19 @@ def main(argv: Sequence[str]) -> int:
         # Not every router lets a machine call itself by the address that others use.
         local = [replace(run, address="127.0.0.1")] if address == run.address else []
         file.write_text("".join(f"{invitation}\n" for invitation in (run, *local)))
-        supervisor = Supervisor(command, file, arguments.restarts, workers, address, variables)
         begins_here = not arguments.join or is_here(arguments.join.address)
-        if begins_here:  # the first batch waits for all of them: a short run would end before they are there
-            file.with_name(TOGETHER).write_bytes(bytes(workers))
         is_own_address = begins_here or address == run.address
+        launch = Launch(
+            invitations=str(file),
+            address=address,
+            options=options,
+            joins=not is_own_address or listener is None,
+            port_is_taken=listener is None,
+            worker_per_gpu=not arguments.workers,
+            parent=os.getpid(),
+            began=time.time(),
+        )
+        supervisor = Supervisor(command, launch, arguments.restarts, workers, variables)
         if is_own_address and listener is not None:
             supervisor.watch_address = _AddressWatch(run, line).look
             supervisor.host(listener, run.key, arguments.min_workers or 1)
@@ -152,14 +152,12 @@ def main(argv: Sequence[str]) -> int:
             if listener is not None:
                 listener.close()  # this machine's first worker will listen there
             supervisor.look_for(local[0] if local else run, arguments.wait, must_find=not is_own_address)
-        if arguments.join and not file.with_name(STARTING).exists():
-            file.with_name(JOINS).touch()
         # The first worker of a new run has nobody to look for; the others wait until it has begun.
         first = arguments.wait if arguments.join else 0
         supervisor.start_all(first, first + (SIBLING_SECONDS if begins_here else RETURN_SECONDS))
         code = supervisor.wait(must_connect)
         if arguments.script != "train" or code:  # at its end, `decgan train` names its files itself
-            _name_checkpoint(Journal(file.parent), arguments.script, has_finished=code in (0, WORKERS_LOST))
+            _name_checkpoint(launch.journal, arguments.script, has_finished=code in (0, WORKERS_LOST))
         return code
 
 

@@ -43,8 +43,9 @@ from lightning_decgan.cli.run_folder.runs import (
     path_option,
     read_summary,
 )
-from lightning_decgan.launch.invitation import FOLDERS, WORKERS_LOST, is_open_run
-from lightning_decgan.launch.journal import Journal
+from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.invitation import WORKERS_LOST, is_open_run
+from lightning_decgan.launch.journal import Note
 from lightning_decgan.utils.temporary import changed, restored_environment
 
 log = logging.getLogger(__name__)
@@ -221,29 +222,23 @@ def _in_this_run(typed: Mapping[str, str]) -> dict[str, str]:
     return {key: own.get(key, value) if "," in value or "(" in value else value for key, value in typed.items()}
 
 
-def _list_of_folders() -> Path:
-    """Of the runs that the workers of one `decgan run` have begun."""
-    return Path(os.environ["DECGAN_INVITATIONS"]).with_name(FOLDERS)
-
-
 def _note_folder(run_dir: Path) -> None:
     """Write down where this worker trains. If it takes the place of one that has died, say so in that one's summary."""
     from lightning_decgan.callbacks.run_summary import mark_failed
 
-    with _list_of_folders().open("a") as folders:
-        folders.write(f"{run_dir}\n")
-    own = _list_of_folders().with_name(f"folder-{os.environ['LOCAL_RANK']}")
-    earlier = Path(own.read_text(), "summary.json") if own.is_file() else None
+    journal, local_rank = Launch.read().journal, os.environ["LOCAL_RANK"]
+    folder = journal.text(Note.RUN_FOLDER, local_rank)
+    earlier = Path(folder, "summary.json") if folder else None
     if earlier and earlier.is_file() and json.loads(earlier.read_text())["status"] == "running":
         mark_failed(earlier, f"its worker has died; another one goes on in {run_dir}")
-    own.write_text(str(run_dir))
+    journal.add(Note.RUN_FOLDER, local_rank, str(run_dir))
 
 
 def _last_checkpoint_here() -> str | None:
     """For a worker that has died and was started again: if it finds nobody, it goes on from there."""
     from lightning_decgan.peers.rendezvous.restart import Restart
 
-    return Restart(Journal(_list_of_folders().parent)).own_checkpoint()
+    return Restart(Launch.read().journal).own_checkpoint()
 
 
 def _go_on_with_sweep(config: DictConfig) -> dict[str, Any] | None:

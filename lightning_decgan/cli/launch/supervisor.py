@@ -11,25 +11,20 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.launch.rendezvous import NotFound, Ranks, Rendezvous, ask_for_ranks
+from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import (
     BAD_INPUT,
-    CONNECTED,
-    FIXED,
     HOW_TO_CONNECT,
     JOINS_AGAIN,
-    OVER,
-    STARTING,
-    SURPLUS,
-    TOGETHER,
-    TRAINED,
     WORKERS_LOST,
     Invitation,
 )
-from lightning_decgan.launch.journal import Journal
+from lightning_decgan.launch.journal import Note
 from lightning_decgan.utils.files import remove_unfinished
 
 SIBLING_SECONDS = 600
@@ -54,19 +49,24 @@ def say(text: str) -> None:
 
 
 class Supervisor:
-    """The workers of this machine. Others reach them at `address`; if it is empty, at the one that they call from."""
+    """Looks after the workers of this machine.
+
+    Args:
+        command: starts a worker.
+        launch: what all workers are told.
+        restarts: how many workers that have died are started again within a day.
+        workers: how many workers there are.
+        variables: further environment variables for all workers.
+    """
 
     def __init__(
-        self, command: list[str], file: Path, restarts: int, workers: int, address: str, variables: dict[str, str]
+        self, command: list[str], launch: Launch, restarts: int, workers: int, variables: dict[str, str]
     ) -> None:
-        self._variables = variables  # of the environment, for all workers
-        self._command, self._file, self._restarts = command, file, restarts
-        self._over = file.with_name(OVER)
-        self._at_first = file.read_text()  # until a worker takes part
-        self._workers, self._address = workers, address
+        self._command, self._launch, self._variables = command, launch, variables
+        self._restarts, self._workers = restarts, workers
         self._processes: dict[int, subprocess.Popen] = {}
         self._deaths: list[float] = []  # of the last day, after which a worker was started again
-        self._journal = Journal(file.parent)
+        self._journal = launch.journal
         self._signals: list[int] = []  # those that ask this command to end
         self._kill_at = math.inf  # finite once the workers were asked to leave
         self.watch_address: Callable[[], None] = lambda: None
@@ -79,7 +79,7 @@ class Supervisor:
     def host(self, listener: socket.socket, key: str, min_workers: int) -> None:
         """Listen at the run's port until a worker can, and wait for the machines that begin with this one."""
         self._rendezvous = Rendezvous(listener, key, self._workers, min_workers)
-        self._file.with_name(STARTING).touch()
+        self._journal.add(Note.STARTING)
         self._ranks = self._rendezvous.wait(say, lambda: bool(self._signals))
 
     def look_for(self, run: Invitation, seconds: float, must_find: bool) -> None:
@@ -102,11 +102,7 @@ class Supervisor:
         environment = {
             **os.environ,
             **self._variables,
-            **({"DECGAN_MAY_BEGIN": "1"} if may_begin else {}),
-            "DECGAN_INVITATIONS": str(self._file),
-            "DECGAN_PARENT": str(os.getpid()),
-            "DECGAN_WAIT": str(seconds),
-            "DECGAN_ADDRESS": self._address,
+            **replace(self._launch, wait=seconds, may_begin=may_begin).variables(),
             "LOCAL_RANK": str(place),
             "LOCAL_WORLD_SIZE": str(self._workers),
             "GROUP_RANK": str(self._ranks.machine),
@@ -126,7 +122,7 @@ class Supervisor:
             time.sleep(_LOOK_SECONDS)
             self._follow_signals()
             self.watch_address()
-            if self._rendezvous is not None and not self._file.with_name(STARTING).exists():
+            if self._rendezvous is not None and not self._journal.has(Note.STARTING):
                 self._rendezvous.close()
             for place, process in list(self._processes.items()):
                 if time.perf_counter() > self._kill_at:
@@ -136,59 +132,44 @@ class Supervisor:
                 del self._processes[place]
                 for folder in self._journal.checkpoint_folders():
                     remove_unfinished(Path(folder))
-                if self._journal.is_given_up:  # a worker that has joined this one would train from the start
+                if self._journal.has(Note.GIVEN_UP):  # a worker that has joined this one would train from the start
                     code, self._kill_at = BAD_INPUT, -math.inf
                     continue
-                if self._is_surplus(place):
+                if self._journal.has(Note.ABSENT, place):  # the script lists no GPU for this worker
                     continue
-                has_connected = self._file.with_name(CONNECTED.format(place=place)).exists()
+                has_connected = self._journal.has(Note.CONNECTED, place)
                 if must_connect and not has_connected and not process.returncode and not self._signals:
-                    print(f"decgan run: worker {place} of this machine {_NEVER_CONNECTED}", file=sys.stderr, flush=True)
+                    say(f"worker {place} of this machine {_NEVER_CONNECTED}")
                     process.returncode = BAD_INPUT
                 has_ended_well |= process.returncode in (0, WORKERS_LOST)
-                if not process.returncode or self._signals:
-                    continue
-                how = f"worker {place} of this machine ended with exit code {process.returncode}"
-                is_final = process.returncode in (BAD_INPUT, WORKERS_LOST) or self._over.exists()
-                is_final |= self._file.with_name(FIXED).exists()
-                counts = process.returncode != JOINS_AGAIN
-                # An error before the first batch would only come again. A signal, as for lack of memory, may not.
-                is_final |= counts and process.returncode > 0 and not self._file.with_name(TRAINED).exists()
-                now = time.perf_counter()
-                self._deaths = [died for died in self._deaths if now - died < _DAY_SECONDS]
-                if not is_final and (len(self._deaths) < self._restarts or not counts):
-                    self._deaths += [now] * counts
-                    print(f"decgan run: {how}; it is started again", file=sys.stderr, flush=True)
-                    # If all have died, only one of them begins the run anew.
-                    is_first = place <= min(self._processes, default=place)
-                    self.start(place, RETURN_SECONDS, may_begin=is_first)
-                else:
-                    print(f"decgan run: {how}", file=sys.stderr, flush=True)
-                    self._begin_without_ended()
+                if process.returncode and not self._signals and not self._restart(place, process.returncode):
                     code = code or (process.returncode if process.returncode > 0 else 128 - process.returncode)
-                    if not place and self._file.read_text() == self._at_first:  # others would look for it for long
-                        self._over.touch()
         if self._rendezvous is not None:
             self._rendezvous.close()
         if self._signals:
             return 128 + self._signals[0]
-        return WORKERS_LOST if code and has_ended_well and self._over.exists() else code
+        return WORKERS_LOST if code and has_ended_well and self._journal.has(Note.OVER) else code
 
-    def _is_surplus(self, place: int) -> bool:
-        """Whether a worker has ended because the script lists no GPU for it. One line says so for all of them."""
-        note = self._file.with_name(SURPLUS.format(place=place))
-        if not note.exists():
+    def _restart(self, place: int, code: int) -> bool:
+        """Start a worker that has failed again, or tell the others not to wait for it. Return whether it runs again."""
+        journal, now = self._journal, time.perf_counter()
+        how = f"worker {place} of this machine ended with exit code {code}"
+        is_final = code in (BAD_INPUT, WORKERS_LOST) or journal.has(Note.OVER) or journal.has(Note.FIXED)
+        counts = code != JOINS_AGAIN
+        # An error before the first batch would only come again. A signal, as for lack of memory, may not.
+        is_final |= counts and code > 0 and not journal.has(Note.TRAINED)
+        self._deaths = [died for died in self._deaths if now - died < _DAY_SECONDS]
+        if is_final or (counts and len(self._deaths) >= self._restarts):
+            say(how)
+            journal.add(Note.ABSENT, place)
+            if not place and not journal.has(Note.CONTACTS):  # the others would look for its run for long
+                journal.add(Note.OVER)
             return False
-        self._begin_without_ended()
-        if place == self._workers - 1:
-            text = f"the script asks for the GPUs {note.read_text()}, so the workers for the other GPUs end"
-            print(f"decgan run: {text}", file=sys.stderr, flush=True)
+        self._deaths += [now] * counts
+        say(f"{how}; it is started again")
+        # If all have died, only one of them begins the run anew.
+        self.start(place, RETURN_SECONDS, may_begin=place <= min(self._processes, default=place))
         return True
-
-    def _begin_without_ended(self) -> None:
-        """Let the first batch wait only for the workers that still run."""
-        with suppress(OSError):  # after the first batch there is no such file
-            os.truncate(self._file.with_name(TOGETHER), len(self._processes))
 
     def _note_signal(self, number: int, _: object) -> None:
         """Only record the signal: a handler may interrupt the start of a worker, a `print`, or another handler."""

@@ -6,7 +6,6 @@ An offer comes from another site, and is checked like a stranger's checkpoint. I
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 import math
@@ -30,15 +29,9 @@ from lightning_decgan.cli.arguments import UsageError, one_line
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.trust import is_trusted
 from lightning_decgan.cli.run_folder.runs import leaves
-from lightning_decgan.launch.invitation import (
-    JOINS,
-    OFFER,
-    Invitation,
-    WrongKey,
-    explain_failed_call,
-    is_open_run,
-    read_offer,
-)
+from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.invitation import Invitation, WrongKey, explain_failed_call
+from lightning_decgan.launch.journal import Note
 
 log = logging.getLogger(__name__)
 
@@ -176,16 +169,11 @@ def make_offer(config: DictConfig, datamodule: Any) -> Offer:
     return Offer(options, str(config.data.get("_target_")), callbacks, classes, images, groups)
 
 
-def _beside_invitations(name: str) -> Path:
-    return Path(os.environ["DECGAN_INVITATIONS"]).with_name(name)
-
-
 def publish(offer: Offer) -> None:
     """Let this machine's workers tell an offer to whoever calls; a machine that has joined passes on the run's."""
-    if not (_beside_invitations(JOINS).exists() and read_offer()):
-        from lightning_decgan.utils.files import write_bytes_atomically
-
-        write_bytes_atomically(_beside_invitations(OFFER), json.dumps(asdict(offer)).encode())
+    launch = Launch.read()
+    if not (launch.joins and launch.journal.has(Note.OFFER)):
+        launch.journal.add(Note.OFFER, text=json.dumps(asdict(offer)))
 
 
 def fetch_offer() -> Offer | None:
@@ -194,31 +182,25 @@ def fetch_offer() -> Offer | None:
     Raises:
         UsageError: if the run cannot be reached, or its offer cannot be used.
     """
-    if not is_open_run() or not _beside_invitations(JOINS).exists():
+    launch = Launch.read()
+    if not launch.joins:
         return None
     # A worker that is started again may find nobody, and goes on with the options that it had.
-    text = read_offer() or _call(Invitation.parse(Path(os.environ["DECGAN_INVITATIONS"]).read_text().splitlines()[0]))
+    text = launch.journal.text(Note.OFFER) or _ask_for_offer(launch.contacts()[0], launch.wait)
     if not text:
         return None
     publish(offer := Offer.parse(text))
     return offer
 
 
-def _call(run: Invitation) -> Any:
+def _ask_for_offer(run: Invitation, seconds: float) -> Any:
+    from lightning_decgan.cli.launch.rendezvous import call
     from lightning_decgan.peers.transport import dial
-    from lightning_decgan.peers.transport.security import Key
-
-    async def call() -> Any:
-        link, answer = await dial.call(run.address, run.port, Key.SECRET, run.key, {})
-        link.writer.transport.abort()
-        if "refusal" in answer:
-            raise UsageError(f"the run does not take this machine: {answer['refusal']}")
-        return answer.get("offer")
 
     began, give_up_at, has_told = time.perf_counter(), math.inf, False
     while True:
         try:
-            return asyncio.run(call())
+            answer = call(run, {})
         except dial.FAILURES as error:
             now = time.perf_counter()
             if isinstance(error, TimeoutError) and now - began < _START_SECONDS and _is_listening(run):
@@ -228,8 +210,12 @@ def _call(run: Invitation) -> Any:
             elif isinstance(error, WrongKey) or now > give_up_at:
                 raise UsageError(explain_failed_call(error, run.address, run.port)) from error
             else:  # counted from now: a call may have waited for long, until the first worker took the port over
-                give_up_at = min(give_up_at, now + float(os.environ["DECGAN_WAIT"]))
+                give_up_at = min(give_up_at, now + seconds)
             time.sleep(_LOOK_SECONDS)
+        else:
+            if "refusal" in answer:
+                raise UsageError(f"the run does not take this machine: {answer['refusal']}")
+            return answer.get("offer")
 
 
 def _is_listening(run: Invitation) -> bool:

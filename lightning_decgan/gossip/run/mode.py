@@ -21,18 +21,6 @@ class Mode(enum.Enum):
     ASYNCHRONOUS = enum.auto()
     OPEN = enum.auto()
 
-    @classmethod
-    def choose(cls, is_open: bool, pace: str | None, data: str | None) -> Mode:
-        """Return the mode for a launcher and the settings `pace` and `data`.
-
-        Example:
-            >>> Mode.choose(False, "equal", None), Mode.choose(False, "own", None), Mode.choose(True, "equal", None)
-            (<Mode.ROUNDS: 1>, <Mode.ASYNCHRONOUS: 2>, <Mode.OPEN: 3>)
-        """
-        if is_open:
-            return cls.OPEN
-        return cls.ROUNDS if pace == "equal" and data != "own" else cls.ASYNCHRONOUS
-
     @property
     def is_open(self) -> bool:
         """Whether workers can join the run after it has begun."""

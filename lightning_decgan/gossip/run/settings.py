@@ -13,7 +13,8 @@ from lightning_decgan.gossip.optimizers.lr_scale import Setting
 from lightning_decgan.gossip.outer import OuterNesterov
 from lightning_decgan.gossip.run.mode import Mode, PacePolicy
 from lightning_decgan.gossip.sharing.declarations import Declared, check_names
-from lightning_decgan.launch.invitation import RUN_OPTIONS, check_workers, is_open_run, run_options
+from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.invitation import RUN_OPTIONS, check_workers, is_open_run
 from lightning_decgan.topology import Topology, build_topology
 from lightning_decgan.utils.checks import check_choice, check_integer, check_number
 
@@ -49,13 +50,14 @@ class Settings:
     site_per_worker: bool = False
 
     def __post_init__(self) -> None:
-        options = run_options()
+        options = Launch.read().options
         for name in (kind.value for kind in Declared):
             setattr(self, name, check_names(name, getattr(self, name)) + check_names(name, options.get(name, ())))
         if both := sorted({*self.shared_attributes} & {*self.own_attributes}):
             raise ValueError(f"a name must be in shared_attributes or in own_attributes, found {both[0]!r} in both")
         self.named_in_log: set[str] = set()  # what the log has named as staying at this site
         self.data = options.get("data", self.data)
+        self.site_weight = check_number("site_weight", options.get("site_weight", self.site_weight), "(0, inf)")
         check_choice("site_per_worker", self.site_per_worker, (True, False))
         if self.site_per_worker:
             if self.data == "shared":
@@ -63,6 +65,7 @@ class Settings:
             self.data = "own"
         self.is_partitioned = False  # whether a sampler gives each worker another kind of data
         self.resumes_sites = False  # whether a checkpoint of sites is loaded, and the data has yet to be compared
+        self._is_open = is_open_run()
         self.override(options)
 
     def override(self, options: Mapping[str, Any]) -> None:
@@ -73,7 +76,6 @@ class Settings:
         if self.data == "own":
             options = {**options, "data": "own"}
         vars(self).update({name: options[name] for name in RUN_OPTIONS if name in options})
-        self.site_weight = check_number("site_weight", run_options().get("site_weight", self.site_weight), "(0, inf)")
         check_choice("data", self.data, (None, "own", "shared"))
         for name, least in (("rounds", 1), ("gossip_every", 1), ("seed", 0), ("min_workers", 1)):
             setattr(self, name, check_integer(name, getattr(self, name), least))
@@ -111,7 +113,6 @@ class Settings:
             raise ValueError(f"max_delay must be 0 with overlap=False, found {self.max_delay}")
         if self.pace == "own" and not self.overlap:
             raise ValueError("pace must be 'equal' with overlap=False, where each step waits, found 'own'")
-        self._is_open = is_open_run()
         if self.pace is None:
             machines_may_differ = self.mode.is_open or self.data == "own"
             self.pace = "own" if machines_may_differ and self.overlap else "equal"
@@ -133,7 +134,9 @@ class Settings:
     @property
     def mode(self) -> Mode:
         """The mode of the run, which follows from the launcher, `pace` and `data`."""
-        return Mode.choose(self._is_open, self.pace, self.data)
+        if self._is_open:
+            return Mode.OPEN
+        return Mode.ROUNDS if self.pace == "equal" and self.data != "own" else Mode.ASYNCHRONOUS
 
     @property
     def policy(self) -> PacePolicy:
@@ -154,15 +157,17 @@ class Settings:
         return timeout.total_seconds(), self.world_timeout.total_seconds()
 
     def make_topology(self, workers: int) -> Topology:
-        """Build the topology for this number of workers; raises a ValueError if it cannot, or if they are too few."""
-        check_workers(workers)
-        if self.mode.is_open and not isinstance(self.topology, str) and not callable(self.topology):
-            raise ValueError(
-                "topology must be a name or a function of the number of workers with decgan run, whose workers come and"
-                f" go, found {type(self.topology).__name__}"
-            )
-        if self.min_workers > workers and not self.mode.is_open:
+        """Build the first topology for these workers; raises a ValueError if it cannot, or if they are too few."""
+        if self.mode.is_open:
+            if not isinstance(self.topology, str) and not callable(self.topology):
+                raise ValueError(
+                    "topology must be a name or a function of the number of workers with decgan run, whose workers come"
+                    f" and go, found {type(self.topology).__name__}"
+                )
+            workers = 1  # the topology of an elastic run grows with its members
+        elif self.min_workers > workers:
             raise ValueError(f"min_workers must be at most {workers}, as many as there are, found {self.min_workers}")
+        check_workers(workers)
         return build_topology(self.topology, workers, seed=self.seed, rounds=self.rounds)
 
     def describe(self) -> list[str]:

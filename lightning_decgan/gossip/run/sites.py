@@ -9,10 +9,8 @@ whatever the others say. With `site_per_worker=True` each of its workers is a si
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from torch.nn import Module
@@ -21,7 +19,8 @@ from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.sharing.declarations import Declarations, Declared
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
-from lightning_decgan.launch.invitation import STARTED_HERE, is_open_run
+from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.membership.members import Row
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.rendezvous.meeting import Peers
@@ -70,10 +69,6 @@ def _machine(row: Row) -> tuple[str, str]:
     """Return a key that is the same for all workers that one command has started on one machine."""
     command_id = row.status.get("sibling", [""])[0]
     return row.endpoint.machine, command_id
-
-
-def _proof(row: Row) -> Path:
-    return Path(os.environ["DECGAN_INVITATIONS"]).with_name(STARTED_HERE.format(name=int(row.name)))
 
 
 def _have_same_data(one: Row, other: Row, setting: str | None) -> bool:
@@ -134,7 +129,7 @@ class Sites:
     def publish_setting(self) -> None:
         """Tell all workers this one's setting `data`, which they need before it has a loader."""
         if self._needs_proof:
-            _proof(self._mesh.members.own).touch()
+            Launch.read().journal.add(Note.STARTED_HERE, self._mesh.members.own.name)
         before = data_of(self._mesh.members.own)
         data = before._replace(setting=self._settings.data, is_site=self._settings.site_per_worker)
         if data != before:
@@ -142,11 +137,13 @@ class Sites:
 
     @property
     def _needs_proof(self) -> bool:
-        return self._settings.data == "own" and is_open_run()
+        return self._settings.data == "own" and self._settings.mode.is_open
 
     def is_of_this_machine(self, row: Row) -> bool:
         """Whether the command that has started this worker has started that one, whatever it says of itself."""
-        return _proof(row).exists() if self._needs_proof else _machine(row) == _machine(self._mesh.members.own)
+        if self._needs_proof:
+            return Launch.read().journal.has(Note.STARTED_HERE, int(row.name))
+        return _machine(row) == _machine(self._mesh.members.own)
 
     @property
     def may_see_samples(self) -> list[int]:

@@ -1,6 +1,7 @@
 """How workers find their run, and what its terminals say about it.
 
 meeting.py, open_run.py   connect workers that start together, and those of `decgan run`
+launcher.py               what a worker tells the launcher that has started it
 restart.py                keeps a restarted worker from setting its run back
 entrance.py, progress.py  log where others can join, and the training's progress
 script.py                 warns if the machines run different scripts

@@ -1,4 +1,4 @@
-"""Finds or starts the run for a worker of `decgan run`, and reports back to that command through files."""
+"""Finds or starts the run for a worker of `decgan run`, and keeps that command's journal up to date."""
 
 from __future__ import annotations
 
@@ -13,33 +13,26 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
+from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import (
     BAD_INPUT,
-    CONNECTED,
-    OVER,
-    STARTING,
-    TOGETHER,
-    TRAINED,
     Invitation,
     WrongKey,
     explain_failed_call,
     explain_private_address,
     is_here,
     is_open_run,
-    run_options,
 )
-from lightning_decgan.launch.journal import Journal, write_privately
+from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.membership.members import FINISHED, TICK_SECONDS, Row, View
 from lightning_decgan.peers.protocols.results import Results
 from lightning_decgan.peers.rendezvous import meeting
 from lightning_decgan.peers.rendezvous.entrance import Entrance
+from lightning_decgan.peers.rendezvous.launcher import Launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.progress import Progress
-from lightning_decgan.peers.rendezvous.restart import Restart
 from lightning_decgan.peers.rendezvous.script import digest_script, warn_of_other_script
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.mesh import Mesh
@@ -53,47 +46,34 @@ _SIBLING_SECONDS = 60.0  # how long a new run waits for the other workers on its
 _PORT_SECONDS = 10.0  # how long to wait for `decgan run` to release the port that it has reserved
 _MOST_CONTACTS = 16  # how many invitations are saved for a restart
 
-# The names of two files that lie beside the file of invitations.
-_TOOK_PART = "took-part"  # holds the first invitation, once a worker of this machine has taken part
-_OTHER_SCRIPT = "other-script"  # exists once a worker has warned that the script differs from the run's
+_FIXED_LAUNCHER = Launcher(Launch())
 
 
-class OpenRun:
-    """One worker's handle on a run that workers can join and leave at any time.
+def current_launcher() -> Launcher:
+    """Return the launcher that has started this process."""
+    return OpenRun.of_this_process() or _FIXED_LAUNCHER
 
-    Args:
-        file: lists invitations (address, port and key) to workers of the run. This worker keeps the list up to date.
-        seconds: how long to look for the run.
-        may_begin: whether to start the run if all addresses belong to this machine and no worker listens at them.
+
+class OpenRun(Launcher):
+    """The launcher `decgan run`, whose run is elastic: workers can join and leave it at any time.
 
     Attributes:
         options: the flags of this machine's `decgan run`. After `connect`, the run's first worker supplies the rest.
-        progress: logs how far the training is.
-        journal: the records of this machine's progress and checkpoints.
-        restart: checks where the training goes on if this worker replaces one that has died.
         results: this machine's results of the trainings that have finished.
     """
 
-    def __init__(self, file: Path, seconds: float, may_begin: bool) -> None:
-        self._file, self._seconds, self._may_begin = file, seconds, may_begin
-        self._is_new = not file.with_name(_TOOK_PART).exists()
-        self._invitations = [Invitation.parse(line) for line in file.read_text().splitlines()]
-        # This is the invitation that `decgan run` printed. A first machine that is restarted has the same one.
-        if self._is_new:
-            self._first_invitation = self._invitations[0]
-        else:
-            self._first_invitation = Invitation.parse(file.with_name(_TOOK_PART).read_text())
+    def __init__(self, launch: Launch) -> None:
+        super().__init__(launch)
+        self._launch, self.options = launch, launch.options
+        self._command_id = launch.invitations  # the same for all workers that one `decgan run` has started
+        self._is_new = not self.journal.has(Note.CONTACTS)  # whether this machine has not taken part yet
+        self._invitations, self._first_invitation = launch.contacts(), launch.first_invitations()[0]
         self._entrance = Entrance((self._first_invitation.address, self._first_invitation.port))
         self._view = View()  # the membership that `follow` saw last
-        self.progress = Progress()
         self._script_digest = digest_script()
-        self.journal = Journal(file.parent)
-        self.restart = Restart(self.journal)
-        self.results = Results(file.parent)
+        self.results = Results(self.journal.folder)
         # Another command on this machine may have reserved the port, which is closed while it passes to its worker.
-        self._has_port = may_begin and "DECGAN_PORT_IS_TAKEN" not in os.environ
-        self.options: dict[str, Any] = run_options()
-        self._has_trained = False
+        self._has_port = launch.may_begin and not launch.port_is_taken
 
     @classmethod
     @functools.cache
@@ -107,10 +87,9 @@ class OpenRun:
         # Signals come through the parent, which may have been killed while this process imported torch. A worker of
         # `decgan run` is the leader of its POSIX session, unlike a process that the script has started.
         is_worker = hasattr(os, "getsid") and os.getsid(0) == os.getpid()
-        parent = int(os.environ.get("DECGAN_PARENT", os.getppid())) if is_worker else os.getppid()
-        end_after(parent)
-        file, seconds = Path(os.environ["DECGAN_INVITATIONS"]), float(os.environ["DECGAN_WAIT"])
-        return cls(file, seconds, "DECGAN_MAY_BEGIN" in os.environ)
+        launch = Launch.read()
+        end_after(launch.parent if is_worker and launch.parent else os.getppid())
+        return cls(launch)
 
     def connect(self, timeout: float, patience: float, founders: int = 1) -> Peers:
         """Start the run or find it. A worker that finds the run becomes a member, but does not train with it yet.
@@ -122,9 +101,8 @@ class OpenRun:
             TimeoutError: the run was not found, but this machine has taken part before, so the others may come back.
         """
         local_rank = int(os.environ.get("LOCAL_RANK", "0"))
-        command_id = str(self._file)  # the same for all workers that one `decgan run` has started
-        self._file.with_name(CONNECTED.format(place=local_rank)).touch()
-        if self._has_port:
+        self.journal.add(Note.CONNECTED, local_rank)
+        if self._has_port and self.journal.has(Note.STARTING):
             self._take_port()
         invitations = (*self._invitations, self._first_invitation)
         place = Place(
@@ -133,10 +111,10 @@ class OpenRun:
             contacts=[*dict.fromkeys((invitation.address, invitation.port) for invitation in invitations)],
             keys={Key.SECRET: self._first_invitation.key},
             port=self._first_invitation.port if self._has_port else 0,
-            address=os.environ.get("DECGAN_ADDRESS", ""),
+            address=self._launch.address,
         )
         mesh = Mesh(place, timeout, patience)
-        mesh.tell(sibling=[command_id, local_rank], options=self.options, script=self._script_digest)
+        mesh.tell(sibling=[self._command_id, local_rank], options=self.options, script=self._script_digest)
         mesh.tell(planned_rank=int(os.environ.get("RANK", "0")), gathers=max(founders, _planned("WORLD_SIZE")))
         mesh.on("refused", functools.partial(_hear_refusal, mesh))
         self.results.serve(mesh)
@@ -145,10 +123,9 @@ class OpenRun:
                 self._find(mesh, founders)
                 first = meeting.find_founders(mesh) or _oldest_row(mesh)
                 mesh.tell(options=first.status["options"], began_with=first.status.get("began_with", 0))
-            self.options = first.status["options"] | run_options()
-            warn_of_other_script(mesh.members.own, first, self._file.with_name(_OTHER_SCRIPT))
+            self.options = first.status["options"] | self._launch.options
+            warn_of_other_script(mesh.members.own, first, self.journal.file(Note.OTHER_SCRIPT))
             if meeting.find_founders(mesh):
-                self._file.with_name(TOGETHER).unlink(missing_ok=True)
                 self.restart.note_alone()
                 return _with_rank_variables(meeting.begin(mesh))
         except BaseException as error:
@@ -164,10 +141,12 @@ class OpenRun:
         """Wait until this worker sees active workers, or has become a founder of the run."""
         members, problems = mesh.members, mesh.board.problems
         listed = [(invitation.address, invitation.port) for invitation in self._invitations]
-        may_begin = self._may_begin and all(_is_own(address) for address, _ in listed)
+        may_begin = self._launch.may_begin and all(self._is_own(address) for address, _ in listed)
         # Not every router lets a machine call itself by the address that others use.
         others = [
-            (address, port) for address, port in listed if port != members.own.endpoint.port or not _is_own(address)
+            (address, port)
+            for address, port in listed
+            if port != members.own.endpoint.port or not self._is_own(address)
         ]
         began, gathers_until = time.perf_counter(), math.inf
 
@@ -176,7 +155,7 @@ class OpenRun:
             mesh.board.door.refusals.log()
             if members.view.workers or meeting.find_founders(mesh):
                 return ""
-            if self._file.with_name(OVER).exists():
+            if self.journal.has(Note.OVER):
                 raise PeerError("the training has ended; there is nothing to take part in any more")
             is_nobody_there = all(isinstance(problems.get(contact), ConnectionRefusedError) for contact in others)
             if may_begin and is_nobody_there and (self._has_port or not self._is_new):
@@ -190,18 +169,18 @@ class OpenRun:
             advice = next(explanations, "no answer")
             if failed and all(isinstance(problems.get(contact), WrongKey | PeerError) for contact in others):
                 raise PeerError(advice)
-            if time.perf_counter() - began > self._seconds and (len(failed) == len(others) or not may_begin):
-                raise TimeoutError(f"no worker of the run could be reached within {self._seconds:g} s: {advice}")
+            if time.perf_counter() - began > self._launch.wait and (len(failed) == len(others) or not may_begin):
+                raise TimeoutError(f"no worker of the run could be reached within {self._launch.wait:g} s: {advice}")
             return f"no worker of the run can be reached yet: {advice}"
 
         meeting.wait_for(mesh, describe_missing, math.inf)  # it has a deadline for all but `min_workers`
 
     def _gather(self, mesh: Mesh, founders: int, is_late: bool) -> str:
         """Start the run with the other workers of this machine, or return a description of what is still missing."""
-        expected = 1
-        with suppress(FileNotFoundError):  # `decgan run` gives this file one byte for each worker that it starts
-            expected = self._file.with_name(TOGETHER).stat().st_size
-        siblings = [row for row in mesh.members.living if _command_id(row) == str(self._file)]
+        # Only the workers of a new run are started together.
+        local_ranks = range(_planned("LOCAL_WORLD_SIZE") if self._is_new else 1)
+        expected = sum(not self.journal.has(Note.ABSENT, local_rank) for local_rank in local_ranks)
+        siblings = [row for row in mesh.members.living if _command_id(row) == self._command_id]
         if len(siblings) + 1 < expected and not is_late:
             return f"training waits a minute at most for {expected} workers; so far: {len(siblings) + 1}"
         others = sorted(siblings, key=_local_rank)
@@ -213,7 +192,7 @@ class OpenRun:
                 return f"training waits a minute at most for {expected_guests - len(guests)} more workers"
         if len(others) + 1 < founders:
             return f"training waits for {founders} workers; so far: {len(others) + 1}"
-        was_told_to_join = self._first_invitation.address != os.environ.get("DECGAN_ADDRESS")
+        was_told_to_join = self._first_invitation.address != self._launch.address
         if was_told_to_join:
             address = self._invitations[0].address
             # Two private networks may use the same address.
@@ -228,10 +207,10 @@ class OpenRun:
 
     def _take_port(self) -> None:
         """Ask `decgan run` to release the port that it reserved while this process started, and wait until it has."""
-        with suppress(OSError):
-            self._file.with_name(STARTING).unlink()
-            with socket.create_connection(("127.0.0.1", self._first_invitation.port), _PORT_SECONDS) as call:
-                call.recv(1)  # nothing is sent here; the connection is reset when the port is closed
+        self.journal.remove(Note.STARTING)
+        address = "127.0.0.1", self._first_invitation.port
+        with suppress(OSError), socket.create_connection(address, _PORT_SECONDS) as call:
+            call.recv(1)  # nothing is sent here; the connection is reset when the port is closed
 
     def follow(self, mesh: Mesh) -> None:
         """Save the workers' addresses for restarts on this machine, and log progress, refusals and where to join."""
@@ -248,33 +227,18 @@ class OpenRun:
         self._entrance.follow(own, active, known)
         # The first machine need not save the addresses of lost workers, because they reconnect to it. Any other machine
         # saves them too: it may be the one that was cut off, and then needs them to find the run again.
-        is_first_machine = _is_own(self._first_invitation.address)
+        is_first_machine = self._is_own(self._first_invitation.address)
         rows = active if is_first_machine else [*active, *reversed(lost)]
         invitations = [*dict.fromkeys(self._invite(row, own) for row in rows)][:_MOST_CONTACTS]
-        with suppress(OSError):  # if the disk is full, for example, restarted workers use the older addresses
-            write_privately(self._file.with_name(_TOOK_PART), str(self._first_invitation))
-            write_privately(self._file, "\n".join(map(str, invitations)))
+        self.journal.add(Note.CONTACTS, text="\n".join(map(str, invitations)))
 
     def _invite(self, row: Row, own: Row) -> Invitation:
         address = "127.0.0.1" if row.endpoint.machine == own.endpoint.machine else row.endpoint.address
         return Invitation(address, row.endpoint.port, self._first_invitation.key)
 
-    def note_batch(self, step: int) -> None:
-        """Tell `decgan run` that the script has trained a batch. After that, it restarts a worker that dies."""
-        self.restart.note_batch(step)
-        if not self._has_trained:
-            self._has_trained = True
-            with suppress(OSError):
-                self._file.with_name(TRAINED).touch()
-
-    def note_end(self, is_over: bool) -> None:
-        """Tell `decgan run` whether the training has finished. If it has, no worker is restarted."""
-        if is_over:
-            self.restart.note_end()
-            self._file.with_name(OVER).touch()
-        else:
-            self.restart.note_begin()
-            self._file.with_name(OVER).unlink(missing_ok=True)
+    def _is_own(self, address: str) -> bool:
+        """Whether an address belongs to this machine, according to the system or to the command."""
+        return address == self._launch.address or is_here(address)
 
     @contextmanager
     def preparing(self, peers: Peers) -> Iterator[bool]:
@@ -287,22 +251,22 @@ class OpenRun:
         if not is_joining and not self.is_first_of_command(peers):
             yield False
             return
-        prepared = self._file.with_name(f"prepared-{peers.mesh.session}")
+        prepared = self.journal.folder / f"prepared-{peers.mesh.session}"
         waiting = "waiting for the worker of this machine that prepares the data"
-        with locks.lock(self._file.with_name("preparing"), on_wait=lambda: _log.info(waiting)):
+        with locks.lock(self.journal.folder / "preparing", on_wait=lambda: _log.info(waiting)):
             # A machine's only worker prepares again after a restart, as its script may keep the data in memory.
             yield not (is_joining and prepared.exists() and _planned("LOCAL_WORLD_SIZE") > 1)
             prepared.touch()
 
     def try_lock(self, name: str) -> AbstractContextManager[bool]:
         """Hold a lock within the block. If another worker of this machine holds it, yield False at once."""
-        return locks.try_lock(self._file.with_name(name))
+        return locks.try_lock(self.journal.folder / name)
 
     def is_first_of_command(self, peers: Peers) -> bool:
         """Whether this worker is the oldest that takes part, among those that its `decgan run` has started."""
         rows = peers.mesh.view.rows
         older = (rows[worker] for worker in peers.world.workers if worker < peers.mesh.worker and worker in rows)
-        return all(_command_id(row) != str(self._file) for row in older)
+        return all(_command_id(row) != self._command_id for row in older)
 
 
 def _oldest_row(mesh: Mesh) -> Row:
@@ -377,8 +341,3 @@ def end_after(parent: int, is_free: Callable[[], bool] = lambda: False) -> None:
         os.kill(os.getpid(), getattr(signal, "SIGKILL", signal.SIGTERM))
 
     threading.Thread(target=watch, name="parent", daemon=True).start()
-
-
-def _is_own(address: str) -> bool:
-    """Whether an address belongs to this machine, according to the system or to DECGAN_ADDRESS."""
-    return address == os.environ.get("DECGAN_ADDRESS") or is_here(address)

@@ -13,7 +13,7 @@ import time
 from typing import NoReturn
 
 from lightning_decgan.launch.invitation import BAD_INPUT
-from lightning_decgan.launch.journal import Journal, Training
+from lightning_decgan.launch.journal import Journal, Note, Training
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -82,6 +82,7 @@ class Restart:
 
     def note_begin(self) -> None:
         """Record that the script begins a training."""
+        self._journal.remove(Note.OVER)
         self._number += self._has_begun
         self._has_begun, self._noted_at = True, -math.inf
         latest = self._journal.training()
@@ -89,8 +90,9 @@ class Restart:
             self._journal.note_training(Training(self._number, time.time()))
 
     def note_end(self) -> None:
-        """Record that a training has finished. If it was resumed after its last batch, it has never begun."""
-        self._has_begun = True
+        """Record that a training has finished, so that no worker is restarted."""
+        self._journal.add(Note.OVER)
+        self._has_begun = True  # a training that was resumed after its last batch has never begun
         if self._has_resumed:
             self._interrupted = None
 
@@ -111,6 +113,8 @@ class Restart:
             self._interrupted = None
         if time.perf_counter() - self._noted_at >= _NOTE_SECONDS:
             self._noted_at = time.perf_counter()
+            if not self._journal.has(Note.TRAINED):  # from now on, `decgan run` restarts a worker that fails
+                self._journal.add(Note.TRAINED)
             training = self._journal.training()
             if training is not None and training.number == self._number:
                 first_step = step if training.first_step is None else training.first_step
@@ -126,7 +130,7 @@ class Restart:
             self._interrupted.step,
             reason.rstrip("."),
         )
-        self._journal.give_up()
+        self._journal.add(Note.GIVEN_UP)
         raise SystemExit(BAD_INPUT)
 
 

@@ -15,7 +15,9 @@ import time
 from collections.abc import Coroutine
 from typing import Any
 
-from lightning_decgan.launch.invitation import MOST_WORKERS, WrongKey, is_private, read_offer
+from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.invitation import MOST_WORKERS, WrongKey, is_private
+from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.membership.members import CLOSED, ENDED, SILENT, Row, State, Table
 from lightning_decgan.peers.membership.tables import decode, encode
@@ -224,7 +226,8 @@ class Switchboard:
             if not self._accepts(kind, is_caller=False):  # the run has begun during the handshake
                 raise WrongKey
             if "table" not in greeting:  # the caller is `decgan status`
-                link.post(self._greeting() | {"lost": self._mesh.describe_losses(), "offer": read_offer()})
+                offer = Launch.read().journal.text(Note.OFFER)
+                link.post(self._greeting() | {"lost": self._mesh.describe_losses(), "offer": offer})
                 link.close(dial.CALL_SECONDS)
                 return
             caller, _ = decode(greeting["table"])[0]  # the sender's own row comes first

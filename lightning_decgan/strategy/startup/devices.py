@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Sequence
-from pathlib import Path
 
 import torch
 
-from lightning_decgan.launch.invitation import SURPLUS
+from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.rendezvous.meeting import is_connected
 
 _chosen: set[int] = set()  # the GPUs that this process has taken from a script's list
@@ -20,17 +21,19 @@ def choose_gpu(listed: Sequence[int]) -> int:
     Raises:
         SystemExit: `decgan run` has started a worker for each GPU of the machine, and the list has none for this one.
     """
-    local_rank = _local_rank()
+    launch, local_rank = Launch.read(), _local_rank()
     # If none of the listed GPUs exists, Lightning reports the error.
     usable = [index for index in listed if index < torch.cuda.device_count()] or listed
-    if local_rank >= len(usable) and "DECGAN_WORKER_PER_GPU" in os.environ and not is_connected():
-        note = Path(os.environ["DECGAN_INVITATIONS"]).with_name(SURPLUS.format(place=local_rank))
-        note.write_text(str([*usable]))
-        raise SystemExit(0)
-    if "DECGAN_WORKER_PER_GPU" in os.environ and not is_connected():
-        surplus = max(int(os.environ.get("LOCAL_WORLD_SIZE", "1")) - len(usable), 0)
-        for size in ("WORLD_SIZE", "LOCAL_WORLD_SIZE") if surplus else ():
-            os.environ[size] = str(int(os.environ[size]) - surplus)
+    workers = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    if launch.worker_per_gpu and workers > len(usable) and not is_connected():
+        if local_rank == workers - 1:  # one line for all workers that end
+            text = f"the script asks for the GPUs {[*usable]}, so the workers for the other GPUs end"
+            print(f"decgan run: {text}", file=sys.stderr, flush=True)
+        if local_rank >= len(usable):
+            launch.journal.add(Note.ABSENT, local_rank)
+            raise SystemExit(0)
+        for size in ("WORLD_SIZE", "LOCAL_WORLD_SIZE"):
+            os.environ[size] = str(int(os.environ[size]) - workers + len(usable))
     chosen = usable[local_rank % len(usable)]
     _chosen.add(chosen)
     return chosen

@@ -113,18 +113,15 @@ def count_workers(environment: ClusterEnvironment, machines: int, processes: int
     return workers
 
 
-def check_number(workers: int, is_script: bool) -> int:
-    """Return `workers`, but refuse a change in a script's number of workers: nobody would start or end the others."""
+def check_number(workers: int) -> None:
+    """Refuse a change in a script's number of workers: nobody would start or end the others."""
     global _workers
-    if not is_script:
-        return workers
     _workers = _workers or workers
     if workers > 1 and workers != _workers:
         raise RuntimeError(
             f"this script began with {_workers} workers and cannot go on with {workers}: use"
             " strategy='decentralized_gossip_spawn', or a script for each number"
         )
-    return workers
 
 
 def find_place(environment: ClusterEnvironment, machines: int, run: str) -> Place:

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from lightning_decgan.peers.rendezvous.meeting import is_connected
-from lightning_decgan.peers.rendezvous.open_run import OpenRun, refuse
+from lightning_decgan.peers.rendezvous.open_run import current_launcher, refuse
 from lightning_decgan.strategy.startup.devices import choose_gpu
 from lightning_decgan.utils.terminal import show_log
 
@@ -38,7 +38,7 @@ def take_over(arguments: dict[str, Any], make_strategy: Callable[..., Any]) -> N
             this worker.
     """
     global _has_named_one
-    OpenRun.of_this_process()  # sets up the log
+    current_launcher()  # sets up the log
     strategy = arguments["strategy"] or "auto"
     devices = arguments["devices"]
     # An object is recognized by the names of its class and its base classes.

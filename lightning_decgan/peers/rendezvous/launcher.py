@@ -1,0 +1,28 @@
+"""What a worker tells the launcher that has started it. `open_run.current_launcher` returns this process's."""
+
+from __future__ import annotations
+
+from lightning_decgan.launch.description import Launch
+from lightning_decgan.peers.rendezvous.progress import Progress
+from lightning_decgan.peers.rendezvous.restart import Restart
+from lightning_decgan.peers.transport.mesh import Mesh
+
+
+class Launcher:
+    """A launcher that starts a fixed number of workers once: Lightning, torchrun or SLURM.
+
+    Its journal stays empty, so the notes of a worker do nothing. `OpenRun` is the subclass for `decgan run`.
+
+    Attributes:
+        journal: the records of this machine's progress and checkpoints.
+        restart: records the progress, and checks where the training goes on if this worker replaces a dead one.
+        progress: the line that says how far the training is.
+    """
+
+    def __init__(self, launch: Launch) -> None:
+        self.journal = launch.journal
+        self.restart = Restart(self.journal)
+        self.progress = Progress()
+
+    def follow(self, mesh: Mesh) -> None:
+        """Look at the run between two batches. A launcher of fixed workers has nothing to save or to log."""
