@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from lightning_decgan.compat.patches import check_torch, misfit, patch
+from lightning_decgan.ddp.exits import watch_exits
 from lightning_decgan.ddp.watch import Watch
 
 # The first process of a worker that imports torch sets this variable, and the processes that it starts inherit it.
@@ -41,6 +42,7 @@ def install() -> None:
         failure = error
     _replace("init_process_group", partial(_init_process_group, failure))
     register_optimizer_step_post_hook(Watch().see_step)
+    watch_exits()
 
 
 def _replace(name: str, replacement: Callable[..., Any]) -> None:

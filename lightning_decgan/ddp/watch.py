@@ -7,10 +7,6 @@ import os
 import time
 from typing import Any
 
-from lightning_decgan.launch.description import Launch
-from lightning_decgan.launch.invitation import HOW_TO_CONNECT
-from lightning_decgan.launch.journal import Note
-
 _log = logging.getLogger("lightning_decgan")
 
 # A script may fit something small before its training, so it gets this many optimizer steps and this much time.
@@ -33,6 +29,10 @@ class Watch:
             self._judge()
 
     def _judge(self) -> None:
+        from lightning_decgan.launch.description import Launch
+        from lightning_decgan.launch.invitation import HOW_TO_CONNECT
+        from lightning_decgan.launch.journal import Note
+
         place = os.environ.get("LOCAL_RANK", "0")
         if Launch.read().journal.has(Note.CONNECTED, place):
             from lightning_decgan.ddp import worker

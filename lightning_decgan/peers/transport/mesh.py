@@ -328,7 +328,9 @@ class Mesh(Dispatcher):
     def _why_leaving(self) -> str:
         """Return the reason for the others' log. It leaves out the text of an error, which may quote a site's data."""
         uncaught = getattr(sys, "last_value", None)
-        error_name = self.error_name or (type(uncaught).__name__ if isinstance(uncaught, Exception) else "")
+        is_signal = getattr(uncaught, "code", None) in range(129, 160)  # a signal's handler exits with 128 + its number
+        has_failed = isinstance(uncaught, Exception) or (isinstance(uncaught, SystemExit) and not is_signal)
+        error_name = self.error_name or (type(uncaught).__name__ if has_failed else "")
         # With a fixed number of workers, `fail` has told the others already.
         return f"{FAILED} with {error_name}" if error_name and self.members.is_open else FINISHED
 

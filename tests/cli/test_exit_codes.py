@@ -1,0 +1,62 @@
+"""A script without a Trainer that ends by `sys.exit(1)` has failed, like one that raises an error."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.distributed.workers import free_port
+
+pytestmark = pytest.mark.processes
+
+FOR_TORCHRUN = """
+import sys, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for step in range(30):
+    model(torch.ones(1, 2)).sum().backward()
+    optimizer.step()
+    if step == 3 and dist.get_rank() == 1:
+        sys.exit(int(sys.argv[1]))
+print("all steps are trained")
+"""
+FOR_FABRIC = """
+import sys, torch
+from lightning.fabric import Fabric
+fabric = Fabric(accelerator="cpu")
+fabric.launch()
+model = torch.nn.Linear(2, 1)
+model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), lr=0.01))
+fabric.backward(model(torch.ones(1, 2)).sum())
+optimizer.step()
+sys.exit(1)
+"""
+CATCHES_ITS_EXIT = """
+import contextlib, sys, torch, threading
+threading._register_atexit(lambda: print("failed:", hasattr(sys, "last_value")))
+with contextlib.suppress(SystemExit):
+    sys.exit(1)
+"""
+
+
+def run(folder, source, *arguments, workers=1):
+    (folder / "train.py").write_text(source)
+    command = [sys.executable, "-m", "lightning_decgan.cli.main", "run", "--address", "127.0.0.1"]
+    command += ["--port", str(free_port()), "--workers", str(workers), "--restarts", "1", "train.py", *arguments]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=100)
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_the_other_workers_of_a_script_for_torchrun_go_on_only_after_exit_code_0(tmp_path, code):
+    ended = run(tmp_path, FOR_TORCHRUN, str(code), workers=2)
+    assert (ended.returncode, "all steps are trained" in ended.stdout) == (code, not code), ended.stderr
+    assert ("its script has failed with SystemExit" in ended.stderr) == bool(code)
+
+
+def test_a_fabric_loop_that_exits_with_an_error_is_started_again(tmp_path):
+    assert "ended with exit code 1; it is started again" in run(tmp_path, FOR_FABRIC).stderr
+
+
+def test_an_exit_that_the_script_catches_is_no_failure(tmp_path):
+    assert "failed: False" in run(tmp_path, CATCHES_ITS_EXIT).stdout
