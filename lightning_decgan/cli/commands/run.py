@@ -96,7 +96,7 @@ def main(argv: Sequence[str]) -> int:
         hide_key(arguments.join)
     words = arguments.arguments
     if arguments.script == "train" and not arguments.module:
-        from lightning_decgan.cli.launch.join_line import words_for_others
+        from lightning_decgan.cli.options.join_line import words_for_others
 
         words = words_for_others(words)
     line = shlex.join([*(["-m"] if arguments.module else []), arguments.script, *words])
