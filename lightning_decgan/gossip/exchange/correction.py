@@ -243,7 +243,7 @@ class Correction:
         """Compute R for the next message on a link. `stake` is a fraction of the worker's mass; 0 learns nothing."""
         neighbor = link.neighbor
         span = link.next_span if link.auto else Span(0, self._blocks.count)
-        offer = Offer(neighbor, self._steps, self.ledger.stamp(neighbor, link.is_open), span)
+        offer = Offer(neighbor, self._steps, self.ledger.stamp(neighbor, link.is_pending), span)
         interval_steps = self._steps - self._offer_steps.get(neighbor, self._steps)
         self._offer_steps[neighbor] = self._steps
         if not (stake and span.blocks and interval_steps):

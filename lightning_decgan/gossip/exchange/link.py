@@ -68,7 +68,7 @@ class Link:
     Attributes:
         posted: this end's half of the swap that is read next.
         ahead: its half of a second swap, which it has begun while the first was open.
-        is_open: whether `posted` waits for its answer beyond the exchange that has sent it, as it may at own pace.
+        is_pending: whether `posted` waits for its answer beyond the exchange that sent it, as it may at own pace.
         is_sent: an event that is set when the last message has been sent.
         last: the round of the last swap.
         gap: by how much the training in the two snapshots of that swap differed.
@@ -80,7 +80,7 @@ class Link:
         self.last, self.gap = round, 0.0
         self.posted = Posted(0, Head(version=0, norm=0.0, stake=0.0))
         self.ahead: Posted | None = None
-        self.is_open = False
+        self.is_pending = False
         self.is_sent = Event()
         self.begin_anew()
 
@@ -100,13 +100,14 @@ class Link:
     @property
     def may_post(self) -> bool:
         """Whether this end may post a swap: none is open, or the two ends have agreed on a message ahead of it."""
-        return not self.is_open or (self.ahead is None and self._has_read_last and bool(self.auto and self.auto.ahead))
+        may_post_ahead = self.ahead is None and self._has_read_last and bool(self.auto and self.auto.ahead)
+        return not self.is_pending or may_post_ahead
 
     @property
     def next_span(self) -> Span:
         """The blocks that the next call of `message` encodes, with `compression="auto"`."""
         assert self.auto is not None
-        return self.auto.span_ahead if self.is_open else self.auto.span
+        return self.auto.span_ahead if self.is_pending else self.auto.span
 
     @property
     def message_bytes(self) -> int:
@@ -120,10 +121,10 @@ class Link:
 
     def message(self, number: int, point: Buffer, head: Head) -> Posted:
         """Encode a snapshot for the swap with this number."""
-        posted = Posted(number, head._replace(swaps=self.swaps + self.is_open, is_ahead=self.is_open))
+        posted = Posted(number, head._replace(swaps=self.swaps + self.is_pending, is_ahead=self.is_pending))
         if math.isfinite(head.norm):
             posted.message = self._encode(number, point)
-        if self.is_open:
+        if self.is_pending:
             self.ahead = posted
         else:
             self.posted = posted
@@ -133,7 +134,7 @@ class Link:
         whole = cast(FlatBuffer, point)  # only `AutoCodec` gets fragments
         if self._codec is None:
             return whole.bytes
-        if self.auto and self.is_open:
+        if self.auto and self.is_pending:
             return self.auto.encode_ahead(point)
         message = self.posted.message
         # At own pace the neighbour's message may complete a swap while this end's message is still being sent.
@@ -153,7 +154,7 @@ class Link:
     def end_swap(self) -> None:
         """Close the open swap, whether or not it was read. The swap ahead of it, if any, takes its place."""
         self._has_read_last = self.swaps > self.sent.swaps
-        self.is_open = self.ahead is not None
+        self.is_pending = self.ahead is not None
         self.posted, self.ahead = self.ahead or self.posted, None
 
     def read_difference(self, head: Head, payload: Tensor, point: Buffer, target: Buffer, weight: float) -> float:

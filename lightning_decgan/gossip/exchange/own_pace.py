@@ -238,7 +238,7 @@ class OwnPaceExchange(Exchange):
             # On a slow line one snapshot may always be much older than the other, so only a sudden gap counts.
             head = self._head._replace(norm=norm, stake=stake, tolerance=self._head.tolerance + 2 * link.gap)
             self._post(link, link.swaps, self.snapshot, head)
-            link.is_open = True
+            link.is_pending = True
         self._free_snapshot()
         while self._open:
             began = time.perf_counter()

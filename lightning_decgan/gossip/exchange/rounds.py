@@ -313,7 +313,7 @@ class Exchange:
 
     def _post(self, link: Link, number: int, point: Buffer, head: Head, appendix: Tensor | None = None) -> None:
         """Encode this worker's message for a swap, and start sending it."""
-        self.budget.count_post(link.auto, link.is_open)
+        self.budget.count_post(link.auto, link.is_pending)
         if link.auto is not None and not link.auto.has_point:
             kept_points = sum(other.auto.has_point for other in self._links.values() if other.auto)
             link.auto.may_keep_point = kept_points < most_points(self._vector.size_bytes)
@@ -321,7 +321,7 @@ class Exchange:
         posted = link.message(number, point, head._replace(step=self.step))
         for codebook in self._vector.codebooks.values():
             codebook.note_post(posted)
-        post = partial(self._messenger.post, is_ahead=True) if link.is_open else self._messenger.post
+        post = partial(self._messenger.post, is_ahead=True) if link.is_pending else self._messenger.post
         payload = posted.message if appendix is None else torch.cat([posted.message, appendix])
         link.is_sent = post(link.neighbor, posted.head, payload)
 
