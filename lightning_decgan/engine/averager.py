@@ -65,7 +65,7 @@ class Averager:
                 "this worker's weights have not caught up with the others', so the mean replaces them, and what it has"
                 " trained since it joined or woke does not count"
             )
-        self._consensus.gossiped = {*map(id, self._layout.tensors().values())}
+        self._consensus.inventory.gossiped = {*map(id, self._layout.tensors().values())}
         world, bytes_a_second = self._peers.world, self._roster.bandwidth_for(self._gossiper.vector.size_bytes)
         with busy_with("averaging the models of all workers"):
             is_new = self._consensus.take(

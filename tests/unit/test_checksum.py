@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.averaging.edits import Edits
+from lightning_decgan.gossip.model.inventory import Inventory
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.peers.protocols.checksum import checksum
 
@@ -31,9 +31,9 @@ def test_the_layout_in_memory_does_not_count():
 def test_two_entries_of_a_buffer_that_change_places_are_noticed(size):
     module = torch.nn.Module()
     module.register_buffer("order", torch.arange(float(size)))
-    edits, consensus = Edits(module), Consensus(lambda: [module])
+    edits, inventory = Edits(module), Inventory(lambda: [module])
     edits.open()
-    consensus.watch()
+    inventory.watch()
     module.order[[1, 2]] = module.order[[2, 1]]
     edits.close()
-    assert [*edits.make_notice(SharingPolicy.without_sites(module))["edited"]] == [*consensus.updated()] == ["order"]
+    assert [*edits.make_notice(SharingPolicy.without_sites(module))["edited"]] == [*inventory.updated()] == ["order"]

@@ -14,11 +14,12 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
-from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from lightning_decgan.gossip.averaging.quantized import QuantizedAverage, References, Weights
 from lightning_decgan.gossip.model.consistency import digest_lines
+from lightning_decgan.gossip.model.inventory import Inventory, is_mask_or_spectral_vector
+from lightning_decgan.gossip.tensors.views import as_real, memory_of
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers.protocols.averages import (
     MOST_PIECE_BYTES,
@@ -55,15 +56,15 @@ class _Report(NamedTuple):
 
     Attributes:
         summaries: the shape, dtype and checksum of each untrained tensor that it may send.
-        local: the names of the tensors that it may send and that do not gossip.
-        updated: those of them that it has `Consensus.updated`.
+        not_gossiped: the names of the tensors that it may send and that do not gossip.
+        updated: those of them that it has `Inventory.updated`.
         last_mean: a checksum of its last mean, or None if its model has changed since then.
     """
 
     summaries: dict[str, list[Any]]
     mass: float = 1.0
     lag: int = Lag.NONE
-    local: Collection[str] = ()
+    not_gossiped: Collection[str] = ()
     updated: Collection[str] = ()
     last_mean: str | None = None
     bytes_a_second: float = math.inf
@@ -85,8 +86,7 @@ class Consensus:
     Attributes:
         distance: `sqrt(mean_i |x_i - x_mean|^2)` over parameters when the average was last taken, or `None`.
         relative_distance: the same divided by `|x_mean|`, or `None`.
-        trained: the ids of the parameters that were not frozen when training began.
-        gossiped: the ids of the tensors that workers exchange between their steps.
+        inventory: says what each of the modules' tensors is.
         is_applied: whether the model holds the average now.
         is_for_good: whether the worker has no more use for its own weights, as the training ends. On a slow line the
             average then replaces them in `settle`, which saves a copy of the model.
@@ -95,13 +95,10 @@ class Consensus:
     def __init__(
         self, modules: Callable[[], list[Module]], kept_buffers: Callable[..., Collection[int]] = lambda *_: ()
     ) -> None:
-        self._modules, self._kept_buffers = modules, kept_buffers
+        self.inventory = Inventory(modules, kept_buffers)
         self.distance: float | None = None
         self.relative_distance: float | None = None
-        self.trained: set[int] = set()
-        self.gossiped: set[int] = set()
         self.is_for_good = False
-        self._checksums: dict[str, str] = {}  # of the tensors that do not gossip, at the last `watch`
         self.forget()
 
     def forget(self) -> None:
@@ -113,19 +110,27 @@ class Consensus:
         self._means: list[Tensor] = []
         self._replaces_own = False  # whether `settle` has yet to do so
 
+    @property
+    def trained(self) -> set[int]:
+        """See `Inventory.trained`."""
+        return self.inventory.trained
+
+    @trained.setter
+    def trained(self, ids: set[int]) -> None:
+        self.inventory.trained = ids
+
+    @property
+    def gossiped(self) -> set[int]:
+        """See `Inventory.gossiped`."""
+        return self.inventory.gossiped
+
+    @gossiped.setter
+    def gossiped(self, ids: set[int]) -> None:
+        self.inventory.gossiped = ids
+
     def watch(self) -> None:
-        """Start anew to look for `updated` tensors."""
-        self._checksums = {name: checksum(tensor) for name, tensor in self._not_gossiped().items()}
-
-    def updated(self) -> dict[str, Tensor]:
-        """Return the tensors that do not gossip, and have changed on this worker since the last mean or `watch`."""
-        tensors = self._not_gossiped().items()
-        return {name: tensor for name, tensor in tensors if checksum(tensor) != self._checksums.get(name)}
-
-    def _not_gossiped(self) -> dict[str, Tensor]:
-        return {
-            name: each for name, each in self._tensors().items() if id(each) not in self.gossiped and not is_lazy(each)
-        }
+        """See `Inventory.watch`."""
+        self.inventory.watch()
 
     # In inference mode the averages could not be written to outside of Lightning's evaluation.
     @torch.inference_mode(False)
@@ -150,7 +155,7 @@ class Consensus:
         Returns:
             Whether the average is new. If no worker's model has changed since the last one, that is kept.
         """
-        tensors = self._tensors()
+        tensors = self.inventory.tensors()
         own_report = _Report({}, mass, lag, bytes_a_second=bytes_a_second, may_round=references is not None)
         left_out, reports = self._compare(tensors, collectives, own_report)
         last_means = {report.last_mean for report in reports.values()}
@@ -159,12 +164,12 @@ class Consensus:
         self.forget()  # free the last average first, or two more copies of the model would be in memory
         live = {name: tensor for name, tensor in tensors.items() if name not in left_out}
         # A worker that has missed steps may not know yet that a tensor has begun to gossip.
-        gossiped = {name for name in live if any(name not in report.local for report in reports.values())}
+        gossiped = {name for name in live if any(name not in report.not_gossiped for report in reports.values())}
         masses = {worker: report.mass for worker, report in reports.items()}
         weights = {name: masses if name in gossiped else _weigh_local(name, live[name], reports) for name in live}
         # Averaging different pruning masks would prune less, and the vectors of a spectral norm may have either sign.
         # So these tensors are copied from the first worker.
-        from_first = {name: _copy(each) for name, each in live.items() if _is_mask_or_spectral_vector(name, tensors)}
+        from_first = {name: _copy(each) for name, each in live.items() if is_mask_or_spectral_vector(name, tensors)}
         if from_first:
             copy_from_first(collectives, [*from_first.values()])
         references = references if all(report.may_round for report in reports.values()) else None
@@ -187,7 +192,7 @@ class Consensus:
         if self._replaces_own:
             self._own, self._replaces_own = self._means, False
             self._fill(self._means)
-        self.watch()
+        self.inventory.watch()
 
     def _average(
         self,
@@ -230,7 +235,7 @@ class Consensus:
                     )
                     weight = its_weights.get(collectives.mesh.worker, 1.0)
                     tensors = [live[name] for name in names]
-                    exact = average(collectives, tensors, counted, self._is_trained, weight, piece_bytes)
+                    exact = average(collectives, tensors, counted, self.inventory.is_trained, weight, piece_bytes)
                     own.update(zip(names, exact.own, strict=True))
                     means.update(zip(names, exact.means, strict=True))
                     distance, norm = math.hypot(distance, exact.distance), math.hypot(norm, exact.norm)
@@ -254,21 +259,23 @@ class Consensus:
         not be copied. A buffer whose shape differs between workers cannot be averaged. This worker's `report` is
         completed here.
         """
-        kept = self._kept_buffers(*self._modules())
-        untrained = {name: each for name, each in tensors.items() if id(each) in kept or not self._is_trained(each)}
+        inventory, local = self.inventory, self.inventory.local()
+        untrained = {name: each for name, each in tensors.items() if name in local or not inventory.is_trained(each)}
         own_summaries: dict[str, list[Any]] = {
             name: [[*tensor.shape], str(tensor.dtype), checksum(tensor)] for name, tensor in untrained.items()
         }
         # All workers leave out a buffer that one of them does not list.
-        listed = {name: summary for name, summary in own_summaries.items() if id(tensors[name]) not in kept}
-        local = [name for name, tensor in self._not_gossiped().items() if id(tensor) not in kept]
-        updated = [name for name, tensor in self.updated().items() if id(tensor) not in kept]
+        listed = {name: summary for name, summary in own_summaries.items() if name not in local}
+        not_gossiped, updated = [*inventory.not_gossiped().keys() - local], [*inventory.updated().keys() - local]
         has_last_mean = self._means and not self.is_applied and self.is_recent()
         last_mean = digest_lines([*map(checksum, self._means)]) if has_last_mean else None
-        report = report._replace(summaries=listed, local=local, updated=updated, last_mean=last_mean)
+        report = report._replace(summaries=listed, not_gossiped=not_gossiped, updated=updated, last_mean=last_mean)
         gathered = collectives.gather_values("a comparison of buffers", report)
         listings = zip(gathered, map(_Report._make, gathered.values()), strict=True)
-        reports = {worker: each._replace(local={*each.local}, updated={*each.updated}) for worker, each in listings}
+        reports = {
+            worker: each._replace(not_gossiped={*each.not_gossiped}, updated={*each.updated})
+            for worker, each in listings
+        }
         if len(reports) == 1 and sum(tensor.nbytes for tensor in tensors.values()) > WORTH_ASKING_BYTES:
             return {name: checksum(tensor) for name, tensor in tensors.items()}, reports
         summaries_by_worker = [each.summaries for each in reports.values()]
@@ -279,7 +286,7 @@ class Consensus:
             shape, dtype, own_checksum = own_summary
             summaries = [by_name.get(name) for by_name in summaries_by_worker]
             is_same = all(summary == own_summary for summary in summaries)
-            is_not_worth_sending = is_large and is_same and not _is_mask_or_spectral_vector(name, tensors)
+            is_not_worth_sending = is_large and is_same and not is_mask_or_spectral_vector(name, tensors)
             is_buffer = not isinstance(tensors[name], Parameter)
             has_other_shapes = any(not summary or summary[:2] != [shape, dtype] for summary in summaries)
             if is_not_worth_sending or (is_buffer and has_other_shapes):
@@ -300,18 +307,6 @@ class Consensus:
         self._fill(self._means)
         self.is_applied = True
 
-    def _is_trained(self, tensor: Tensor) -> bool:
-        # A player of a GAN may be frozen at this moment, and in some workers only.
-        return tensor.requires_grad or id(tensor) in self.trained
-
-    def _tensors(self) -> dict[str, Tensor]:
-        """Return the tensors that can be averaged, by name, with the parameters first."""
-        modules = [(f"average {index}" if index else "", module) for index, module in enumerate(self._modules())]
-        parameters = (item for prefix, module in modules for item in module.named_parameters(prefix))
-        buffers = (item for prefix, module in modules for item in module.named_buffers(prefix))
-        dense = ((name, tensor) for name, tensor in (*parameters, *buffers) if tensor.layout == torch.strided)
-        return {name: tensor for name, tensor in dense if tensor.is_floating_point() or tensor.is_complex()}
-
     def restore(self) -> None:
         """Put the worker's own values back into the model, except in tensors that user code changed after `apply`."""
         if self.is_applied:
@@ -327,7 +322,7 @@ class Consensus:
 
     def follow(self) -> None:
         """Look up the model's tensors again after a move to another device; drop the average if it does not fit."""
-        tensors = self._tensors()
+        tensors = self.inventory.tensors()
         if all(name in tensors and tensors[name].shape == live.shape for name, live in self._live.items()):
             self._live = {name: tensors[name] for name in self._live}
         else:
@@ -348,19 +343,19 @@ class Consensus:
         Further training does not change the averaged tensors. The other tensors may share memory with the module.
         """
         values = module.state_dict()
-        known = {_memory_key(tensor) for tensor in self._tensors().values()}
+        known = {memory_of(tensor) for tensor in self.inventory.tensors().values()}
         tensors = {name: value for name, value in values.items() if _is_dense(value)}
-        if any(value.is_floating_point() and _memory_key(value) not in known for value in tensors.values()):
+        if any(value.is_floating_point() and memory_of(value) not in known for value in tensors.values()):
             with self.averages():  # `state_dict()` derives new tensors from the weights, so load the averages first
                 return tree_map_only(Tensor, lambda value: value.detach().clone(), module.state_dict())
         means = {}
         for live, mean, _ in self._values():
             if self.is_applied and not _are_same(live, mean):  # user code has changed it since `apply`
-                means[_memory_key(live)] = _copy(live)
+                means[memory_of(live)] = _copy(live)
             else:
                 # All means share one storage, which torch.save would write as a whole. DLPack gives each its own.
-                means[_memory_key(live)] = torch.from_dlpack(mean)
-        values.update({name: means.get(_memory_key(value), value) for name, value in tensors.items()})
+                means[memory_of(live)] = torch.from_dlpack(mean)
+        values.update({name: means.get(memory_of(value), value) for name, value in tensors.items()})
         return values  # the same dict object, because torch stores the versions of layers in an attribute of it
 
     def averages(self, content: Any = None) -> AbstractContextManager[None]:
@@ -395,7 +390,7 @@ class Consensus:
         """Whether the last average is still valid: the model holds it, or the values that it was computed from."""
         if self.is_applied or self._left_out is None:
             return self.is_applied
-        tensors = self._tensors()
+        tensors = self.inventory.tensors()
         return (
             tensors.keys() == self._live.keys() | self._left_out.keys()
             and all(tensors[name] is live for name, live in self._live.items())
@@ -421,12 +416,6 @@ def _weigh_local(name: str, tensor: Tensor, reports: Mapping[int, _Report]) -> W
     return {worker: float(worker in updating and report.lag == least_lag) for worker, report in reports.items()}
 
 
-def _is_mask_or_spectral_vector(name: str, names: Collection[str]) -> bool:
-    """Whether a tensor is a pruning mask, or one of the vectors u and v of a spectral norm."""
-    stem, _, suffix = name.rpartition("_")
-    return suffix in ("mask", "u", "v") and (f"{stem}_orig" in names or ".parametrizations." in f".{name}")
-
-
 def _is_dense(value: Any) -> bool:
     return isinstance(value, Tensor) and value.layout == torch.strided
 
@@ -441,14 +430,10 @@ def _copy_or_reuse(live: Tensor, *copies: Tensor) -> Tensor:
     return same[0] if same else _copy(live)
 
 
-def _memory_key(tensor: Tensor) -> tuple[Any, ...]:
-    return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
-
-
 def _bits(tensor: Tensor) -> Tensor:
     """View a tensor's memory as integers."""
-    real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-    return real.detach().view({1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[real.itemsize])
+    real = as_real(tensor)
+    return real.view({1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[real.itemsize])
 
 
 def _are_same(live: Tensor, kept: Tensor) -> bool:

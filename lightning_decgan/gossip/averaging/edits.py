@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn import Module
-from torch.nn.modules.batchnorm import _NormBase
 
+from lightning_decgan.gossip.model.inventory import statistics
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, without_rest_of_storage
 from lightning_decgan.peers.protocols.checksum import checksum
 
@@ -92,12 +92,8 @@ class Edits:
 
     def _buffers(self) -> dict[str, Tensor]:
         """Return the module's dense buffers, without the statistics of normalization layers."""
-        norms = (layer for layer in self._module.modules() if isinstance(layer, _NormBase))
-        statistics = {id(buffer) for layer in norms for buffer in layer.buffers()}
-        named = self._module.named_buffers()
-        return {
-            name: tensor for name, tensor in named if id(tensor) not in statistics and tensor.layout == torch.strided
-        }
+        left_out, named = statistics(self._module), self._module.named_buffers()
+        return {name: tensor for name, tensor in named if id(tensor) not in left_out and tensor.layout == torch.strided}
 
 
 def fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, Any]:

@@ -4,7 +4,7 @@ A worker sends the rounded difference between its tensor and a reference that al
 
     "point"     the public point of the link between two workers, which gossip keeps near both (`compression/auto.py`)
     "origin"    the weights with which the run began
-    a twin      for a moving average, the mean of the trained tensor that it follows
+    a source    for a moving average, the mean of the trained tensor that it follows
     "zero"      for trained tensors, if nothing better is common to all
 
 Each tensor takes the reference that needs the fewest bits to keep the error below a tolerance. That is a third of the
@@ -20,13 +20,14 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import Parameter
 
+from lightning_decgan.gossip.model.inventory import find_sources
 from lightning_decgan.gossip.tensors.fragments import BLOCK
 from lightning_decgan.gossip.tensors.rounding import restore_blocks, round_blocks, rounded_bytes
+from lightning_decgan.gossip.tensors.views import sample
 from lightning_decgan.peers.protocols.averages import squared_norm
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Attempt, Collectives, Share, Shares
@@ -41,11 +42,10 @@ Weights = Mapping[int, float]
 _LEAST_NUMBERS = 4096  # smaller tensors, such as biases and the statistics of normalization layers, stay exact
 _DTYPES = torch.float32, torch.bfloat16, torch.float16
 _SAMPLED_NUMBERS, _SAMPLED_BLOCKS = 128, 64  # of each tensor: to estimate the workers' distance, and a rounding error
-_GOLDEN = (5**0.5 - 1) / 2  # its multiples, modulo 1, spread evenly
 _TOLERANCE = 1 / 3
 _BITS = (4, 5, 6, 7, 8, 10, 12, 14, 16)
 _PASS_BITS = 8  # the most bits of one rounding; with more, its error is rounded and sent as well
-_TWIN_DISTANCE = 0.5  # a moving average is at most this fraction of its norm away from its twin
+_SOURCE_DISTANCE = 0.5  # a moving average is at most this fraction of its norm away from its source
 _NEGLIGIBLE = 1e-4  # a worker sends nothing if its weight is below this fraction of the largest
 _PART_NUMBERS = 1 << 18  # most numbers that are rounded at a time, so that they stay in the CPU's cache
 
@@ -89,9 +89,11 @@ class QuantizedAverage:
     ) -> None:
         self._collectives, self._worker = collectives, collectives.mesh.worker
         self._tensors, self._weights = tensors, weights
-        large = [name for name, each in tensors.items() if each.dtype in _DTYPES and each.numel() >= _LEAST_NUMBERS]
-        self._trained = [name for name in large if name in gossiped and isinstance(tensors[name], Parameter)]
-        self._untrained = [name for name in large if name not in gossiped]
+        large = {
+            name: each for name, each in tensors.items() if each.dtype in _DTYPES and each.numel() >= _LEAST_NUMBERS
+        }
+        self._trained = {name: each for name, each in large.items() if name in gossiped and isinstance(each, Parameter)}
+        self._untrained = {name: each for name, each in large.items() if name not in gossiped}
         self.means: dict[str, Tensor] = {}
         self.distance = 0.0
         self._references: dict[str, Tensor] = {}
@@ -112,36 +114,36 @@ class QuantizedAverage:
         """Agree on which tensors are rounded, against which reference, and to how many bits."""
         if not self._trained:
             return
-        samples = {name: _sample(self._tensors[name]) for name in (*self._trained, *self._untrained)}
-        known = {name: self._known(name, references) for name in samples}
+        known = {name: self._known(name, references) for name in (*self._trained, *self._untrained)}
         # The kind "own" shows whether the workers have the same values already.
-        checksums = [{kind: checksum(each) for kind, each in known[name].items()} for name in samples]
-        body = torch.cat([samples[name] for name in self._trained]).view(torch.uint8)
+        checksums = [{kind: checksum(each) for kind, each in known[name].items()} for name in known]
+        body = torch.cat([_sample(tensor, _SAMPLED_NUMBERS) for tensor in self._trained.values()]).view(torch.uint8)
         is_finite = all(math.isfinite(squared_norm(each)) for each in self._tensors.values() if each.requires_grad)
         shares = self._collectives.gather("a comparison of weights", Share([is_finite, checksums], body))
         are_finite, checksums_by_worker = zip(*(share.value for share in shares.values()), strict=True)
         if not all(are_finite):
             return  # the exact mean leaves such a worker out
-        for name, own, *theirs in zip(samples, checksums, *checksums_by_worker, strict=True):
+        for name, own, *theirs in zip([*known], checksums, *checksums_by_worker, strict=True):
             known[name] = {
                 kind: known[name][kind] for kind in own if all(each.get(kind) == own[kind] for each in theirs)
             }
         tolerances = self._tolerances(shares, known)
+        sources = find_sources(self._untrained, self._trained, within=_SOURCE_DISTANCE)
         offers = []
-        for name in samples:
+        for name in known:
             if name in tolerances:
                 offers.append(self._offer(name, known[name], tolerances[name]))
-            elif twin := self._twin(name, samples):
-                offers.append(self._offer(name, {f"mean of {twin}": self._tensors[twin]}, tolerances[twin]))
+            elif source := sources.get(name):
+                offers.append(self._offer(name, {f"mean of {source}": self._tensors[source]}, tolerances[source]))
             else:
                 offers.append({})
         offers_by_worker = self._collectives.gather_values("a comparison of weights", offers)
-        twins: dict[str, Tensor] = {}
-        for index, name in enumerate(samples):
+        source_means: dict[str, Tensor] = {}
+        for index, name in enumerate(known):
             senders = _senders(self._weights[name], [*offers_by_worker])
-            self._choose(name, known[name] | twins, [offers_by_worker[worker][index] for worker in senders])
+            self._choose(name, known[name] | source_means, [offers_by_worker[worker][index] for worker in senders])
             if name in self.means:
-                twins[f"mean of {name}"] = self.means[name]
+                source_means[f"mean of {name}"] = self.means[name]
 
     def _known(self, name: str, references: References) -> dict[str, Tensor]:
         """Return this worker's tensor and the references that it has for it."""
@@ -151,14 +153,13 @@ class QuantizedAverage:
 
     def _tolerances(self, shares: Mapping[int, Share], common: References) -> dict[str, float]:
         """Return the allowed root mean square error of each trained tensor, and estimate `distance`."""
-        samples = {
-            worker: share.body.view(torch.float32).view(-1, _SAMPLED_NUMBERS) for worker, share in shares.items()
-        }
+        sizes = [len(sample(tensor, _SAMPLED_NUMBERS)) for tensor in self._trained.values()]
+        samples = {worker: share.body.view(torch.float32).split(sizes) for worker, share in shares.items()}
         tolerances, squared_distance = {}, 0.0
         for index, name in enumerate(self._trained):
             own, senders = self._tensors[name], _senders(self._weights[name], [*shares])
             mean = sum(weight * samples[worker][index].double() for worker, weight in senders.items())
-            squares = {worker: float((sample[index] - mean).square().mean()) for worker, sample in samples.items()}
+            squares = {worker: float((each[index] - mean).square().mean()) for worker, each in samples.items()}
             squared_distance += own.numel() * sum(squares.values()) / len(squares)
             spread = math.sqrt(sum(weight * squares[worker] for worker, weight in senders.items()))
             origin = common[name].get("origin")
@@ -166,14 +167,6 @@ class QuantizedAverage:
             tolerances[name] = max(_TOLERANCE * spread, least)
         self.distance = math.sqrt(squared_distance)
         return tolerances
-
-    def _twin(self, name: str, samples: Mapping[str, Tensor]) -> str | None:
-        """Return the trained tensor that is nearest to an untrained one, if it is near at all."""
-        alike = [other for other in self._trained if self._tensors[other].shape == self._tensors[name].shape]
-        if not alike:
-            return None
-        distance, index = (torch.stack([samples[other] for other in alike]) - samples[name]).norm(dim=1).min(0)
-        return alike[int(index)] if distance < _TWIN_DISTANCE * samples[name].norm() else None
 
     def _offer(self, name: str, references: Mapping[str, Tensor], tolerance: float) -> dict[str, tuple[int, float]]:
         """Return the bits that this worker needs with each reference, and the error that it expects."""
@@ -330,12 +323,9 @@ def _peak(tensor: Tensor, reference: Tensor | None) -> float:
     """Estimate the root mean square over blocks of a tensor's largest difference from a reference."""
     blocks = _sample(tensor, _SAMPLED_BLOCKS, BLOCK)
     if reference is not None:
-        blocks -= _sample(reference, _SAMPLED_BLOCKS, BLOCK)
+        blocks = blocks - _sample(reference, _SAMPLED_BLOCKS, BLOCK)
     return float(blocks.view(-1, BLOCK).abs().amax(1).double().square().mean().sqrt())
 
 
-def _sample(tensor: Tensor, count: int = _SAMPLED_NUMBERS, length: int = 1) -> Tensor:
-    """Return `count` runs of consecutive numbers from all over a tensor, as flat float32 in main memory."""
-    starts = (np.arange(count) * _GOLDEN % 1 * (tensor.numel() // length)).astype(np.int64) * length
-    indices = torch.from_numpy((starts[:, None] + np.arange(length)).ravel())
-    return convert(tensor.detach().reshape(-1)[indices.to(tensor.device)], "cpu", torch.float32)
+def _sample(tensor: Tensor, count: int, length: int = 1) -> Tensor:
+    return convert(sample(tensor, count, length), "cpu", torch.float32)

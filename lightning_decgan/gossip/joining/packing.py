@@ -23,9 +23,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_decgan.gossip.joining.roles import Role, is_large, memory_of
+from lightning_decgan.gossip.joining.roles import Role, is_large
 from lightning_decgan.gossip.tensors.fragments import BLOCK
 from lightning_decgan.gossip.tensors.rounding import restore_blocks, round_blocks
+from lightning_decgan.gossip.tensors.views import memory_of
 from lightning_decgan.peers.protocols.checksum import checksum
 
 Form = Literal["exact", "small", "without weights"]

@@ -1,6 +1,7 @@
 """The model as gossip sees it.
 
 layout.py        which tensors gossip
+inventory.py     which tensors are trained, frozen, moving averages, statistics, or local
 consistency.py   checks that all workers have the same model, and gives them the same weights
 origin.py        keeps those initial weights, from which compressed messages start
 reloads.py       notices when the program loads other weights

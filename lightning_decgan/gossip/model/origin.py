@@ -15,6 +15,7 @@ from torch import Tensor
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Span
 from lightning_decgan.gossip.tensors.vector import FlatVector
+from lightning_decgan.gossip.tensors.views import as_real
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.utils.casting import convert
 
@@ -47,8 +48,7 @@ class Origin:
         """Add the tensors that have begun to gossip, as after a layer was unfrozen."""
         known, self.tensors = self.tensors, {}
         for name, current in zip(vector.names, vector.tensors, strict=True):
-            real_count = 2 * current.numel() if current.is_complex() else current.numel()
-            fits = name in known and known[name].numel() == real_count
+            fits = name in known and known[name].numel() == as_real(current).numel()
             self.tensors[name] = known[name] if fits else _rounded(current)
 
     def digest(self) -> str:
@@ -66,5 +66,4 @@ class Origin:
 
 
 def _rounded(tensor: Tensor) -> Tensor:
-    real = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
-    return convert(real, "cpu", torch.bfloat16, copy=True).contiguous()
+    return convert(as_real(tensor), "cpu", torch.bfloat16, copy=True).contiguous()

@@ -21,6 +21,7 @@ from torch.linalg import vector_norm
 from torch.nn import Parameter
 
 from lightning_decgan.gossip.tensors.device import CPU, DeviceEvent, has_streams, move
+from lightning_decgan.gossip.tensors.views import as_real
 
 _SAMPLED = 32  # about this many numbers of each parameter are watched
 _RECENT, _OFTEN = 24, 4  # an edit is usual if one as large has followed 4 of the last 24 snapshots
@@ -156,6 +157,6 @@ class Reloads:
 
 def _thin_view(parameter: Tensor) -> Tensor:
     """Return a flat view of numbers that are spread over a parameter's memory, whatever its memory format."""
-    real = torch.view_as_real(parameter.data) if parameter.is_complex() else parameter.data
+    real = as_real(parameter.data)
     stride = (real.numel() // _SAMPLED) | 1  # an even one could meet the same corner of every kernel
     return real.as_strided((real.numel() // stride,), (stride,))

@@ -20,6 +20,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lightning_decgan.gossip.tensors.views import sample
+from lightning_decgan.utils.casting import convert
+
 SIZE = 32
 """The number of values in a stand-in parameter."""
 
@@ -60,17 +63,17 @@ def is_dense(thing: Any) -> bool:
     return type(thing) in (Tensor, nn.Parameter) and thing.is_floating_point() and thing.layout == torch.strided
 
 
-def sample(tensor: Tensor) -> Tensor:
-    """Return a few evenly spaced values of a tensor, on the host."""
-    return tensor.detach().reshape(-1)[:: max(tensor.numel() // _COMPARED, 1)].to("cpu").double()
+def values_of(tensor: Tensor) -> Tensor:
+    """Return a few of a tensor's numbers on the host, to compare them with those of another."""
+    return convert(sample(tensor, _COMPARED), "cpu", torch.float64)
 
 
 def resembles(thing: Any, weights: Tensor) -> bool:
     """Whether something is a tensor that holds these weights, as they are or as they were some steps ago."""
     if not is_dense(thing) or thing.shape != weights.shape:
         return False
-    values = sample(weights)
-    return bool((sample(thing) - values).norm() < 0.3 * values.norm())
+    values = values_of(weights)
+    return bool((values_of(thing) - values).norm() < 0.3 * values.norm())
 
 
 class Probe:

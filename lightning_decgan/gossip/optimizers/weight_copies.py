@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.gossip.optimizers.probe import is_dense, resembles, sample, state_of, with_inner
+from lightning_decgan.gossip.optimizers.probe import is_dense, resembles, state_of, values_of, with_inner
 from lightning_decgan.gossip.optimizers.profile import profiles
 
 _DEPTH = 5  # master weights are searched for this deep in an optimizer's attributes
@@ -52,7 +52,7 @@ class CopyFinder:
         for parameter in sorted(_parameters(self._optimizer), key=Tensor.numel, reverse=True):
             for name, value in state_of(family, parameter):
                 if self._is_copy.get(name, True) and is_dense(value) and value.shape == parameter.shape:
-                    if name not in self._is_copy and sample(parameter).any():  # the largest parameter decides
+                    if name not in self._is_copy and values_of(parameter).any():  # the largest parameter decides
                         self._is_copy[name] = resembles(value, parameter)
                     if self._is_copy.get(name):
                         yield parameter, value.detach()
@@ -124,14 +124,14 @@ def _find_master_weights(optimizer: Optimizer, module: Module) -> dict[Tensor, T
     for parameter in _parameters(optimizer):
         if not is_dense(parameter):
             continue
-        values = sample(parameter)
+        values = values_of(parameter)
         in_state = [*_tensors_in(getattr(optimizer, "state", {}).get(parameter), 1, set())]
         rounding = torch.finfo(parameter.dtype).eps * values.abs()
         if not values.any():
             continue  # a weight that is still zero cannot be told from a moment
         for tensor in in_state + by_shape.get(parameter.shape, []):
             is_free = tensor.shape == parameter.shape and tensor.data_ptr() not in taken
-            if is_free and ((sample(tensor) - values).abs() <= rounding).all():
+            if is_free and ((values_of(tensor) - values).abs() <= rounding).all():
                 copies[parameter] = tensor.detach()
                 taken.add(tensor.data_ptr())
                 break

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from lightning_decgan.gossip.tensors.device import CPU, empty_rows, has_streams, move
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.views import as_real
 
 BLOCK = 256
 
@@ -46,7 +47,7 @@ class Blocks:
     """
 
     def __init__(self, vector: FlatVector) -> None:
-        reals = [*map(_real, vector.tensors)]
+        reals = [*map(as_real, vector.tensors)]
         self._sizes = [tensor.numel() for tensor in reals]
         self._first_blocks = [0, *itertools.accumulate(_divide_up(size, BLOCK) for size in self._sizes)]
         self.count = self._first_blocks[-1]
@@ -195,16 +196,12 @@ def _divide_up(dividend: int, divisor: int) -> int:
     return -(-dividend // divisor)
 
 
-def _real(tensor: Tensor) -> Tensor:
-    return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
-
-
 def _rows(tensor: Tensor, elements: slice) -> tuple[Tensor, slice]:
     """Return the rows of a tensor that contain these elements, and the elements' slice within the flattened rows.
 
     Elements are indexed as in a contiguous tensor, since workers may keep the same weights in different memory formats.
     """
-    real = torch.atleast_1d(_real(tensor))
+    real = torch.atleast_1d(as_real(tensor))
     width = real.numel() // len(real)
     first_row, end_row = elements.start // width, _divide_up(elements.stop, width)
     skipped = first_row * width

@@ -11,8 +11,6 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from torch.nn import Parameter
-
 from lightning_decgan.gossip.averaging.consensus import Lag
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.strategy import internals
@@ -105,16 +103,4 @@ class Means:
 
     def _averages(self) -> list[str]:
         assert self._run.engine is not None
-        layers = (layer for module in internals.averaged_modules(self._run.trainer) for layer in module.modules())
-        # A network with this flag is updated once for each step of the run, including the skipped ones.
-        kept_up = {
-            each for layer in layers if getattr(layer, "counts_skipped_steps", False) for each in layer.parameters()
-        }
-        updated = self._run.engine.consensus.updated().items()
-        # An average in buffers has the shapes of trained matrices, unlike the statistics of a normalization layer.
-        shapes = {tensor.shape for tensor in self._run.engine.gossiper.vector.tensors if tensor.ndim > 1}
-        return [
-            name
-            for name, each in updated
-            if (isinstance(each, Parameter) or each.shape in shapes) and each not in kept_up
-        ]
+        return self._run.engine.consensus.inventory.moving_averages()

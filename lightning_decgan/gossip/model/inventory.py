@@ -1,0 +1,158 @@
+"""Says what each tensor of a model is: trained, frozen, a moving average, statistics, or local to its worker.
+
+A moving average and a frozen network look alike, as no optimizer trains either. They are told apart by whether they
+change. That is a guess, so it never decides what may be sent: `sharing/policy.py` does.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import pairwise
+
+import torch
+from torch import Tensor
+from torch.nn import Module, Parameter
+from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.parameter import is_lazy
+
+from lightning_decgan.gossip.tensors.views import as_real, sample
+from lightning_decgan.peers.protocols.checksum import checksum
+from lightning_decgan.utils.casting import convert
+
+_SAMPLED_NUMBERS = 256
+_RECENT_SAMPLES = 3
+
+
+class Inventory:
+    """The floating-point tensors of a model and of its averaged copies, by name.
+
+    Args:
+        modules: returns the model, followed by the moving averages of it that callbacks swap in.
+        kept_buffers: gets these modules, and returns the ids of the buffers that must not be sent.
+
+    Attributes:
+        trained: the ids of the parameters that were not frozen when training began.
+        gossiped: the ids of the tensors that workers exchange between their steps.
+    """
+
+    def __init__(
+        self, modules: Callable[[], list[Module]], kept_buffers: Callable[..., Collection[int]] = lambda *_: ()
+    ) -> None:
+        self._modules, self._kept_buffers = modules, kept_buffers
+        self.trained: set[int] = set()
+        self.gossiped: set[int] = set()
+        self._checksums: dict[str, str] = {}  # of the tensors that do not gossip, at the last `watch`
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return all tensors that can be averaged, with the parameters first."""
+        named = named_tensors(self._modules()).items()
+        dense = ((name, tensor) for name, tensor in named if tensor.layout == torch.strided)
+        return {name: tensor for name, tensor in dense if tensor.is_floating_point() or tensor.is_complex()}
+
+    def is_trained(self, tensor: Tensor) -> bool:
+        """Whether a tensor is trained. A player of a GAN may be frozen at this moment, and in some workers only."""
+        return tensor.requires_grad or id(tensor) in self.trained
+
+    def local(self) -> set[str]:
+        """Return the names of the buffers that must stay with this worker."""
+        kept = self._kept_buffers(*self._modules())
+        return {name for name, tensor in self.tensors().items() if id(tensor) in kept}
+
+    def not_gossiped(self) -> dict[str, Tensor]:
+        """Return the tensors that workers do not exchange between their steps."""
+        tensors = self.tensors().items()
+        return {name: tensor for name, tensor in tensors if id(tensor) not in self.gossiped and not is_lazy(tensor)}
+
+    def watch(self) -> None:
+        """Start anew to look for `updated` tensors."""
+        self._checksums = {name: checksum(tensor) for name, tensor in self.not_gossiped().items()}
+
+    def updated(self) -> dict[str, Tensor]:
+        """Return the tensors that do not gossip, and have changed since `watch`. The others of them are frozen."""
+        tensors = self.not_gossiped().items()
+        return {name: tensor for name, tensor in tensors if checksum(tensor) != self._checksums.get(name)}
+
+    def moving_averages(self) -> list[str]:
+        """Return the names of the `updated` tensors that are weights, and fall behind when a worker skips steps."""
+        layers = (layer for module in self._modules() for layer in module.modules())
+        # A network with this flag is updated once for each step of the run, including the skipped ones.
+        kept_up = {
+            each for layer in layers if getattr(layer, "counts_skipped_steps", False) for each in layer.parameters()
+        }
+        # An average in buffers has the shapes of trained matrices, unlike the statistics of a normalization layer.
+        shapes = {each.shape for each in self.tensors().values() if id(each) in self.gossiped and each.ndim > 1}
+        return [
+            name
+            for name, tensor in self.updated().items()
+            if (isinstance(tensor, Parameter) or tensor.shape in shapes) and tensor not in kept_up
+        ]
+
+
+class History:
+    """Tells tensors that keep changing, as moving averages do, from those that were only changed once."""
+
+    def __init__(self) -> None:
+        self._samples = deque[dict[str, Tensor]](maxlen=_RECENT_SAMPLES)
+
+    def add(self, tensors: Mapping[str, Tensor]) -> None:
+        """Keep a few numbers of each tensor. This does not wait for a GPU."""
+        self._samples.append({name: sample(tensor, _SAMPLED_NUMBERS).clone() for name, tensor in tensors.items()})
+
+    def keeps_changing(self, name: str) -> bool:
+        """Whether a tensor has differed in each of the last three calls of `add`."""
+        samples = [each[name].cpu() for each in self._samples if name in each]
+        return len(samples) == _RECENT_SAMPLES and not any(torch.equal(*pair) for pair in pairwise(samples))
+
+
+def named_tensors(modules: Sequence[Module]) -> dict[str, Tensor]:
+    """Return the parameters and then the buffers of a model and of its averaged copies, by name."""
+    prefixed = [(f"average {index}" if index else "", module) for index, module in enumerate(modules)]
+    parameters = (item for prefix, module in prefixed for item in module.named_parameters(prefix))
+    buffers = (item for prefix, module in prefixed for item in module.named_buffers(prefix))
+    return dict([*parameters, *buffers])
+
+
+def find_sources(
+    averages: Mapping[str, Tensor], weights: Mapping[str, Tensor], within: float = math.inf
+) -> dict[str, str]:
+    """Return for each moving average the name of the weight that it follows, which is the nearest of its shape.
+
+    An average is left out if that weight is further away than `within` times the average's norm.
+
+    Example:
+        >>> find_sources({"average": torch.ones(2)}, {"far": torch.zeros(2), "near": torch.full((2,), 1.1)})
+        {'average': 'near'}
+    """
+
+    def read(tensor: Tensor) -> Tensor:
+        return convert(as_real(sample(tensor, _SAMPLED_NUMBERS)), "cpu", torch.float32).flatten()
+
+    kinds = {(average.shape, average.is_complex()) for average in averages.values()}
+    samples_by_kind = defaultdict[object, dict[str, Tensor]](dict)
+    for name, weight in weights.items():
+        if (kind := (weight.shape, weight.is_complex())) in kinds:
+            samples_by_kind[kind][name] = read(weight)
+    sources = {}
+    for name, average in averages.items():
+        if alike := samples_by_kind[average.shape, average.is_complex()]:
+            own = read(average)
+            distance, index = (torch.stack([*alike.values()]) - own).norm(dim=1).min(0)
+            if within == math.inf or distance < within * own.norm():
+                sources[name] = [*alike][int(index)]
+    return sources
+
+
+def statistics(module: Module) -> set[int]:
+    """Return the ids of the buffers of normalization layers, which each worker computes from its own batches."""
+    return {id(buffer) for layer in module.modules() if isinstance(layer, _NormBase) for buffer in layer.buffers()}
+
+
+def is_mask_or_spectral_vector(name: str, names: Collection[str]) -> bool:
+    """Whether a tensor is a pruning mask, or one of the vectors u and v of a spectral norm.
+
+    Neither has a useful mean: that of different masks would prune less, and the vectors may have either sign.
+    """
+    stem, _, suffix = name.rpartition("_")
+    return suffix in ("mask", "u", "v") and (f"{stem}_orig" in names or ".parametrizations." in f".{name}")
