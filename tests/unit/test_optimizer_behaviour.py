@@ -3,6 +3,7 @@
 # ruff: noqa: F811
 
 import random
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -82,6 +83,36 @@ def test_well_known_optimizers_are_recognized(kinds, step, is_decoupled):
         (found,) = profiles(kind(nn.Linear(3, 2).parameters(), lr=1e-5))
         assert (found.step, found.has_decoupled_decay, found.failure) == (step, is_decoupled, ""), kind
         assert not found.starts_proportional, kind
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [
+        (optim.SGD, {}),
+        (optim.SGD, {"momentum": 0.9, "nesterov": True, "weight_decay": 0.1}),
+        (optim.Adam, {}),
+        (optim.Adam, {"betas": (0.0, 0.9), "eps": 1e-4, "amsgrad": True, "maximize": True, "weight_decay": 0.1}),
+        (optim.Adam, {"decoupled_weight_decay": True}),
+        (optim.AdamW, {}),
+        (optim.AdamW, {"betas": (0.5, 0.95), "eps": 1e-4, "fused": True, "weight_decay": 0.0}),
+        (optim.RMSprop, {}),
+        (optim.RMSprop, {"momentum": 0.9, "centered": True, "eps": 1e-4, "weight_decay": 0.1}),
+    ],
+)
+def test_the_table_says_what_a_trial_finds(kind, settings):
+    subclass = type("Tried", (kind,), {})
+    (listed,), (tried,) = (profiles(each(nn.Linear(3, 2).parameters(), **settings)) for each in (kind, subclass))
+    assert tried.state_names <= listed.state_names
+    assert tried.kept == pytest.approx(listed.kept, abs=0.02)
+    assert listed.is_adam == listed.has_known_moments == issubclass(kind, optim.Adam)
+    assert tried == replace(
+        listed, state_names=tried.state_names, kept=tried.kept, is_adam=False, has_known_moments=False
+    )
+
+
+def test_an_adam_whose_epsilon_is_larger_than_the_gradients_acts_like_sgd():
+    (found,) = profiles(optim.Adam(nn.Linear(3, 2).parameters(), eps=1.0))
+    assert (found.step, found.is_adam) == ("proportional", True)
 
 
 @pytest.mark.parametrize(("start", "setting", "warnings"), [(1.0, None, 1), (0.0, None, 0), (1.0, 1.0, 0)])

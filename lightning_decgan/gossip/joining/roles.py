@@ -13,21 +13,15 @@ import torch
 from torch import Tensor
 from torch.nn import Parameter
 from torch.nn.parameter import is_lazy
-from torch.optim import Adam, AdamW, Optimizer
 
 from lightning_decgan.gossip.joining.training import Training
 from lightning_decgan.gossip.model.inventory import History, find_sources, named_tensors
 from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.profile import FIRST_MOMENTS, SECOND_MOMENTS, is_known, profiles
 from lightning_decgan.gossip.tensors.views import memory_of
 
 Rounding = Literal["exact", "difference", "zeros", "factors"]
 
-_OF_ADAM: dict[str, Rounding] = {
-    "exp_avg": "zeros",
-    "previous_update": "zeros",
-    "exp_avg_sq": "factors",
-    "max_exp_avg_sq": "factors",
-}
 _LEAST_NUMBERS = 1024
 _SAMPLE_BATCHES = 32
 
@@ -80,19 +74,11 @@ class Roles:
         for name, source in find_sources(averages, weights).items():
             roles.setdefault(memory_of(averages[name]), Role("difference", name, source))
         for optimizer in optimizers:
-            if type(optimizer) in (Adam, AdamW) or _is_ours(optimizer):
-                moments = (item for state in optimizer.state.values() for item in state.items() if item[0] in _OF_ADAM)
-                roles |= {memory_of(moment): Role(_OF_ADAM[key]) for key, moment in moments if is_large(moment)}
+            if any(profile.has_known_moments for profile in profiles(optimizer)):
+                for key, value in (item for state in optimizer.state.values() for item in state.items()):
+                    if key in (*FIRST_MOMENTS, *SECOND_MOMENTS) and is_large(value):
+                        roles[memory_of(value)] = Role("zeros" if key in FIRST_MOMENTS else "factors")
         return roles
-
-
-def is_known(optimizer: Optimizer) -> bool:
-    """Whether an optimizer is torch's or this package's. Others may keep master weights, or state in their groups."""
-    return type(optimizer).__module__.startswith("torch.optim.") or _is_ours(optimizer)
-
-
-def _is_ours(optimizer: Optimizer) -> bool:
-    return type(optimizer).__module__.startswith("lightning_decgan.")
 
 
 def parameters_of(training: Training) -> dict[str, Tensor]:

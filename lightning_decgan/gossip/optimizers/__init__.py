@@ -2,7 +2,7 @@
 
 optimizers.py        finds the optimizers that step, and hooks into their steps. Read this first
 lr_scale.py          the factor on their learning rates
-profile.py           what an optimizer does; probe.py tries it on a tiny parameter
+profile.py           what an optimizer does, from a table or from a trial; probe.py copies it for the trial
 weight_copies.py     optimizers that keep copies of the weights
 unsharded.py         optimizers that shard their step
 optimizer_state.py   loads an optimizer's state from another kind of machine

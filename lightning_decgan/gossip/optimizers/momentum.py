@@ -4,8 +4,7 @@ Without new gradients, each update is beta times the one before it. So after the
 
     (beta + beta^2 + ... + beta^h) u
 
-Only torch's own Adam and AdamW are predicted. Other optimizers keep states of the same names and take much smaller
-steps from them, as LAMB does, and a prediction that is too long drives the workers apart (`exchange/forecast.py`).
+No other optimizer is predicted, as a prediction that is too long drives the workers apart (`exchange/forecast.py`).
 """
 
 from __future__ import annotations
@@ -14,8 +13,9 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from torch import Tensor
-from torch.optim import Adam, AdamW, Optimizer
+from torch.optim import Optimizer
 
+from lightning_decgan.gossip.optimizers.profile import adam_moments, profiles
 from lightning_decgan.gossip.tensors.fragments import read_elements
 
 _LEAST_UPDATES = 1.0  # a prediction of no more than this many updates is not worth its arithmetic
@@ -44,8 +44,8 @@ class Momentum:
 
     def see_step(self, optimizer: Optimizer) -> None:
         """Record the step that an optimizer is about to take. Its learning rates must have been scaled."""
-        if type(optimizer) in (Adam, AdamW):
-            for group in optimizer.param_groups:
+        for group, profile in zip(optimizer.param_groups, profiles(optimizer), strict=True):
+            if profile.is_adam:
                 stepping = (parameter for parameter in group["params"] if parameter.grad is not None)
                 self._steps |= dict.fromkeys(stepping, _Step(optimizer.state, dict(group)))
 
@@ -63,8 +63,7 @@ class Momentum:
         updates = beta * (1 - beta**steps) / (1 - beta)
         if updates <= _LEAST_UPDATES or not state:
             return
-        names = "exp_avg", "max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"
-        first, second = (read_elements(state[name], elements).to(values) for name in names)
+        first, second = (read_elements(moment, elements).to(values) for moment in adam_moments(state, group))
         # The first moment's bias correction is left out, which shortens the prediction in a run's first steps.
         size = updates * _number(group["lr"]) * (1 - second_beta ** _number(state["step"])) ** 0.5
         divisors = second.sqrt().add_(group["eps"])

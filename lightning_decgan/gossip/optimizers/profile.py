@@ -1,7 +1,8 @@
-"""Finds out what an optimizer does, by letting a copy of it train a tiny parameter on made-up gradients.
+"""Says what an optimizer does, and what the entries of its state mean.
 
-Two runs that differ in one thing answer each question: larger gradients, a larger learning rate, weight decay, or an
-increment like those of gossip. Weights, gradients and rates are fixed, so all workers come to the same result.
+A table answers for the most common classes of torch. Of any other optimizer, a copy trains a tiny parameter on made-up
+gradients. Two runs that differ in one thing answer each question: larger gradients, a larger learning rate, weight
+decay, or an increment like those of gossip. Weights, gradients and rates are fixed, so all workers get the same result.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import SGD, Adam, AdamW, Optimizer, RMSprop
 
 from lightning_decgan.gossip.optimizers.probe import (
     DECAY_NAMES,
@@ -48,6 +49,16 @@ _GRADIENT = 0.02  # far above the usual epsilons; the weights are about 1
 _LARGER = 4.0  # gradients that are so much larger still have a norm below 1, where some optimizers clip
 _DECAY = 0.02  # if this is added to the gradient, neither of the two drowns the other
 _INCREMENT = 0.05
+_SMALL_EPSILON = 1e-4  # the table holds up to here; with an epsilon like the gradients, Adam acts like SGD
+
+FIRST_MOMENTS = ("exp_avg", "previous_update")
+"""The entries of a state that average the last gradients or updates, if the profile `has_known_moments`."""
+
+SECOND_MOMENTS = ("exp_avg_sq", "max_exp_avg_sq")
+"""Those that average the squared gradients over many steps."""
+
+DIVISORS = {"exp_avg_sq": 0.5, "square_avg": 0.5, "sum": 0.5, "exp_inf": 1.0}
+"""The entries by which optimizers of any package divide a step, each with the power that gives the divisor."""
 
 StepKind = Literal["normalized", "proportional", "own rate", "no rate", "unknown"]
 
@@ -68,6 +79,8 @@ class OptimizerProfile:
         failure: why the optimizer could not be tried. The other attributes are then those of a base class, if any.
         starts_proportional: whether normalized steps are proportional at first, as when second moments start at 1.
         changes_rate: whether its steps leave another `lr` in the group than they have found there.
+        is_adam: whether its update is exactly Adam's. Others, such as LAMB, take much smaller steps from such a state.
+        has_known_moments: whether `FIRST_MOMENTS` and `SECOND_MOMENTS` in its state are what their names say.
     """
 
     step: StepKind = "unknown"
@@ -79,6 +92,8 @@ class OptimizerProfile:
     failure: str = ""
     starts_proportional: bool = False
     changes_rate: bool = False
+    is_adam: bool = False
+    has_known_moments: bool = False
 
     @property
     def loses_increments(self) -> bool:
@@ -86,9 +101,16 @@ class OptimizerProfile:
         return self.kept < 0.8
 
 
-_by_settings: dict[
-    tuple[Any, ...], OptimizerProfile
-] = {}  # a model may have hundreds of groups that differ only in rate
+_ADAM = OptimizerProfile("normalized", state_names=frozenset({"step", "exp_avg", *SECOND_MOMENTS}))
+_RMSPROP_STATE = frozenset({"step", "square_avg", "momentum_buffer", "grad_avg"})
+_TABLE: dict[type, OptimizerProfile] = {  # by exact class, as a subclass may take any step
+    SGD: OptimizerProfile("proportional", state_names=frozenset({"momentum_buffer"})),
+    Adam: _ADAM,
+    AdamW: replace(_ADAM, has_decoupled_decay=True),
+    RMSprop: OptimizerProfile("normalized", state_names=_RMSPROP_STATE),
+}
+# The results of trials. A model may have hundreds of groups that differ only in their rates.
+_by_settings: dict[tuple[Any, ...], OptimizerProfile] = {}
 _one_trial = threading.RLock()  # a trial replaces some of torch's globals
 _by_optimizer = WeakKeyDictionary[Optimizer, list[OptimizerProfile]]()
 
@@ -102,9 +124,30 @@ def profiles(optimizer: Optimizer) -> list[OptimizerProfile]:
     return _by_optimizer.get(optimizer, [])
 
 
+def is_known(optimizer: Optimizer) -> bool:
+    """Whether an optimizer is torch's or this package's. Others may keep master weights, or state in their groups."""
+    return type(optimizer).__module__.startswith(("torch.optim.", "lightning_decgan."))
+
+
+def adam_moments(state: Mapping[str, Any], group: Mapping[str, Any]) -> tuple[Tensor, Tensor]:
+    """Return the first moment in Adam's state of a parameter, and the second moment by whose root it is divided."""
+    return state["exp_avg"], state["max_exp_avg_sq" if group["amsgrad"] else "exp_avg_sq"]
+
+
 def _look_up(optimizer: Optimizer, group: Mapping[str, Any]) -> OptimizerProfile:
     if not group["params"]:
         return OptimizerProfile()
+    kind = type(optimizer)
+    if kind in _TABLE and group.get("eps", 0.0) <= _SMALL_EPSILON:
+        found = _TABLE[AdamW if kind is Adam and group.get("decoupled_weight_decay") else kind]
+    else:
+        found = _try(optimizer, group)
+    is_adam = kind in (Adam, AdamW)
+    return replace(found, is_adam=is_adam, has_known_moments=is_adam or kind.__module__.startswith("lightning_decgan."))
+
+
+def _try(optimizer: Optimizer, group: Mapping[str, Any]) -> OptimizerProfile:
+    """Return the result of a trial, which runs once for all optimizers of the same class and settings."""
     parameter = max(group["params"], key=Tensor.numel)
     parts = [
         (type(each), _settings(vars(each)), _settings(getattr(each, "defaults", {}))) for each in with_inner(optimizer)

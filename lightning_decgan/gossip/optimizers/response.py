@@ -15,11 +15,10 @@ from torch import Tensor
 from torch.nn.functional import pad
 from torch.optim import Optimizer
 
+from lightning_decgan.gossip.optimizers.profile import DIVISORS, SECOND_MOMENTS
 from lightning_decgan.gossip.tensors.device import CPU
 from lightning_decgan.gossip.tensors.fragments import BLOCK, read_elements
 
-# The names under which optimizers keep what they divide a step by, each with the power that gives the divisor.
-_DIVISORS = {"exp_avg_sq": 0.5, "square_avg": 0.5, "sum": 0.5, "exp_inf": 1.0}
 # When a learning rate falls, workers are still apart by earlier steps and by rounding. So the rate that is assumed
 # falls by at most this factor in a batch, and not below this fraction of its peak.
 _RATE_DECAY, _LEAST_RATE = 0.98, 0.05
@@ -63,14 +62,14 @@ class Response:
     def see_step(self, optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, is_linear: bool) -> None:
         """Record the step that an optimizer is about to take; `is_linear` if that is proportional to the gradient."""
         state = getattr(optimizer, "state", {}).get(parameter, {})
-        divisor = next((name for name in _DIVISORS if name in state and _is_like(state[name], parameter)), None)
+        divisor = next((name for name in DIVISORS if name in state and _is_like(state[name], parameter)), None)
         if group.get("lr") is None or not (divisor or is_linear):
             return
         self._state, self._divisor = state, divisor
         momentum = min(float(group.get("momentum") or 0.0), 0.999)
         first_beta, second_beta, *_ = group.get("betas") or (momentum, 0.0)
         self.lag_steps = float(first_beta / (1 - first_beta))
-        self._beta = float(second_beta) if divisor == "exp_avg_sq" else 0.0
+        self._beta = float(second_beta) if divisor in SECOND_MOMENTS else 0.0
         self._eps = eps if isinstance(eps := group.get("eps"), float) else 0.0
         self.sign = -1 if group.get("maximize") else 1
         self._batch_rate += float(group["lr"]) / (1 - momentum)
@@ -96,7 +95,7 @@ class Response:
             return self._rate
         if self._divisor not in self._state:  # the program has cleared the state
             return math.inf
-        values = read_elements(self._state[self._divisor], elements).float() ** _DIVISORS[self._divisor]
+        values = read_elements(self._state[self._divisor], elements).float() ** DIVISORS[self._divisor]
         missing = -len(values) % BLOCK
         divisors = (pad(values, (0, missing)) if missing else values).view(-1, BLOCK).mean(1).to(self._size.device)
         if missing:
