@@ -93,7 +93,8 @@ class Workers:
         return torch.stack(self.x).mean(0).numpy()
 
     def distance(self) -> float:
-        return float(torch.stack(self.x).std(0).square().mean().sqrt())
+        points = torch.stack(self.x).numpy()  # torch's `std` over so few rows takes longer than an exchange
+        return float(points.var(0, ddof=1).mean() ** 0.5)
 
 
 def test_a_message_fills_at_least_half_of_its_room_until_it_has_eight_bits() -> None:
