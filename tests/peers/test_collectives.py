@@ -82,7 +82,7 @@ def _collectives(peers):
     elif worker == 1:
         dist.recv(value, 0, tag=7)
         found["received"] = value.item()
-    average = averages.average(peers.collectives, _numbers(worker), counted=2, piece_bytes=42_000)  # several pieces
+    average = averages.average(peers.collectives, _numbers(worker), counted=2, bytes_a_second=1.0)  # several pieces
     found["means"] = [mean.tolist() for mean in average.means]
     found["distance"], found["norm"] = average.distance, average.norm
     dist.destroy_process_group()
@@ -119,16 +119,12 @@ def test_collectives_are_those_of_torch_distributed(network):
 
 
 def _weigh(peers):
-    worker = peers.mesh.worker
-    return (
-        averages.average(peers.collectives, [torch.full((5,), 8.0 * worker)], 1, weight=(3.0, 1.0)[worker])
-        .means[0][0]
-        .item()
-    )
+    own = torch.full((5,), 8.0 * peers.mesh.worker)
+    return averages.average(peers.collectives, [own], 1, [{0: 3.0, 1: 1.0}]).means[0][0].item()
 
 
 def test_an_average_counts_each_worker_by_its_weight():
-    assert run(2, _weigh) == {0: 2.0, 1: 2.0}
+    assert run_peers(2, _weigh) == {0: 2.0, 1: 2.0}
 
 
 def _send_to_some(send, told, worker, *share):
@@ -147,7 +143,8 @@ def _die_in_a_collective(peers, seed):
         elif mesh.worker == victim and number > at:  # all have got its share, and it must not outrun its death
             time.sleep(60)
         if number % 2:
-            results.append(averages.average(collectives, [torch.full((9,), 12.0 * mesh.worker)], 1).means[0].tolist())
+            own = torch.full((30_000 if seed % 2 else 9,), 12.0 * mesh.worker)  # a small mean has only one phase
+            results.append(averages.average(collectives, [own], 1).means[0].unique().tolist())
         else:
             results.append(sorted(collectives.gather_values("a test", number)))
     return results
@@ -159,7 +156,7 @@ def test_survivors_of_a_death_in_a_collective_have_one_result(seed):
     first, second, third = answers.values()
     assert first == second == third
     assert (first[0], first[-2]) == ([0, 1, 2, 3], sorted(answers))
-    assert first[-1] == [4.0 * sum(answers)] * 9
+    assert first[-1] == [4.0 * sum(answers)]
 
 
 def _meet_while_links_break(peers, seed):
@@ -230,7 +227,8 @@ def _come_or_not(peers):
 
 def test_a_call_for_any_who_come_goes_on_without_those_who_do_not():
     everybody = {0: 0, 1: 0, 2: 0}
-    assert run(3, _come_or_not) == {0: (None, everybody), 1: ({1: 1, 2: 2}, everybody), 2: ({1: 1, 2: 2}, everybody)}
+    answers = run_peers(3, _come_or_not)
+    assert answers == {0: (None, everybody), 1: ({1: 1, 2: 2}, everybody), 2: ({1: 1, 2: 2}, everybody)}
 
 
 def _receive_by_future(peers):

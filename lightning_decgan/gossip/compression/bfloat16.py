@@ -9,7 +9,7 @@ from torch import Tensor
 
 from lightning_decgan.gossip.compression.base import CHUNK_ELEMENTS, Codec, message_size, real_sections, split_message
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
-from lightning_decgan.peers.protocols.averages import squared_norm
+from lightning_decgan.peers.protocols.all_reduce import squared_norm
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from lightning_decgan.peers.protocols.averages import squared_norm
+from lightning_decgan.peers.protocols.all_reduce import squared_norm
 
 # Elements worked on at a time, so that several operations in a row find them in the core's cache.
 _PIECE_ELEMENTS = 262_144
