@@ -1,34 +1,30 @@
-"""Makes `best_model_path` and `last_model_path` open on every machine of `decgan run` when `fit` returns.
+"""Makes the checkpoints that callbacks have kept open where the script expects them, when the training ends.
 
-The first worker has these files. Another machine uses them if it shares that disk, or else the final model that it has
-saved itself (`own_model.py`) if that is the same model. Only otherwise is the file sent.
+Any worker may have written one, so the first worker collects them. Under `decgan run`, `best_model_path` and
+`last_model_path` then open on every machine. A machine uses the first worker's file if it shares that disk, or else the
+final model that it has saved itself (`own_model.py`) if that is the same model. Only otherwise is the file sent.
 """
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 import secrets
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
-from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
-from lightning_decgan.strategy.checkpoints.catalog import Record
-from lightning_decgan.strategy.checkpoints.saving import Checkpoints
-from lightning_decgan.strategy.checkpoints.sending import StaysAtSite, ensure_local
+from lightning_decgan.strategy.checkpoints.catalog import Catalog, Record
+from lightning_decgan.strategy.checkpoints.sending import ensure_local
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.files import stamp_of
-from lightning_decgan.utils.temporary import changed
-
-_log = logging.getLogger("lightning_decgan")
 
 PATHS = ("best_model_path", "last_model_path")
 """The attributes of a `ModelCheckpoint` that scripts open after `fit`."""
 
 _REDIRECTED = "_paths_of_the_run"  # an attribute of the callback, as that may move on to another Trainer
 _WHAT = "the best checkpoint"
+_FURTHER_FILES_SECONDS = 60.0
 
 
 def savers_of(trainer: Any) -> list[ModelCheckpoint]:
@@ -50,53 +46,62 @@ def restore_paths(trainer: Any) -> None:
                 setattr(saver, attribute, path)
 
 
-def bring_to_each_machine(run: Run, checkpoints: Checkpoints) -> None:
+def bring_to_first(run: Run, catalog: Catalog) -> None:
+    """Copy the kept checkpoints that other machines have written to the first worker. All workers must call this.
+
+    Those that `PATHS` name are always copied, and further ones as long as that takes a minute in all.
+    """
+    savers = savers_of(run.trainer)
+    named = {getattr(saver, attribute) for saver in savers for attribute in PATHS} - {""}
+    kept = sorted(named.union(*(saver.best_k_models for saver in savers)))
+    speed = run.engine.roster.line_speed() if run.engine else None
+    bytes_left = _FURTHER_FILES_SECONDS * speed.bytes_a_second if speed else math.inf
+    listed = [(catalog.id_of(catalog.file_for(path)), path in named) for path in kept]
+    of_first, *_ = run.gather_values(listed, _WHAT)
+    for checkpoint_id, is_named in of_first:
+        file = catalog.find(checkpoint_id)
+        if not run.peers.world.is_first:
+            ensure_local(file, run, most_bytes=0)
+        elif is_named:
+            ensure_local(file, run, most_bytes=math.inf)
+        else:
+            bytes_left -= ensure_local(file, run, most_bytes=max(bytes_left, 1))
+
+
+def bring_to_each_machine(run: Run, catalog: Catalog) -> None:
     """Give each machine the checkpoints that `PATHS` name. All workers must call this."""
-    checkpoints.finish()
     for saver in savers_of(run.trainer):
         best: Record | None = None
         best_file = ""
         for attribute in PATHS:
             path = getattr(saver, attribute)
-            file = path and checkpoints.catalog.file_for(path)
-            record = checkpoints.catalog.resolve(file)
+            file = catalog.file_for(path)
+            record = catalog.resolve(file)
             # The last checkpoint often is the best, under another name. A step of 0 is unknown.
             is_best = bool(record and best and record.step and record.has_model_of(best))
-            report = stamp_of(file), checkpoints.catalog[file].mark, is_best
-            (stamp, mark, is_best), *_ = run.gather_values(report, _WHAT)
+            report = stamp_of(file), catalog.id_of(file), is_best
+            (stamp, first_id, is_best), *_ = run.gather_values(report, _WHAT)
             if not stamp:  # there is no such checkpoint, or it is at a URL
                 continue
             if not is_best:
-                # With per-worker metrics, workers may disagree on which file is the best.
-                file = _bring(run, checkpoints, checkpoints.catalog.file_for(path, mark), stamp)
+                file = _bring(run, catalog, catalog.find(first_id, file), stamp)
                 best, best_file = record, file
             elif stamp_of(file) != stamp:
                 file = best_file
             if file:
                 redirect(saver, attribute, file)
-                checkpoints.catalog.records.setdefault(file, Record(file)).same_model_stamp = stamp_of(file)
+                catalog.records.setdefault(file, Record(file)).same_model_stamp = stamp_of(file)
 
 
-def _bring(run: Run, checkpoints: Checkpoints, file: str, stamp: list[int]) -> str:
+def _bring(run: Run, catalog: Catalog, file: str, stamp: list[int]) -> str:
     """Return this machine's file for the first worker's, which has this stamp; "" if it could not get one."""
-    open_run, mesh, is_first = OpenRun.of_this_process(), run.peers.mesh, run.peers.world.is_first
+    open_run = OpenRun.of_this_process()
     assert open_run is not None
-    found = file if stamp_of(file) == stamp else checkpoints.catalog.own_file_like(file)
+    found = file if stamp_of(file) == stamp else catalog.own_file_like(file)
     is_wanted = bool(file) and not found and open_run.is_first_of_command(run.peers)
-    if any(run.gather_values(is_wanted, _WHAT)):
-        size_bytes, _ = stamp
-        if is_wanted or is_first:
-            text = "the training is done. %s (%.1f MB) is sent to the machines that lack it, as the script may open it"
-            _log.info(text, os.path.basename(file), size_bytes / 1e6)
-        target = file if is_first else _free_name(file)
-        try:
-            ensure_local(target, run, is_wanted)
-            found = target if is_wanted and stamp_of(target) else found
-        except (StaysAtSite, WorkerLost, OSError) as error:  # the script may not need the file
-            _log.warning("%s does not open on this machine: %s", file, error)
-        # The first worker must stay until the file has arrived. Only it sees the transfer, so it keeps the deadline.
-        with changed(mesh, patience=mesh.patience if is_first else math.inf):
-            run.gather_values(None, _WHAT)
+    target = file if run.peers.world.is_first else _free_name(file)
+    if ensure_local(target, run, most_bytes=math.inf if is_wanted else 0):
+        found = target
     return run.sites.from_first_of_machine(_WHAT, found)
 
 

@@ -7,10 +7,10 @@ checkpoint by a random token.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -20,6 +20,18 @@ from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.utils.files import stamp_of
+
+
+class CheckpointId(NamedTuple):
+    """How a worker tells the others which checkpoint it means.
+
+    Attributes:
+        mark: its token; "" if the workers have not saved it together, as one of an earlier run.
+        path: the worker's path for it; "" between sites.
+    """
+
+    mark: str
+    path: str
 
 
 @dataclass
@@ -99,13 +111,25 @@ class Catalog:
         """Whether other workers may belong to another site, which must neither learn nor choose this one's paths."""
         return self._run.connection is not None and self._run.sites.is_private
 
-    def file_of(self, mark: str) -> str:
-        """Return this worker's file for a checkpoint's token, or "" if it has none."""
-        return next((record.file for record in self.records.values() if mark and record.mark == mark), "")
+    def file_for(self, path: str) -> str:
+        """Return this worker's file for the path that its callbacks know."""
+        return self.saved_as.get(path) or (path and self._files.place(path))
 
-    def file_for(self, path: str, mark: str = "") -> str:
-        """Return this worker's file for a checkpoint's token, or else for the path that its callbacks know."""
-        return self.file_of(mark) or self.saved_as.get(path) or (path and self._files.place(path))
+    def id_of(self, file: str) -> CheckpointId:
+        """Return the ID by which this worker tells the others of one of its files."""
+        return CheckpointId(self[file].mark, "" if self.is_private else file)
+
+    def find(self, theirs: Sequence[str], own_file: str = "") -> str:
+        """Return this worker's file for another worker's `CheckpointId`, or "" if it cannot tell.
+
+        `own_file` is the file that this worker would choose. With per-worker metrics, that may be another checkpoint.
+        """
+        mark, path = theirs
+        if known := [record.file for record in self.records.values() if mark and record.mark == mark]:
+            return known[0]
+        if self.is_private or not path or (own_file and self._files.own_suffix):
+            return own_file
+        return renamed(own_file, path) if own_file else self._files.on_this_machine(path)
 
     def is_own(self, path: str) -> bool:
         """Whether this machine has saved a checkpoint under this name, in this run or in the one that it resumes."""

@@ -14,7 +14,7 @@ from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints import own_files, own_state, site_filter
-from lightning_decgan.strategy.checkpoints.catalog import Catalog, renamed
+from lightning_decgan.strategy.checkpoints.catalog import Catalog
 from lightning_decgan.strategy.checkpoints.disk_tasks import DiskTasks
 from lightning_decgan.strategy.checkpoints.sending import local_copy
 from lightning_decgan.strategy.fit_state import Run
@@ -84,14 +84,10 @@ class Loader:
         path = self._catalog.saved_as.get(str(path), self._files.on_this_machine(path))
         is_own_copy = self._catalog[path].is_on_each_machine(with_counters=run.is_fitting)
         is_private = self._catalog.is_private
-        path_or_mark = self._catalog[path].mark if is_private else path
-        reports = run.gather_values([path_or_mark, is_private, is_own_copy], "load_checkpoint")
-        (first_path, *_), are_private, are_own_copies = zip(*reports, strict=True)
-        # With per-worker metrics, workers may disagree on which file is the best.
-        if any(are_private) and not all(are_own_copies):
-            path = self._catalog.file_of(first_path) or path
-        elif not self._files.own_suffix and not all(are_own_copies):
-            path = renamed(path, first_path)
+        reports = run.gather_values([self._catalog.id_of(path), is_own_copy], "load_checkpoint")
+        (first_id, *_), are_own_copies = zip(*reports, strict=True)
+        if not all(are_own_copies):
+            path = self._catalog.find(first_id, path)
         source = nullcontext(path) if all(are_own_copies) else local_copy(path, run, completes=not is_private)
         trusted_digests = own_files.of_all_workers(run.peers) if run.connection else own_files.digests
         with stored.explain_unpickling_error(path), source as file:

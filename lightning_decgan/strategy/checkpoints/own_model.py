@@ -71,7 +71,8 @@ class OwnModel:
                 self._save_unless_there(step)
             elif not is_first and any(saver.best_model_path for saver in self._savers()):
                 self._save_unless_there(0)  # all checkpoints were written before this worker joined
-        best_model.bring_to_each_machine(self._run, self._checkpoints)
+        self._checkpoints.finish()
+        best_model.bring_to_each_machine(self._run, self._checkpoints.catalog)
 
     def save_on_leaving(self, error: BaseException) -> None:
         """Save this worker's model if it leaves in good order. After an error its state cannot be trusted."""

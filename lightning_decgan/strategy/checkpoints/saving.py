@@ -18,7 +18,7 @@ from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.open_run import OpenRun
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.checkpoints import collecting, own_files, own_state
+from lightning_decgan.strategy.checkpoints import best_model, own_files, own_state
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints.agreement import Agreement, agree
 from lightning_decgan.strategy.checkpoints.catalog import Catalog, Record, renamed
@@ -294,7 +294,7 @@ class Checkpoints:
     def bring_to_first(self) -> None:
         """Give the first worker the kept checkpoints of other machines. All workers must call this."""
         self.finish()
-        collecting.bring_to_first(self._run, self._files, self.catalog)
+        best_model.bring_to_first(self._run, self.catalog)
 
 
 def _is_missing(file: str) -> bool:

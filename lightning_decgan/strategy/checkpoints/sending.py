@@ -1,7 +1,13 @@
-"""Sends a checkpoint to the workers that lack it, as only one machine has written it and disks may not be shared."""
+"""The one way by which a checkpoint gets to another machine. Only one machine writes it, and disks may not be shared.
+
+All workers say what they have under the checkpoint's name, and the one with the newest file sends it to those that want
+it. `local_copy` gives them a temporary copy to load, and `ensure_local` keeps that copy. If workers may mean different
+checkpoints, they first take the same `CheckpointId` (`catalog.py`).
+"""
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import pickle
@@ -12,7 +18,7 @@ import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -22,19 +28,33 @@ from lightning_decgan.peers.protocols.transfer import Content, Offer, Ticket, do
 from lightning_decgan.strategy.checkpoints import site_filter
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.files import replaced
+from lightning_decgan.utils.temporary import changed
+
+_log = logging.getLogger("lightning_decgan")
 
 _INDEX_BYTES = 1 << 16  # a checkpoint is a zip file, and this many bytes at its end hold the checksums of its parts
 
 
-class StaysAtSite(PeerError):
-    """Raised if a checkpoint with pickled objects would have to be sent to a machine with other training data.
+class NotSent(PeerError):
+    """Raised if a checkpoint stays where it is: it is larger than a worker wants, or another site must not get it."""
 
-    Such a machine may have another owner, and unpickling can run arbitrary code.
+
+class _Holding(NamedTuple):
+    """What a worker has under a checkpoint's name, and the size of the largest file that it wants instead.
+
+    `written_at` is in seconds relative to the present, because the clocks of machines differ.
     """
+
+    worker: int
+    host: str
+    most_bytes: float
+    written_at: float = -math.inf
+    checksum: int = 0
+    size_bytes: int = 0
 
 
 @contextmanager
-def local_copy(path: str, run: Run, is_wanted: bool = True, completes: bool = True) -> Iterator[str]:
+def local_copy(path: str, run: Run, most_bytes: float = math.inf, completes: bool = True) -> Iterator[str]:
     """Yield a path at which this worker can read the newest checkpoint of this name. All workers must call this.
 
     A worker that lacks the file receives a temporary copy, which is deleted after the block.
@@ -42,53 +62,78 @@ def local_copy(path: str, run: Run, is_wanted: bool = True, completes: bool = Tr
     Args:
         path: the checkpoint's path on this machine.
         run: this worker's `Run`.
-        is_wanted: whether this worker needs the file. If not, it gets `path` back unchanged.
+        most_bytes: the size of the largest file that this worker wants. With 0 it gets `path` back unchanged.
         completes: whether to fill in what has stayed at another site. If not, the caller must use `site_filter.py`.
 
     Raises:
-        StaysAtSite: in a worker that lacks the file, if it cannot be sent.
+        NotSent, WorkerLost: in a worker that wants the file and has not got it.
     """
-    reports = run.gather_values([run.worker, is_wanted, *_time_and_checksum(path)], "load_checkpoint")
+    own = _holding(path, run, most_bytes)
+    holdings = [*map(_Holding._make, run.gather_values(own, "load_checkpoint"))]
     # A machine that was lost may have an older file of this name.
-    _, newest = max((written_at, checksum) for *_, written_at, checksum in reports)
-    checksums = {worker: checksum for worker, *_, checksum in reports}
-    readers = [worker for worker, wants, *_ in reports if wants]
-    lacking = [worker for worker in readers if checksums[worker] != newest]
-    source = next(worker for worker, checksum in checksums.items() if checksum == newest)
-    if not lacking:
-        yield path
-        return
-    name, is_private = os.path.basename(path) or "a checkpoint", run.sites.is_private
-    offer = _offer(path, run, lacking, is_private) if source == run.worker else None
-    answers = run.gather_values(source == run.worker and [offer and offer.ticket, is_private], "sending a checkpoint")
-    if offer is not None:
-        offer.wait()
-    if run.worker not in lacking:
-        yield path
-        return
-    if not any(answers):
-        raise WorkerLost(f"worker {source} was lost before it sent {name}")
-    ticket, is_of_other_site = next(filter(None, answers))
-    if ticket is None:
-        raise StaysAtSite(
-            f"{name} stays on the machine of worker {source}: it holds Python objects, such as"
-            " hyperparameters that are no plain values, and sites with data of their own unpickle nothing"
-        )
+    newest = max(holdings, key=lambda each: (each.written_at, each.checksum))
+    source = next(each for each in holdings if each.checksum == newest.checksum)
+    lacking = (each for each in holdings if each.checksum != source.checksum)
+    takers = [each.worker for each in lacking if each.most_bytes >= max(source.size_bytes, 1)]
     with tempfile.TemporaryDirectory() as folder:  # a copy at `path` would be out of date next time
         copy = os.path.join(folder, "copy.ckpt")
-        with open(copy, "wb") as written:
-            download(run.peers.mesh, Ticket(*ticket), Content(written), name)
-        if completes and (is_of_other_site or run.settings.data == "own"):
-            torch.save(site_filter.from_other(_read(copy), run), copy)
-        yield copy
+        is_of_other_site = bool(takers) and _transfer(path, copy, run, source, takers)
+        if run.worker in takers:
+            if completes and (is_of_other_site or run.settings.data == "own"):
+                torch.save(site_filter.from_other(_read(copy), run), copy)
+            yield copy
+        elif most_bytes and own.checksum != source.checksum:
+            raise NotSent(f"{_name(path)} stays on the machine {source.host}, as it would take too long to send")
+        else:
+            yield path
 
 
-def ensure_local(path: str, run: Run, is_wanted: bool) -> None:
-    """Store the newest checkpoint of this name at `path` if this worker wants it. All workers must call this."""
-    with local_copy(path, run, is_wanted) as file:
-        if path and file != path:
-            with replaced(Path(path)) as temporary:
-                shutil.copyfile(file, temporary)
+def ensure_local(path: str, run: Run, most_bytes: float) -> int:
+    """Store what `local_copy` receives at `path`, and return its size. All workers must call this.
+
+    A failure is only a warning, because the script may never open the file.
+    """
+    try:
+        with local_copy(path, run, most_bytes) as file:
+            if path and file != path:
+                with replaced(Path(path)) as temporary:
+                    shutil.copyfile(file, temporary)
+                return os.path.getsize(path)
+    except (NotSent, WorkerLost, OSError) as error:
+        _log.warning("%s does not open on this machine: %s", path or "a checkpoint", error)
+    return 0
+
+
+def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int]) -> bool:
+    """Send the source's `path` to the takers' `copy`; return whether it is of another site. All must call this."""
+    mesh, is_source, is_private = run.peers.mesh, source.worker == run.worker, run.sites.is_private
+    if is_source or run.worker in takers:
+        _log.info("%s (%.1f MB) is sent to the machines that lack it", _name(path), source.size_bytes / 1e6)
+    offer = _offer(path, run, takers, is_private) if is_source else None
+    answers = run.gather_values(is_source and [offer and offer.ticket, is_private], "sending a checkpoint")
+    ticket, is_of_other_site = next(filter(None, answers), (None, False))
+    problem: Exception | None = None
+    if offer is not None:
+        offer.wait()
+    elif run.worker in takers and ticket is not None:
+        try:
+            with open(copy, "wb") as written:
+                download(mesh, Ticket(*ticket), Content(written), _name(path))
+        except (WorkerLost, OSError) as error:
+            problem = error
+    elif run.worker in takers and any(answers):
+        problem = NotSent(
+            f"{_name(path)} stays on the machine of worker {source.worker}: it holds Python objects, such as"
+            " hyperparameters that are no plain values, and sites with data of their own unpickle nothing"
+        )
+    elif run.worker in takers:
+        problem = WorkerLost(f"worker {source.worker} was lost before it sent {_name(path)}")
+    # A worker may relay the file, so all stay until it has arrived. Only the source sees that, and keeps the deadline.
+    with changed(mesh, patience=mesh.patience if is_source else math.inf):
+        run.gather_values(None, "sending a checkpoint")
+    if problem is not None:
+        raise problem
+    return is_of_other_site
 
 
 def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> Offer | None:
@@ -110,11 +155,15 @@ def _read(path: str) -> Any:
         return unpack(file)
 
 
-def _time_and_checksum(path: str) -> tuple[float, int]:
-    """Return when a file was written, in seconds relative to the present, and a checksum of its last bytes."""
+def _name(path: str) -> str:
+    return os.path.basename(path) or "a checkpoint"
+
+
+def _holding(path: str, run: Run, most_bytes: float) -> _Holding:
+    worker = run.worker, run.peers.mesh.members.own.endpoint.host if run.connection else "", most_bytes
     if not os.path.isfile(path):
-        return -math.inf, 0
+        return _Holding(*worker)
+    size_bytes = os.path.getsize(path)
     with open(path, "rb") as file:
-        file.seek(max(os.path.getsize(path) - _INDEX_BYTES, 0))
-        # The time is relative, because the clocks of machines differ.
-        return os.path.getmtime(path) - time.time(), zlib.crc32(file.read())
+        file.seek(max(size_bytes - _INDEX_BYTES, 0))
+        return _Holding(*worker, os.path.getmtime(path) - time.time(), zlib.crc32(file.read()), size_bytes)
