@@ -112,51 +112,109 @@ class Checkpoints:
     def write(self, checkpoint: dict[str, Any], path: str | Path, storage_options: Any) -> None:
         """Write the checkpoint file and, for a run that can resume bit for bit, each worker's shard."""
         self.finish()  # a pending task may be about to remove an older checkpoint of this name
-        with busy_with(f"saving {os.path.basename(path)}"):
-            self._write(checkpoint, path, storage_options)
-
-    def _write(self, checkpoint: dict[str, Any], path: str | Path, storage_options: Any) -> None:
         run, together = self._run, self._together
         checkpoint = stored.with_plain_settings(checkpoint)
         if self.catalog.is_private and run.settings.data is None:
             checkpoint[own_state.SITES_KEY] = True
-        write = partial(self._plugin.save_checkpoint, checkpoint, storage_options=storage_options)
-        agreed_path = renamed(path, together.name) if together else path
-        file = self.catalog.saved_as[str(path)] = self._files.place(agreed_path)
+        file = self.catalog.saved_as[str(path)] = self._files.place(renamed(path, together.name) if together else path)
+        self.catalog.records[file] = Record(file, self._step, together.mark if together else "")
         self._removed.discard(renamed(path, file))  # the file exists again
-        self.written = [run.peers.mesh.members.own.endpoint.host, file] if run.connection else []
-        record = self.catalog.records[file] = Record(file, self._step)
-        shards: list[dict[str, Any]] = []
-        if together is not None:
-            record.mark = together.mark
-            # All workers have met, so a worker that is lost from here on has died. The others save without it, even
-            # after `fit`.
-            collectives = run.peers.collectives
-            with changed(collectives, outlive_losses=collectives.outlive_losses or run.trainer.state.finished):
-                shards = self._write_together(checkpoint, file, write, together)
-                if run.settings.mode.is_open and run.trainer.state.finished:  # the script saves its final model
-                    internals.wait_until_written(self._plugin)
-                    save_on_each_machine(run.peers, file, self._step, partial(write, file))
-                    own_files.remember(file)
-                    record.own_copy_stamp = stamp_of(file)
-        # A worker on its way to a later `fit` saves for itself, as the script may read the file.
-        is_writer = self._is_in_charge_of(file) or (run.is_outside and run.stage is None and _is_missing(file))
-        record.is_here = is_writer
-        if run.settings.mode.is_open and (is_writer or (together and together.has_mean)):
-            record.see_weights(checkpoint)
-        if is_writer and together is None:
-            write(file)
-            self._note_on_disk(checkpoint, file)
+        write = partial(self._plugin.save_checkpoint, checkpoint, file, storage_options=storage_options)
+        with busy_with(f"saving {os.path.basename(path)}"):
+            if together is None:
+                self._write_alone(checkpoint, file, write)
+            else:
+                self._write_together(checkpoint, file, write, together)
         if run.stage is not Stage.SETUP:  # a Tuner's checkpoints are temporary
             self.last_saved = str(path), self._step
-        if is_writer:  # this is queued first: nothing older may be removed before the file is written
-            self._tasks.add(partial(internals.wait_until_written, self._plugin))
-            self._tasks.add(partial(own_files.remember, file))
-        if is_writer or (together and run.is_first_of_machine):
-            self._tasks.add(partial(stored.flush, file, [shard["file"] for shard in shards], with_file=True))
-        if is_writer and together is None:  # the checkpoint that this one replaced may have had shards
+
+    def _write_alone(self, checkpoint: dict[str, Any], file: str, write: Callable[[], None]) -> None:
+        """Write a checkpoint for which the workers have not met, if this worker is the one that writes."""
+        run = self._run
+        self.written = [run.peers.mesh.members.own.endpoint.host, file] if run.connection else []
+        # A worker on its way to a later `fit` saves for itself, as the script may read the file.
+        if self._is_in_charge_of(file) or (run.is_outside and run.stage is None and _is_missing(file)):
+            write()
+            self._note_on_disk(checkpoint, file)
+            self._finish_own_file(checkpoint, file, [])
+            # The checkpoint that this one replaced may have had shards.
             self._tasks.add(partial(stored.remove_shards, file, stored.other_shards(file, ())))
-        if is_writer and "optimizer_states" in checkpoint:
+
+    def _write_together(
+        self, checkpoint: dict[str, Any], file: str, write: Callable[[], None], together: Agreement
+    ) -> None:
+        """Write the shards and then the file. All workers must call this."""
+        run, record = self._run, self.catalog[file]
+        collectives, is_after_fit = run.peers.collectives, run.trainer.state.finished
+        # All workers have met, so a worker that is lost from here on has died. The others save without it, even after
+        # `fit`.
+        with changed(collectives, outlive_losses=collectives.outlive_losses or is_after_fit):
+            shards, make_manifest = self._write_shards(checkpoint, file, together)
+            # List the old shards here: by the time the thread runs, the folder may hold shards of the next checkpoint.
+            outdated = stored.other_shards(file, shards) if run.is_first_of_machine else []
+            names = [shard["file"] for shard in shards]
+
+            def write_file() -> None:
+                try:
+                    # Callbacks may have added tensors of the model to the checkpoint.
+                    with run.engine.consensus.averages(checkpoint) if run.engine else nullcontext():
+                        if make_manifest is not None:
+                            checkpoint[stored.MANIFEST_KEY] = make_manifest()
+                        write()
+                        self._note_on_disk(checkpoint, file)
+                        if make_manifest is not None or outdated:  # all workers are about to remove the older shards
+                            internals.wait_until_written(self._plugin)
+                except Exception:  # the disk may be full
+                    stored.remove_shards(file, names)
+                    raise
+
+            if self._let_one_write(file, shards[0]["worker"] if shards else together.writer, write_file):
+                self._note_on_disk(checkpoint, file)
+            if run.settings.mode.is_open and is_after_fit:  # the script saves its final model
+                internals.wait_until_written(self._plugin)
+                save_on_each_machine(run.peers, file, self._step, write)
+                own_files.remember(file)
+                record.own_copy_stamp = stamp_of(file)
+        if self._is_in_charge_of(file):
+            self._finish_own_file(checkpoint, file, names)
+        elif run.is_first_of_machine:
+            self._tasks.add(partial(stored.flush, file, names, with_file=True))
+        if together.has_mean and not record.is_here and run.settings.mode.is_open:
+            record.see_weights(checkpoint)
+        if outdated:
+            self._tasks.add(partial(stored.remove_shards, file, outdated))
+
+    def _let_one_write(self, file: str, writer: int, write: Callable[[], None]) -> bool:
+        """Call `write` on the writer, or if that is lost meanwhile, on the first remaining worker. All must call this.
+
+        Returns:
+            Whether another worker has written the file to this worker's disk.
+        """
+        run = self._run
+        while True:
+            if run.worker == writer:
+                write()
+            own_host = run.peers.mesh.members.own.endpoint.host
+            locations = self.wait_for_all([own_host, "" if self.catalog.is_private else file, stamp_of(file)])
+            if writer in locations:  # a collective has decided this, so all workers leave the loop together
+                break
+            writer = min(locations)
+        host, its_file, stamp = locations[writer]
+        self.written, self.catalog[file].writer = [host, its_file or os.path.basename(file)], writer
+        is_on_this_disk = (bool(stamp) and stamp == stamp_of(file)) or ("://" in file and file == its_file)
+        return writer != run.worker and is_on_this_disk
+
+    def _finish_own_file(self, checkpoint: dict[str, Any], file: str, shards: list[str]) -> None:
+        """Record a file that this worker has written, and bring it to the disk in the background."""
+        record = self.catalog[file]
+        record.is_here = True
+        if self._run.settings.mode.is_open:
+            record.see_weights(checkpoint)
+        # This is queued first: nothing older may be removed before the file is written.
+        self._tasks.add(partial(internals.wait_until_written, self._plugin))
+        self._tasks.add(partial(own_files.remember, file))
+        self._tasks.add(partial(stored.flush, file, shards, with_file=True))
+        if "optimizer_states" in checkpoint:
             self._tasks.add(partial(self._warn_of_unsafe_objects, file))
 
     @property
@@ -178,68 +236,29 @@ class Checkpoints:
             return writer == self._run.worker
         return self._run.trainer.is_global_zero
 
-    def _write_together(
-        self, checkpoint: dict[str, Any], file: str, write: Callable[[str], None], together: Agreement
-    ) -> list[dict[str, Any]]:
-        """Write the shards and then the file, and return the shards' manifest entries. All workers must call this."""
-        run, engine = self._run, self._run.engine
-        has_shards = engine is not None and "optimizer_states" in checkpoint and engine.settings.mode.has_rounds
-        only_shard = None  # a single worker's shard, which goes into the manifest instead of a file of its own
-        shards = []
-        writer = together.writer
-        if has_shards and run.trainer.world_size == 1:
-            only_shard = make_shard(self._run, self._evaluations, checkpoint, together.average)
-            del only_shard["checkpoint"]  # the file already holds this
-        elif has_shards:
-            shards = self._write_shards(checkpoint, file, together)
-            writer = shards[0]["worker"]
-        # List the old shards here: by the time the thread runs, the folder may hold shards of the next checkpoint.
-        outdated = stored.other_shards(file, shards) if run.is_first_of_machine else []
-        # If the writer is lost meanwhile, the first remaining worker writes. A collective decides who that is, so all
-        # workers leave this loop together.
-        last_writer = None
-        while last_writer != writer:
-            last_writer = writer
-            try:
-                if run.worker == last_writer:
-                    with (
-                        engine.consensus.averages(checkpoint) if engine else nullcontext()
-                    ):  # callbacks may add tensors
-                        if has_shards:
-                            manifest = stored.make_manifest(checkpoint["state_dict"], shards, only_shard)
-                            checkpoint[stored.MANIFEST_KEY] = manifest
-                        write(file)
-                        self._note_on_disk(checkpoint, file)
-                        if has_shards or outdated:  # all workers are about to remove the older shards
-                            internals.wait_until_written(self._plugin)
-            except Exception:  # the disk may be full
-                stored.remove_shards(file, [shard["file"] for shard in shards])
-                raise
-            own_host = run.peers.mesh.members.own.endpoint.host
-            locations = self.wait_for_all([own_host, "" if self.catalog.is_private else file, stamp_of(file)])
-            writer = last_writer if last_writer in locations else min(locations)
-            host, its_file, stamp = locations[writer]
-            self.written = [host, its_file or together.name]
-            self.catalog[file].writer = writer
-        is_on_shared_disk = (stamp and stamp == stamp_of(file)) or ("://" in file and file == its_file)
-        if writer != run.worker and is_on_shared_disk:
-            self._note_on_disk(checkpoint, file)
-        if outdated:
-            self._tasks.add(partial(stored.flush, file, [shard["file"] for shard in shards], with_file=True))
-            self._tasks.add(partial(stored.remove_shards, file, outdated))
-        return shards
+    def _write_shards(
+        self, checkpoint: dict[str, Any], file: str, together: Agreement
+    ) -> tuple[list[dict[str, Any]], Callable[[], dict[str, Any]] | None]:
+        """Write this worker's shard, if the checkpoint can resume bit for bit. All workers must call this.
 
-    def _write_shards(self, checkpoint: dict[str, Any], file: str, together: Agreement) -> list[dict[str, Any]]:
-        """Write this worker's shard and return the manifest entries of all workers. All workers must call this.
+        Returns:
+            The manifest's entries for all workers, and a function that makes the manifest, or None without shards.
 
-        If any worker could not write its shard, every worker raises a `CheckpointError`.
+        Raises:
+            CheckpointError: on every worker, if any could not write its shard.
         """
-        assert self._run.engine is not None
-        entry = stored.shard_entry(self._run.worker, together.mark)
+        run, engine = self._run, self._run.engine
+        if engine is None or "optimizer_states" not in checkpoint or not engine.settings.mode.has_rounds:
+            return [], None
+        if run.trainer.world_size == 1:  # a single worker's shard goes into the manifest instead of a file of its own
+            only_shard = make_shard(run, self._evaluations, checkpoint, together.average)
+            del only_shard["checkpoint"]  # the file already holds this
+            return [], partial(stored.make_manifest, checkpoint["state_dict"], [], only_shard)
+        entry = stored.shard_entry(run.worker, together.mark)
         problem = ""
         try:
-            with self._run.engine.consensus.own_values():
-                stored.write_shard(file, entry, make_shard(self._run, self._evaluations, checkpoint, together.average))
+            with engine.consensus.own_values():
+                stored.write_shard(file, entry, make_shard(run, self._evaluations, checkpoint, together.average))
             own_files.remember(stored.shard_path(file, entry))
         except Exception as error:  # the others wait for this worker and must learn of the error
             problem = f"{type(error).__name__}: {error}"
@@ -247,7 +266,8 @@ class Checkpoints:
         if failed := [f"worker {other}: {text}" for other, text in problems.items() if text]:
             stored.remove_shards(file, [entry["file"]])
             raise stored.CheckpointError(f"checkpoint {file} was not written: " + "; ".join(failed))
-        return [stored.shard_entry(worker, together.mark) for worker in problems]
+        entries = [stored.shard_entry(worker, together.mark) for worker in problems]
+        return entries, partial(stored.make_manifest, checkpoint["state_dict"], entries)
 
     def _warn_of_unsafe_objects(self, file: str) -> None:
         if not self._has_warned and (advice := stored.explain_unsafe(file)):
