@@ -156,11 +156,6 @@ def call_hook(trainer: Trainer, name: str) -> None:
     call._call_lightning_module_hook(trainer, name)
 
 
-def is_accumulating(trainer: Trainer) -> bool:
-    """Whether the current batch only accumulates gradients, without an optimizer step."""
-    return trainer.fit_loop.epoch_loop._should_accumulate()
-
-
 def is_validation_due(trainer: Trainer) -> bool:
     """Whether a validation follows the current batch."""
     return trainer.fit_loop.epoch_loop._should_check_val_fx(fetcher(trainer))

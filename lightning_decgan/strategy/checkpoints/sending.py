@@ -46,7 +46,6 @@ class _Holding(NamedTuple):
     """
 
     worker: int
-    host: str
     most_bytes: float
     written_at: float = -math.inf
     checksum: int = 0
@@ -83,7 +82,9 @@ def local_copy(path: str, run: Run, most_bytes: float = math.inf, completes: boo
                 torch.save(site_filter.from_other(_read(copy), run), copy)
             yield copy
         elif most_bytes and own.checksum != source.checksum:
-            raise NotSent(f"{_name(path)} stays on the machine {source.host}, as it would take too long to send")
+            row = run.peers.mesh.view.rows.get(source.worker)
+            machine = row.endpoint.host if row else f"of worker {source.worker}"
+            raise NotSent(f"{_name(path)} stays on the machine {machine}, as it would take too long to send")
         else:
             yield path
 
@@ -160,10 +161,10 @@ def _name(path: str) -> str:
 
 
 def _holding(path: str, run: Run, most_bytes: float) -> _Holding:
-    worker = run.worker, run.peers.mesh.members.own.endpoint.host if run.connection else "", most_bytes
     if not os.path.isfile(path):
-        return _Holding(*worker)
+        return _Holding(run.worker, most_bytes)
     size_bytes = os.path.getsize(path)
     with open(path, "rb") as file:
         file.seek(max(size_bytes - _INDEX_BYTES, 0))
-        return _Holding(*worker, os.path.getmtime(path) - time.time(), zlib.crc32(file.read()), size_bytes)
+        checksum = zlib.crc32(file.read())
+    return _Holding(run.worker, most_bytes, os.path.getmtime(path) - time.time(), checksum, size_bytes)
