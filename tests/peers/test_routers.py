@@ -3,6 +3,7 @@
 `python -m tests.peers.simulated_routers --replay SEED` shows what happened with a seed that fails.
 """
 
+import functools
 import random
 from threading import Event
 
@@ -15,17 +16,22 @@ from tests.peers.simulated_members import Events
 from tests.peers.simulated_routers import Network
 
 
+def play(seed):
+    """Return what does not hold in the run of a seed, and the swaps that each worker has applied."""
+    problem = (network := Network(seed)).run()
+    return problem, [dict(worker.applied) for worker in network.workers]
+
+
+first_run = functools.cache(play)
+
+
 @pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 100), marks=pytest.mark.slow)], ids=str)
 def test_all_gossip_and_nobody_is_given_up_whoever_can_dial_whom(seeds):
-    assert {seed: problem for seed in seeds if (problem := Network(seed).run())} == {}
+    assert {seed: problem for seed in seeds if (problem := first_run(seed)[0])} == {}
 
 
 def test_a_seed_replays_exactly():
-    def swaps(seed):
-        (network := Network(seed)).run()
-        return [dict(worker.applied) for worker in network.workers]
-
-    assert swaps(3) == swaps(3) != swaps(4)
+    assert play(3) == first_run(3) != first_run(4)
 
 
 def admit(head, size_bytes):

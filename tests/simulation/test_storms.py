@@ -1,5 +1,7 @@
 """Seeded runs with faults. `python -m tests.simulation.storm SEED` shows what happened with a seed that fails."""
 
+import functools
+
 import pytest
 
 from lightning_decgan.peers.membership.members import Trained
@@ -9,9 +11,14 @@ from tests.simulation.storm import storm
 HAVE_FOUND_FAULTS = (7, 11, 202, 460, 597, 671, 738, 757, 876)
 
 
+@functools.cache
+def first_run(seed):
+    return simulate(storm, seed, seed=seed)
+
+
 @pytest.mark.parametrize("seed", range(7))
 def test_a_run_outlives_a_storm(seed):
-    simulate(storm, seed, seed=seed)
+    first_run(seed)
 
 
 @pytest.mark.parametrize(("seed", "devices"), [(1, [2]), (2, [1, 3]), (3, [2, 1])], ids=str)
@@ -25,9 +32,9 @@ def test_a_run_outlives_a_hard_storm(seed):
     simulate(storm, seed, seed=seed)
 
 
-@pytest.mark.parametrize("seed", [1, pytest.param(3, marks=pytest.mark.slow)], ids=["plain loop", "Trainer"])
+@pytest.mark.parametrize("seed", [1, 3], ids=["plain loop", "Trainer"])
 def test_a_seed_replays_exactly(seed):
-    assert simulate(storm, seed, seed=seed) == simulate(storm, seed, seed=seed) != simulate(storm, seed, seed=seed + 1)
+    assert simulate(storm, seed, seed=seed) == first_run(seed) != first_run(seed + 1)
 
 
 def storm_in_which_the_oldest_worker_wins(lab, seed):
