@@ -171,12 +171,12 @@ def test_nobody_waits_for_a_message_that_its_receiver_did_not_live_to_read(netwo
     assert run(2, _die_while_receiving, network=network) == {0: None}
 
 
-def _freeze_one(peers, seconds, then, freeze=freeze):
+def _freeze_one(peers, seconds, then):
     peers.collectives.outlive_losses = True
     who_is_there(peers)
     if peers.mesh.worker == 0:
         assert all(peers.mesh.ask(other, "ping", None, 30.0) for other in (1, 2))  # so it has nothing left to send
-        freeze(seconds)
+        runners.freeze(seconds)
     try:
         for _ in range(round(then / 0.05)):
             members = who_is_there(peers)
@@ -187,15 +187,14 @@ def _freeze_one(peers, seconds, then, freeze=freeze):
 
 
 @pytest.mark.parametrize("then", [0.2, 4.0], ids=["after their end", "while they go on"])
-@pytest.mark.slow
 def test_a_worker_frozen_for_long_is_given_up_and_learns_it(then):
-    answers = run(3, _freeze_one, 6.0, then, network=True, timeout=3.0)
+    answers = run_peers(3, _freeze_one, 6.0, then, timeout=3.0)
     assert answers[1] == answers[2] == [1, 2]
     assert "worker 0 was evicted: it has not answered for 3 s" in answers[0]
 
 
 def test_a_worker_frozen_for_less_than_the_deadline_stays():
-    assert run_peers(3, _freeze_one, 8.0, 0.2, runners.freeze) == {worker: [0, 1, 2] for worker in range(3)}
+    assert run_peers(3, _freeze_one, 8.0, 0.2) == {worker: [0, 1, 2] for worker in range(3)}
 
 
 def _be_late(peers):
@@ -259,9 +258,7 @@ def _who_is_apart(peers):
 
 
 def test_two_that_cannot_reach_each_other_at_the_start_take_part():
-    assert run(4, _who_is_apart, network=True, apart=(1, 3)) == {
-        worker: ([(1, 3)], [0, 1, 2, 3]) for worker in range(4)
-    }
+    assert run_peers(4, _who_is_apart, apart=(1, 3)) == {worker: ([(1, 3)], [0, 1, 2, 3]) for worker in range(4)}
 
 
 def _lose_the_only_way(peers):
@@ -329,7 +326,7 @@ def _swap_through_a_third(peers):
 
 
 def test_two_that_cannot_reach_each_other_swap_through_a_third():
-    answers = run(3, _swap_through_a_third, network=True, apart=(1, 2))
+    answers = run_peers(3, _swap_through_a_third, apart=(1, 2))
     assert answers == {0: [], 1: [(round, {2}) for round in range(20)], 2: [(round, {1}) for round in range(20)]}
 
 
