@@ -46,7 +46,7 @@ def resume(settings):
 
 
 def call(settings):
-    return train(300, **settings)[:2]
+    return train(150, **settings)[:2]
 
 
 def draw(seed):

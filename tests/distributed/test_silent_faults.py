@@ -21,6 +21,8 @@ def network():
 
 
 class Plain(LightningModule):
+    batches = 32  # of an epoch; a module that need not learn takes fewer
+
     def __init__(self):
         super().__init__()
         self.net = network()
@@ -111,6 +113,8 @@ class BeginsAnew(Plain):
 class SetsBuffers(Plain):
     """The first worker finds a scale, and later another; each worker has a table of its own length."""
 
+    batches = 4
+
     def __init__(self):
         super().__init__()
         self.register_buffer("scale", torch.ones(()))
@@ -132,6 +136,8 @@ class SetsBuffers(Plain):
 
 
 class LogsAlone(Plain):
+    batches = 4
+
     def training_step(self, batch, batch_idx):
         self.log("common", float(self.global_rank), on_step=False, on_epoch=True, sync_dist=True)
         self.log(f"only {self.global_rank}", 3.0 + self.global_rank, on_step=False, on_epoch=True, sync_dist=True)
@@ -156,6 +162,8 @@ class LearnsWithoutOptimizer(Plain):
 
 
 class CallsAnother(Plain):
+    batches = 4
+
     def on_train_epoch_end(self):
         dist.barrier() if self.global_rank else dist.all_reduce(torch.ones(3))
 
@@ -164,7 +172,8 @@ def fit(cls, *arguments):
     seed_everything(0, verbose=False)
     inputs = torch.randn(1024, 4)
     targets = inputs[:, :1] * inputs[:, 1:2] + inputs[:, 2:3]
-    module, trainer = cls(*arguments), make_trainer(DecentralizedGossipStrategy(), 2, max_epochs=4)
+    module = cls(*arguments)
+    trainer = make_trainer(DecentralizedGossipStrategy(), 2, max_epochs=4, limit_train_batches=cls.batches)
     try:
         trainer.fit(module, DataLoader(TensorDataset(inputs, targets), 16))
     except RuntimeError as error:

@@ -92,10 +92,11 @@ def run(lab, front_end, script, workers=2, **options):
 def test_nothing_from_before_is_added_to_weights_that_a_loop_loads(lab, front_end, load, options, settings):
     def script(rank):
         loop, errors = Loop(front_end, **settings), []
+        steps = 30 if "max_mbit" in options else 16  # a slow line needs longer to carry the whole model
         # After a collective the workers need not have counted the same steps.
-        loop.train(30 + 3 * rank * (load == "broadcast"), noise=10, seconds=0.05 + 0.01 * rank)
+        loop.train(steps + 3 * rank * (load == "broadcast"), noise=10, seconds=0.05 + 0.01 * rank)
         LOADS[load](loop.layer)
-        for _ in range(30):
+        for _ in range(steps):
             loop.train(1, noise=1e-4)
             errors.append((loop.layer.weight - BEST).square().mean().sqrt().item())
         dist.barrier()

@@ -121,7 +121,8 @@ def found(tmp_path_factory):
     standin.build()
     cases = {}
     for where in ("cpu", "standin"):
-        cases |= {f"{name}, {where}": (fit, where, settings) for name, settings in REPEATABLE.items()}
+        # 25 steps are an epoch, a validation and the beginning of the next epoch.
+        cases |= {f"{name}, {where}": (fit, where, settings, None, None, 25) for name, settings in REPEATABLE.items()}
         cases |= {f"GAN, {where}": (fit_gan, where, {}), f"codebook, {where}": (train_codebook, where)}
     cases |= {name: (fit, "standin", settings) for name, settings in BY_THE_CLOCK.items()}
     cases |= {"GAN, own pace": (fit_gan, "standin", {"pace": "own", "compression": "auto"})}
