@@ -13,6 +13,10 @@ from lightning_decgan.cli.main import main
 GOSSIP = ("debug=default", "image_size=8", "strategy.start_method=fork", "~callbacks.progress_bar")
 """Four batches on two workers."""
 
+FEATURE_EPOCHS = 5
+SCORED = f"callbacks.fidelity.features.epochs={FEATURE_EPOCHS}"
+"""For runs that keep their scores. Their classifier would otherwise train for longer than all the rest takes."""
+
 Ended = namedtuple("Ended", "code out err")
 
 
@@ -74,7 +78,7 @@ def ports_given_back():
 def trained(decgan, tmp_path_factory):
     """Two workers that gossip for four batches, through everything that a real run passes through: folder, output."""
     started = tmp_path_factory.mktemp("started")
-    ended = decgan("train", *GOSSIP, "strategy.rounds=2", cwd=started)
+    ended = decgan("train", *GOSSIP, SCORED, "strategy.rounds=2", cwd=started)
     assert ended.code == 0, ended.err
     (folder,) = started.glob("outputs/*/*")
     return folder, ended

@@ -1,5 +1,6 @@
 """`decgan evaluate`: scores of a run and of each worker, features of all kinds, copies of training images."""
 
+import functools
 import json
 import shutil
 import sys
@@ -19,10 +20,17 @@ from lightning_decgan.cli.commands.copies import find_copies
 from lightning_decgan.cli.commands.evaluate import features_of_samples
 from lightning_decgan.cli.options.config import compose
 from lightning_decgan.data import DigitsDataModule, ImageFolderDataModule
-from lightning_decgan.metrics import ClassifierFeatures, ExtractorFeatures, real_features
+from lightning_decgan.metrics import ClassifierFeatures, ExtractorFeatures, real_features, train_classifier_features
 from tests.checkpoints import tiny_checkpoint, with_shards
+from tests.cli.conftest import FEATURE_EPOCHS
 
 FAST = ("--samples", "150", "--scorer", "torchmetrics")
+
+
+@pytest.fixture(autouse=True)
+def short_training_of_features(monkeypatch):
+    train = functools.partial(train_classifier_features, epochs=FEATURE_EPOCHS)
+    monkeypatch.setattr("lightning_decgan.metrics.train_classifier_features", train)
 
 
 @pytest.fixture(scope="module")

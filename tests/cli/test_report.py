@@ -18,7 +18,7 @@ from lightning_decgan.cli.callbacks import own_curves
 from lightning_decgan.cli.drawing.charts import BOTTOM, LEFT, RIGHT, TOP, charts_of, read_metrics
 from lightning_decgan.cli.run_folder.runs import OWN_CURVES
 from lightning_decgan.payoff.figures import Machine
-from tests.cli.conftest import GOSSIP
+from tests.cli.conftest import GOSSIP, SCORED
 
 SCORE = "fidelity/digits_cnn/frechet_distance"
 
@@ -229,7 +229,8 @@ def test_a_folder_without_a_run_is_refused_in_one_line(refused):
 def sweep(decgan, tmp_path_factory):
     """Three runs: one without scores, and two that differ in their learning rate."""
     folder = tmp_path_factory.mktemp("sweep")
-    ended = decgan("train", "-m", *GOSSIP, "lr=2e-4,2e-2", "steps=4", "hydra.sweep.dir=sweep", cwd=folder)
+    words = ("lr=2e-4,2e-2", "steps=4", SCORED, "hydra.sweep.dir=sweep")
+    ended = decgan("train", "-m", *GOSSIP, *words, cwd=folder)
     assert ended.out.splitlines()[-1] == f"report:     {folder / 'sweep' / 'report.html'}"
     words = ("~callbacks.fidelity", "lr=1", "strategy=single", "hydra.run.dir=sweep/unscored")
     assert decgan("train", *GOSSIP[:2], *words, cwd=folder).code == 0
