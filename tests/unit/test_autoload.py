@@ -1,11 +1,13 @@
-"""The strategy's name is known without an import, and never breaks anybody's program. Each test is a new Python."""
+"""The strategy's name is known without an import, and never breaks anybody's program. No test has Lightning yet."""
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
 import textwrap
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -28,8 +30,41 @@ def python(code: str, autoload: str = "1") -> str:
     return found.stdout.splitlines()[-1]
 
 
-def test_trainer_and_fabric_know_the_name_without_an_import_and_torch_loads_next_to_nothing() -> None:
-    found = python(
+# For each program that it reads, this forks, and answers with the last line that the program prints or with its error.
+FORKS_AFTER_TORCH = """
+import contextlib, io, json, os, sys, traceback
+import torch, torch._dynamo, torchmetrics  # most of the time that Lightning's import takes
+
+for program in sys.stdin:
+    if os.fork() == 0:
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            try:
+                exec(json.loads(program), {})
+            except BaseException:
+                print(repr(traceback.format_exc()))
+        print(output.getvalue().splitlines()[-1], flush=True)
+        os._exit(0)
+    if os.wait()[1]:
+        print("the program has crashed", flush=True)
+"""
+
+
+@pytest.fixture(scope="module")
+def after_torch() -> Iterator[Callable[[str], str]]:
+    """Like `python`, but each program begins in a fork of an interpreter that has imported torch and no Lightning."""
+    command, pipe = [sys.executable, "-W", "ignore", "-c", FORKS_AFTER_TORCH], subprocess.PIPE
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "TORCH_DEVICE_BACKEND_AUTOLOAD": "1"}
+    with subprocess.Popen(command, env=environment, stdin=pipe, stdout=pipe, text=True) as process:
+
+        def run(code: str) -> str:
+            print(json.dumps(textwrap.dedent(code)), file=process.stdin, flush=True)
+            return process.stdout.readline().strip()
+
+        yield run
+
+
+def test_trainer_and_fabric_know_the_name_without_an_import_and_torch_loads_next_to_nothing(after_torch) -> None:
+    found = after_torch(
         """
         import sys, torch
         after_torch = sorted(name for name in sys.modules if name.startswith(("lightning_decgan", "lightning.")))
@@ -69,9 +104,8 @@ def test_without_autoloading_an_import_of_the_package_is_enough() -> None:
     assert found == str(NAMES)
 
 
-@pytest.mark.slow
-def test_the_fabric_of_pytorch_lightning_knows_the_name_too() -> None:
-    found = python(
+def test_the_fabric_of_pytorch_lightning_knows_the_name_too(after_torch) -> None:
+    found = after_torch(
         """
         import lightning_fabric
         fabric = lightning_fabric.Fabric(strategy="decentralized_gossip", accelerator="cpu", devices=2)
@@ -81,9 +115,8 @@ def test_the_fabric_of_pytorch_lightning_knows_the_name_too() -> None:
     assert found == "True"
 
 
-@pytest.mark.slow
-def test_two_lightnings_in_one_program_are_named() -> None:
-    found = python(
+def test_two_lightnings_in_one_program_are_named(after_torch) -> None:
+    found = after_torch(
         """
         import lightning.pytorch
         from lightning_decgan import DecentralizedGossipStrategy
@@ -100,9 +133,8 @@ def test_two_lightnings_in_one_program_are_named() -> None:
     assert found == "[True, True]"
 
 
-@pytest.mark.slow
-def test_a_lightning_whose_registry_has_changed_can_still_be_imported() -> None:
-    found = python(
+def test_a_lightning_whose_registry_has_changed_can_still_be_imported(after_torch) -> None:
+    found = after_torch(
         """
         import torch
         from lightning.fabric.strategies.registry import _StrategyRegistry
