@@ -85,27 +85,34 @@ def test_a_resumed_run_takes_another_strategy_and_trainer_in_either_order(had, t
     assert config.trainer.devices * config.strategy.get("workers_per_device", 1) == 4
 
 
-@pytest.mark.parametrize("option", options("trainer"))
 @pytest.mark.slow
-def test_every_trainer_validates_and_ends_alike(option):
-    ours, usual = compose([f"trainer={option}"]).trainer, compose(["trainer=cpu"]).trainer
-    assert set(usual) <= set(ours)
-    assert {key for key in usual if ours[key] != usual[key]} <= {"accelerator", "devices", "precision"}
+def test_every_trainer_validates_and_ends_alike():
+    trainers = {option: compose([f"trainer={option}"]).trainer for option in options("trainer")}
+    usual = trainers.pop("cpu")
+    for option, ours in trainers.items():
+        assert set(usual) <= set(ours), option
+        assert {key for key in usual if ours[key] != usual[key]} <= {"accelerator", "devices", "precision"}, option
+
+
+@functools.cache
+def with_model(option):
+    size = 16 if option.startswith("dcgan") else 32  # the residual ones are made for a few sizes only
+    rates = "generator.lr=0.3", "discriminator.lr=0.4"
+    return compose([f"model={option}", "num_classes=10", f"image_size={size}", *rates, *NARROW])
 
 
 @pytest.mark.parametrize("option", options("model"))
 @pytest.mark.slow
 def test_every_model_takes_a_learning_rate_for_each_player(option):
-    config = compose([f"model={option}", "generator.lr=0.3", "discriminator.lr=0.4"])
+    config = with_model(option)
     assert (config.model.generator_lr, config.model.discriminator_lr) == (0.3, 0.4)
 
 
 @pytest.mark.parametrize("option", [each for each in options("model") if each != "projected"])  # which downloads
 @pytest.mark.slow
 def test_every_model_draws_images_of_the_data_and_has_a_class_conditional_form(option):
-    size = 16 if option.startswith("dcgan") else 32  # the residual ones are made for a few sizes only
-    config = compose([f"model={option}", "num_classes=10", f"image_size={size}", *NARROW])
-    model = make(config, "model")
+    config = with_model(option)
+    model, size = make(config, "model"), config.image_size
     images = model.sample(2, labels=3)
     assert images.shape == (2, 1, size, size)
     assert model.discriminator(images, torch.tensor([0, 9])).shape == (2,)

@@ -68,8 +68,13 @@ def has_key(place):
     return OmegaConf.select(config, place) == 4
 
 
+@functools.cache
+def sources():
+    return [file.read_text() for file in (surface.ROOT / "lightning_decgan").rglob("*.py")]
+
+
 def has_variable(name):
-    return any(f'"{name}"' in file.read_text() for file in (surface.ROOT / "lightning_decgan").rglob("*.py"))
+    return any(f'"{name}"' in source for source in sources())
 
 
 parser_of, keys = functools.cache(surface.parser_of), functools.cache(surface.keys)

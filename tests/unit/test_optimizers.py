@@ -146,11 +146,12 @@ def test_every_step_is_that_of_the_equations(name: str, foreach: bool) -> None:
     cls, options = SETTINGS[name]
     optimizer = cls(params, lr=123.0, foreach=foreach, **options)
     assert same([anchor(optimizer, p) for p in params], params)
-    for k, expected in enumerate(reference(name, 30)):
+    found = []
+    for k in range(30):
         train(optimizer, params, range(k, k + 1))
-        for parameter, (live, stands) in zip(params, expected, strict=True):
-            np.testing.assert_allclose(parameter.detach().numpy(), live, rtol=1e-12, atol=1e-12)
-            np.testing.assert_allclose(anchor(optimizer, parameter).numpy(), stands, rtol=1e-12, atol=1e-12)
+        found.append(np.concatenate([(p.detach().numpy(), anchor(optimizer, p).numpy()) for p in params], axis=None))
+    expected = [np.concatenate(points, axis=None) for points in reference(name, 30)]
+    np.testing.assert_allclose(found, expected, rtol=1e-12, atol=1e-12)  # a row for each step
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
