@@ -7,34 +7,40 @@ READY := $(VENV)/.ready
 ifneq ($(wildcard $(VENV)/lib/python3*/site-packages/lightning_decgan/__init__.py),)
 .PHONY: $(READY)  # `pip install .`, as the documents say, has put a copy in the place of this checkout
 endif
-# torchvision, which torch-fidelity needs, breaks what it does not fit: it gets an environment of its own.
-FIDELITY_VENV ?= .venv-fidelity
-FIDELITY_READY := $(FIDELITY_VENV)/.ready
-# The oldest Lightning and one between. Each gets a folder that goes before the environment on Python's path.
+# Python compiles the few modules that are imported. pip would compile all of them, which takes minutes.
+INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --no-compile
+# Packages that must stay out of the environment get folders in here, which go before it on Python's path.
+OVERLAYS := .venv-overlays
+# The oldest Lightning and one between.
 OLD_LIGHTNINGS := lightning-2.1.0 pytorch_lightning-2.2.5
+# Workers take the files in order. The short ones, of tests/unit and the doctests, come last and even out the end.
+PYTEST_PARALLEL := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 # One thread a worker: four workers on two cores would otherwise fight for them.
 export OMP_NUM_THREADS ?= 1
-# Without stored bytecode, each worker would compile the package and its test again.
+# Without stored bytecode, each worker would compile torch, the package and its test again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-all test-slow test-fidelity test-old coverage lint format docs wheel generator clean help
+.PHONY: install demo test test-all test-slow test-fidelity test-old coverage lint format docs wheel generator clean help
 
 help:  ## what can be made
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
 
-$(READY): pyproject.toml constraints.txt
+$(READY): pyproject.toml constraints.txt  # a new pip resolves twice as fast as that of Python 3.11
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[dev]"
+	$(INSTALL) -c constraints.txt pip
+	$(INSTALL) -c constraints.txt -e ".[dev]"
 	touch $@
 
-$(FIDELITY_READY): pyproject.toml constraints.txt
-	$(PYTHON) -m venv $(FIDELITY_VENV)
-	$(FIDELITY_VENV)/bin/pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[fidelity,lsun]" pytest pytest-timeout
+$(OVERLAYS)/fidelity/.ready: constraints.txt | $(READY)  # a torchvision that does not fit torch breaks Lightning
+	rm -rf $(@D)
+	$(INSTALL) --no-deps --target $(@D) -c constraints.txt torch-fidelity torchvision lmdb
 	touch $@
 
-.venv-old/%/.ready: | $(READY)  # before 2.3 Lightning imports pkg_resources, which newer setuptools lack
-	$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --upgrade --target $(@D) $(subst -,==,$*) setuptools==80.9.0
+$(OVERLAYS)/%/.ready: | $(READY)  # before 2.3 Lightning imports pkg_resources, which newer setuptools lack
+	$(INSTALL) --no-deps --upgrade --target $(@D) $(subst -,==,$*) setuptools==80.9.0
 	touch $@
+
+install: $(READY)  ## the environment alone
 
 demo: $(READY)  ## four workers learn to draw digits, decentralized
 	$(BIN)/decgan train experiment=digits
@@ -45,23 +51,25 @@ generator: $(READY)  ## train the small generator that comes with the package an
 	$(BIN)/decgan export outputs/clothes -o lightning_decgan/cli/clothes.ckpt
 
 test: $(READY)  ## the tests, in about eight minutes on two slow cores
-	$(BIN)/python -m pytest -n 2 --dist loadfile -m "not slow"
+	$(PYTEST_PARALLEL) -n 2 -m "not slow"
 
 test-all: test-old test-slow test-fidelity  ## all that `make test` leaves out
 
 test-slow: $(READY)  ## what takes long: faults, launchers, recipes, the wheel; a part of `make test-all`
-	$(BIN)/python -m pytest -n 3 --dist loadfile -m slow
+	$(PYTEST_PARALLEL) -n 3 -m slow tests
 
-test-fidelity: $(FIDELITY_READY)  ## what needs torch-fidelity and torchvision; a part of `make test-all`
-	$(FIDELITY_VENV)/bin/python -m pytest -p tests.torchvision_shim tests/fidelity tests/unit/test_torchvision_files.py
+test-fidelity: $(OVERLAYS)/fidelity/.ready  ## what needs torch-fidelity and torchvision; a part of `make test-all`
+	PYTHONPATH=$(CURDIR)/$(OVERLAYS)/fidelity:$(CURDIR) \
+		$(BIN)/python -m pytest -p tests.torchvision_shim tests/fidelity tests/unit/test_torchvision_files.py
 
-test-old: $(OLD_LIGHTNINGS:%=.venv-old/%/.ready)  ## whole runs under older Lightnings; a part of `make test-all`
+test-old: $(OLD_LIGHTNINGS:%=$(OVERLAYS)/%/.ready)  ## whole runs under older Lightnings; a part of `make test-all`
 	for old in $(OLD_LIGHTNINGS); do \
-		LIGHTNING=$$old PYTHONPATH=$(CURDIR)/.venv-old/$$old:$(CURDIR) $(BIN)/python -m pytest tests/versions/test_lightning.py || exit; \
+		LIGHTNING=$$old PYTHONPATH=$(CURDIR)/$(OVERLAYS)/$$old:$(CURDIR) \
+			$(BIN)/python -m pytest tests/versions/test_lightning.py || exit; \
 	done
 
 coverage: $(READY)  ## which lines the tests reach: all but those that only run in worker processes
-	$(BIN)/python -m pytest -n 3 --dist loadfile --cov=lightning_decgan --cov-report=term tests/unit tests/cli lightning_decgan
+	$(PYTEST_PARALLEL) -n 3 --cov=lightning_decgan --cov-report=term tests/unit tests/cli lightning_decgan
 
 lint: $(READY)  ## ruff, mypy, import-linter
 	$(BIN)/ruff check .
@@ -74,7 +82,6 @@ format: $(READY)  ## let ruff mend what it can
 	$(BIN)/ruff format .
 
 docs: $(READY)  ## build the documentation into site/ and check its links
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[docs]"
 	$(BIN)/zensical build --clean --strict
 	@echo "Open site/index.html, or run: $(BIN)/zensical serve"
 
@@ -82,4 +89,4 @@ wheel: $(READY)  ## build sdist and wheel into dist/
 	$(BIN)/python -m build --no-isolation
 
 clean:  ## remove environments and outputs
-	rm -rf $(VENV) $(FIDELITY_VENV) .venv-old dist build site outputs multirun
+	rm -rf $(VENV) $(OVERLAYS) dist build site outputs multirun

@@ -1,4 +1,4 @@
-"""Lets a torchvision that was built for another torch be imported: for tests, in an environment of its own.
+"""Lets a torchvision that was built for another torch be imported: for `make test-fidelity`.
 
 The package index has torchvision for CUDA only; beside a CPU build of torch it cannot register its operators, and so
 `import torchvision`, torchmetrics and Lightning fail. Its data sets and transforms are Python and work once the schemas

@@ -1,14 +1,16 @@
-"""torchmetrics and torch-fidelity agree. In an environment of its own: `make test-all`."""
+"""torchmetrics and torch-fidelity agree. `make test-fidelity` installs it beside the environment."""
 
 from __future__ import annotations
 
 import json
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
+from packaging.requirements import Requirement
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
@@ -22,6 +24,13 @@ torch_fidelity: Any = pytest.importorskip("torch_fidelity", reason="the extra [f
 AGREEMENT = 1e-3
 COUNT = 300
 EVERYTHING = ScoreSettings(kernel_subsets=1, kernel_subset_size=COUNT)  # the libraries draw subsets differently
+
+
+@pytest.mark.parametrize("extra", ["fidelity", "lsun", "torchvision"])
+def test_the_versions_that_are_tested_are_those_that_an_extra_asks_for(extra: str) -> None:
+    for requirement in map(Requirement, metadata.requires("lightning-decgan") or ()):
+        if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
+            assert metadata.version(requirement.name) in requirement.specifier, requirement
 
 
 @pytest.fixture(scope="module")
