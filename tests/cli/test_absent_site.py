@@ -1,7 +1,6 @@
 """`decgan run train` keeps the classes of a site that has left, and lets it join the resumed run."""
 
 import contextlib
-import os
 import re
 import shlex
 import signal
@@ -28,8 +27,7 @@ class FirstLeaves(Callback):
 
 
 @pytest.mark.slow
-def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab, monkeypatch):  # noqa: F811
-    monkeypatch.setenv("PYTHONPATH", os.getcwd())
+def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab):  # noqa: F811
     words = [f"callbacks.leaves._target_={__name__}.FirstLeaves", "logger=none", "hydra.run.dir=run", "steps=90"]
     words += ["validate_every_steps=30", "model.generator.width=2", "model.discriminator.width=2"]
     first = "--address", "127.0.0.1", "--port", str(lab.port), "--min-workers", "2", "--pace", "equal"

@@ -302,7 +302,7 @@ def train_together(tmp_path, first, second, *words):
         [*decgan, "--address", "127.0.0.1", "--port", str(port), "--min-workers", "2", "train", first, *both, *own],
         [*decgan, "--join", f"127.0.0.1:{port}", "train", second, *both],
     ]
-    environment = {**os.environ, "PYTHONPATH": os.getcwd(), "DECGAN_KEY": "a-key-for-this-test"}
+    environment = {**os.environ, "DECGAN_KEY": "a-key-for-this-test"}
     homes, processes = [tmp_path / "first", tmp_path / "second"], []
     try:
         for home, command in zip(homes, commands, strict=True):
