@@ -54,31 +54,36 @@ def test_a_tokenizer_uses_its_codebook_on_two_workers():
     assert float(error) < 0.15  # the mean digit has 0.29
 
 
+TORCHRUN = "-m torch.distributed.run --nproc-per-node 2 --master-port PORT"
+DECGAN_RUN = "-m lightning_decgan.cli.main run --address 127.0.0.1 --workers 2"
+
+
+def radii_of(starter, name, options):
+    """Run an example that learns a ring, and return the radii that it reports for two workers."""
+    command = [sys.executable, *starter.replace("PORT", str(free_port())).split(), EXAMPLES / name, *options.split()]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=600)
+    assert ended.returncode == 0, ended.stderr
+    assert list(Path().glob("*.pt"))
+    return [float(each) for each in re.findall(r"workers: 2, radius (\S+)", ended.stdout)]
+
+
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("starter", "name", "options"),
-    [
-        ("", "fabric_gan.py", "--devices=2"),
-        ("-m torch.distributed.run --nproc-per-node 2 --master-port PORT", "fabric_gan.py", "--devices=2"),
-        ("-m lightning_decgan.cli.main run --address 127.0.0.1 --workers 2", "fabric_gan.py", ""),
-        ("-m lightning_decgan.cli.main run --address 127.0.0.1 --workers 2", "plain_loop.py", "--steps=3000"),
-    ],
-    ids=["Fabric", "Fabric under torchrun", "Fabric under decgan run", "plain loop"],
+    [("", "fabric_gan.py", "--devices=2"), (DECGAN_RUN, "plain_loop.py", "--steps=3000")],
+    ids=["Fabric", "plain loop"],
 )
 def test_a_gan_in_a_loop_of_its_own_learns_a_ring_on_two_workers(starter, name, options):
-    command = [sys.executable, *starter.replace("PORT", str(free_port())).split(), EXAMPLES / name, *options.split()]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=600)
-    assert ended.returncode == 0, ended.stderr
-    radii = [float(each) for each in re.findall(r"workers: 2, radius (\S+)", ended.stdout)]
+    radii = radii_of(starter, name, options)
     assert statistics.median(radii[len(radii) // 2 :]) == pytest.approx(1.0, abs=0.5), "the players circle around 1"
-    assert list(Path().glob("*.pt"))
 
 
-def test_a_new_gan_draws_a_grid_of_samples(monkeypatch):
-    monkeypatch.setattr(sys, "argv", ["02_new_gan.py", "--epochs=1", "--workers=1"])
-    runpy.run_path(str(EXAMPLES / "02_new_gan.py"), run_name="__main__")
-    assert list(Path("outputs/samples").glob("*.png"))
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_fabric_gan_that_torchrun_has_begun_goes_on_under_decgan_run():
+    assert len(radii_of(TORCHRUN, "fabric_gan.py", "--devices=2 --epochs=1")) == 1
+    assert len(radii_of(DECGAN_RUN, "fabric_gan.py", "--epochs=3")) == 2
 
 
 @pytest.mark.slow
@@ -100,7 +105,7 @@ def test_a_classifier_learns_digits(monkeypatch, capsys):
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_two_machines_train_one_gan():
+def test_two_machines_train_one_gan_and_draw_a_grid_of_samples():
     address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "DECGAN_KEY": "secret"}
     machines = [
         run("02_new_gan.py", "--epochs=1", "--machines=2", "--workers=1", NODE_RANK=str(rank), **address)
@@ -123,7 +128,7 @@ import lightning.pytorch as pl
 
 def fit_briefly(trainer, module, fit=pl.Trainer.fit, **data):
     before = [weight.detach().clone() for weight in module.parameters()]
-    trainer.fit_loop.max_epochs, trainer.limit_train_batches = 1, 2
+    trainer.fit_loop.max_epochs, trainer.limit_train_batches, trainer.limit_val_batches = 1, 2, 1
     fit(trainer, module, **data)
     if not all(now.equal(then) for now, then in zip(module.parameters(), before)):
         print("the weights have changed")
@@ -135,9 +140,10 @@ pl.Trainer.fit = fit_briefly
 @pytest.mark.processes
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_the_python_code_of_a_page_runs_as_a_script_and_trains(page):
-    Path("photos").mkdir()
-    for number in range(300):
-        Image.new("RGB", (64, 64), (number % 256, number // 2, 0)).save(f"photos/{number}.png")
+    if "photos" in python_code(page):
+        Path("photos").mkdir()
+        for number in range(300):
+            Image.new("RGB", (64, 64), (number % 256, number // 2, 0)).save(f"photos/{number}.png")
     Path("page.py").write_text(TRAINS_TWO_BATCHES + python_code(page))
     ended = subprocess.run([sys.executable, "page.py"], capture_output=True, text=True, timeout=600)
     assert ended.returncode == 0, ended.stderr

@@ -5,6 +5,7 @@ import hashlib
 import json
 import multiprocessing
 import os
+import shutil
 import signal
 import sys
 import time
@@ -26,7 +27,10 @@ from tests.cli.conftest import GOSSIP
 
 pytestmark = pytest.mark.slow
 
-ALONE = ("debug=default", "strategy=single", "logger=csv", "~callbacks.fidelity", "~callbacks.progress_bar")
+ALONE = (
+    *("debug=default", "strategy=single", "image_size=8", "logger=csv"),
+    *("~callbacks.fidelity", "~callbacks.progress_bar"),
+)
 """Four batches in this process."""
 
 
@@ -109,7 +113,7 @@ def test_own_classes_are_found_in_the_current_folder(decgan, tmp_path, monkeypat
         "from lightning_decgan.gan.networks import DCGANGenerator\nclass Mine(DCGANGenerator): ...\n"
     )
     words = ("model.generator._target_=my_own_networks.Mine", "callbacks=none", "hydra.run.dir=run", "steps=1")
-    assert decgan("train", "debug=default", *words, cwd=tmp_path).code == 0
+    assert decgan("train", "debug=default", "logger=none", *words, cwd=tmp_path).code == 0
 
 
 def test_a_run_that_lost_a_worker_ends_well_with_a_code_of_its_own(decgan, tmp_path):
@@ -245,17 +249,27 @@ def test_a_sweep_goes_on_for_different_times(short):
     assert command_line([f"resume={short}", "steps=+2,+4"])[1] == ["++steps=6,8"]
 
 
-def test_a_sweep_is_one_folder_with_a_folder_for_each_run(decgan, tmp_path):
-    assert decgan("train", "-m", *ALONE, "lr=1e-3,1e-4", "steps=1", cwd=tmp_path).code == 0
-    (sweep,) = tmp_path.glob("multirun/*/*")
+SWEEP = ("train", "-m", *ALONE, "steps=2", "validate_every_steps=1")
+
+
+@pytest.fixture(scope="module")
+def sweep(decgan, tmp_path_factory):
+    """The folder of a sweep over two learning rates."""
+    started = tmp_path_factory.mktemp("sweep")
+    assert decgan(*SWEEP, "lr=1e-3,1e-4", cwd=started).code == 0
+    (folder,) = started.glob("multirun/*/*")
+    return folder
+
+
+def test_a_sweep_is_one_folder_with_a_folder_for_each_run(sweep):
     assert {path.name for path in sweep.iterdir()} == {"0", "1", "multirun.yaml", "report.html"}
     assert [OmegaConf.load(sweep / name / "config.yaml").lr for name in "01"] == [1e-3, 1e-4]
-    assert [summary_of(sweep / name)["steps"] for name in "01"] == [1, 1]
+    assert [summary_of(sweep / name)["steps"] for name in "01"] == [2, 2]
 
 
-def test_a_sweep_that_was_interrupted_goes_on_in_its_folder(decgan, tmp_path):
-    words = ("train", "-m", *ALONE, "callbacks=default", "steps=2", "validate_every_steps=1", "hydra.sweep.dir=sweep")
-    assert decgan(*words, "lr=1e-3,1e-4", cwd=tmp_path).code == 0
+def test_a_sweep_that_was_interrupted_goes_on_in_its_folder(sweep, decgan, tmp_path):
+    shutil.copytree(sweep, tmp_path / "sweep")
+    words = (*SWEEP, "hydra.sweep.dir=sweep")
     finished, other = tmp_path / "sweep" / "0", tmp_path / "sweep" / "1"
     (other / "summary.json").unlink()
     before = contents(finished)
@@ -268,8 +282,9 @@ def test_a_sweep_that_was_interrupted_goes_on_in_its_folder(decgan, tmp_path):
 
 def test_a_sweep_with_two_runs_at_a_time_keeps_them_apart(decgan, tmp_path):
     pytest.importorskip("hydra_plugins.hydra_joblib_launcher")
-    words = ("seed=1,2", "steps=2", "~callbacks.fidelity", "hydra/launcher=joblib", "hydra.launcher.n_jobs=2")
-    assert decgan("train", "-m", "debug=default", *words, cwd=tmp_path).code == 0
+    words = ("strategy.start_method=spawn,fork", "steps=2", "logger=csv", "~callbacks.fidelity")
+    launcher = ("hydra/launcher=joblib", "hydra.launcher.n_jobs=2")
+    assert decgan("train", "-m", "debug=default", *words, *launcher, cwd=tmp_path).code == 0
     (sweep,) = tmp_path.glob("multirun/*/*")
     assert {path.name for path in sweep.iterdir()} == {"0", "1", "multirun.yaml"}
     for name in "01":

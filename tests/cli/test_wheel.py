@@ -26,6 +26,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "pip",
         "install",
         "--quiet",
+        "--no-compile",
         "--no-deps",
         "--no-index",
         "--target",
@@ -60,15 +61,21 @@ def test_the_installed_package_is_the_wheels_and_finds_its_configuration(site: P
         assert path.startswith(str(site))
 
 
-def test_a_trainer_knows_the_strategy_without_an_import(site: Path) -> None:
+@pytest.fixture(scope="module")
+def printed(site: Path) -> str:
+    """The output of one program, which makes a Trainer before it imports the package, and then calls the command."""
     code = (
         "from lightning.pytorch import Trainer\n"
         "t = Trainer(strategy='decentralized_gossip', accelerator='cpu', devices=3, logger=False)\n"
-        "print(t.strategy.topology.describe())"
+        "print(t.strategy.topology.describe())\n"
+        "from lightning_decgan.cli.main import main; raise SystemExit(main(['train', '--cfg', 'job']))"
     )
-    assert "one_peer_exponential(workers=3)" in _run(site, code)
+    return _run(site, code)
 
 
-def test_the_command_works_from_the_wheel(site: Path) -> None:
-    code = "from lightning_decgan.cli.main import main; raise SystemExit(main(['train', '--cfg', 'job']))"
-    assert "DigitsDataModule" in _run(site, code)
+def test_a_trainer_knows_the_strategy_without_an_import(printed: str) -> None:
+    assert "one_peer_exponential(workers=3)" in printed
+
+
+def test_the_command_works_from_the_wheel(printed: str) -> None:
+    assert "DigitsDataModule" in printed
