@@ -23,7 +23,7 @@ from tests.distributed.models import make_trainer
 from tests.simulation.lab import Lab
 from tests.simulation.runners import run_workers, simulate, simulated
 
-SGD = partial(torch.optim.SGD, lr=0.15)
+SGD = partial(torch.optim.SGD, lr=0.25)
 
 
 class Bowl(LightningModule):
@@ -49,7 +49,7 @@ class Site:
     """A machine whose loss has a centre and a curvature of its own."""
 
     lab: Lab
-    steps: int = 200
+    steps: int = 120
     weight: float = 1.0
     seconds: float = 0.02
     size: int = 300
@@ -135,7 +135,7 @@ def assert_sum_is_zero(sites):
 
 @simulated
 def test_sites_of_unequal_weight_and_pace_reach_the_pooled_optimum(lab):
-    sites = start(lab, Site(lab, 400), Site(lab, 400, weight=3), Site(lab, 400, weight=2, seconds=0.05))
+    sites = start(lab, Site(lab, 360), Site(lab, 360, weight=3), Site(lab, 360, weight=2, seconds=0.05))
     assert error(sites) < 1e-10
     assert [site.correction.numel() for site in sites] == [512] * 3, "one model in whole blocks, for all neighbours"
     assert_sum_is_zero(sites)
@@ -156,9 +156,9 @@ def test_without_the_correction_sites_miss_the_pooled_optimum(lab):
 
 
 OPTIMIZERS = {
-    "momentum": partial(torch.optim.SGD, lr=0.02, momentum=0.8),
+    "momentum": partial(torch.optim.SGD, lr=0.03, momentum=0.8),
     "maximize": partial(SGD, maximize=True),
-    "optimistic": partial(OptimisticSGD, lr=0.15),
+    "optimistic": partial(OptimisticSGD, lr=0.2),
     "adam": partial(torch.optim.Adam, lr=0.1),
     "optimistic adam": partial(OptimisticAdam, lr=0.1, betas=(0.5, 0.999)),
 }
@@ -169,7 +169,8 @@ OPTIMIZERS = {
 @simulated
 def test_optimizers_reach_the_pooled_optimum_with_a_rate_that_falls_to_zero(lab, name):
     program = {"optimizer": OPTIMIZERS[name], "rate_falls": True, "settings": {"min_workers": 2}}
-    sites = start(lab, Site(lab, 400, **program), Site(lab, 400, weight=2, **program))
+    steps = 400 if "adam" in name else 240
+    sites = start(lab, Site(lab, steps, **program), Site(lab, steps, weight=2, **program))
     assert error(sites) < 1e-3
     assert_sum_is_zero(sites)
 
@@ -182,17 +183,16 @@ def test_optimizers_reach_the_pooled_optimum_with_a_rate_that_falls_to_zero(lab,
 def test_accumulation_clipping_and_loss_scaling_keep_the_pooled_optimum(lab, program, is_fused):
     """At the optimum each site's own gradient is longer than the limit, so it must be corrected before it is cut."""
     options = {"dtype": torch.float32, "optimizer": partial(SGD, fused=is_fused), "settings": {"min_workers": 2}}
-    assert error(start(lab, Site(lab, 160, **options), Site(lab, 160, weight=2, **options), program=program)) < 1e-4
+    assert error(start(lab, Site(lab, 100, **options), Site(lab, 100, weight=2, **options), program=program)) < 1e-4
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"compression": "int8"}, {"gossip_every": 4}], ids=str)
 @simulated
 def test_fragments_and_other_messages_keep_the_sum_at_zero(lab, settings):
-    sites = [
-        Site(lab, 300, weight, 0.05, 300 if settings else 30_000, settings=settings | {"min_workers": 2})
-        for weight in (1, 2)
-    ]
+    # On the slow line the error that rounded fragments leave grows with the learning rate.
+    program = {"steps": 200} if settings else {"steps": 300, "size": 30_000, "optimizer": partial(SGD, lr=0.15)}
+    sites = [Site(lab, weight=each, seconds=0.05, settings=settings | {"min_workers": 2}, **program) for each in (1, 2)]
     start(lab, *sites, mbit=100 if settings else 0.4)
     lab.until(lambda: all(site.node and site.node.engine.steps > 20 for site in sites))  # both know each other's speed
     generation = sites[0].node.engine.correction.ledger.generation
@@ -215,7 +215,7 @@ def _come_and_go(lab):
         lab.wait(lab.random.uniform(2, 4))
         fault()
     lab.wait(15)
-    last_step = max(site.node.engine.steps for site in sites) + 200
+    last_step = max(site.node.engine.steps for site in sites) + 130
     for site in sites:
         site.steps = last_step
     assert error(sites) < 1e-8
@@ -237,9 +237,9 @@ def test_a_checkpoint_holds_no_correction_and_the_resumed_run_reaches_the_pooled
     assert checkpoint["gossip"] is None
     first.worker.kill()
     second.worker.kill()
-    first = Site(lab, 300, checkpoint=checkpoint).start(number=0)
+    first = Site(lab, 230, checkpoint=checkpoint).start(number=0)
     lab.wait(0.1)
-    sites = first, Site(lab, 300).start(first, number=1)
+    sites = first, Site(lab, 230).start(first, number=1)
     assert error(sites) < 1e-10
     assert_sum_is_zero(sites)
 
@@ -272,7 +272,7 @@ def on_one_machine(lab, *sites):
 
 @simulated
 def test_workers_of_one_machine_can_be_declared_sites(lab):
-    sites = on_one_machine(lab, *(Site(lab, 160, weight, settings={"site_per_worker": True}) for weight in (1, 1, 3)))
+    sites = on_one_machine(lab, *(Site(lab, 120, weight, settings={"site_per_worker": True}) for weight in (1, 1, 3)))
     assert error(sites) < 1e-4
     assert not sites[0].worker.said("only one site")
 
@@ -298,7 +298,7 @@ FORMS = (
 @simulated
 def test_the_correction_can_be_turned_on_without_sites(lab, form):
     settings = {"data": None, "site_correction": True} | form
-    sites = on_one_machine(lab, *(Site(lab, 120, settings=settings) for _ in range(4)))
+    sites = on_one_machine(lab, *(Site(lab, 80, settings=settings) for _ in range(4)))
     assert error(sites) < (0.02 if settings["data"] else 1e-4)  # at their own pace, workers count by their speed
     assert_sum_is_zero(sites)
 
