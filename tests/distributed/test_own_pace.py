@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import functools
 import itertools
 import time
 from pathlib import Path
@@ -27,6 +28,7 @@ SECONDS = (0.02, 0.04, 0.1)  # of a step, by rank: paces 1, 1/2 and 1/5
 FAR_APART = (0.02, 0.08, 0.3)
 
 
+@functools.cache
 def data(samples=480):
     inputs = torch.randn(samples, 4, generator=torch.Generator().manual_seed(0))
     return TensorDataset(inputs, inputs.sum(1, keepdim=True), torch.arange(samples))
@@ -38,7 +40,16 @@ class Line(LightningModule):
     def __init__(self, seconds=SECONDS, batch_sizes=(4, 4, 4), schedule="step"):
         super().__init__()
         self.layer, self.seconds, self.batch_sizes, self.schedule = nn.Linear(4, 1), seconds, batch_sizes, schedule
-        self.seen, self.samples, self.validated, self.epochs = [], [], [], []
+        self.validated, self.epochs = [], []
+        self.notes = lambda notes=([], []): notes  # hidden, or the strategy would read them all after each batch
+
+    @property
+    def seen(self):
+        return self.notes()[0]
+
+    @property
+    def samples(self):
+        return self.notes()[1]
 
     def loss(self, batch):
         return (self.layer(batch[0]) - batch[1]).square().mean()
@@ -47,7 +58,7 @@ class Line(LightningModule):
         time.sleep(self.seconds[self.trainer.strategy.worker])
         rate = self.trainer.optimizers[0].param_groups[0]["lr"]
         self.seen.append((self.current_epoch, batch_idx, self.global_step, rate))
-        self.samples += [(self.current_epoch, sample) for sample in batch[2].tolist()]
+        self.samples.extend((self.current_epoch, sample) for sample in batch[2].tolist())
 
     def training_step(self, batch, batch_idx):
         self.note(batch, batch_idx)
