@@ -1,7 +1,6 @@
 """Sites with data of their own: all of it is trained on, and every sample counts alike."""
 
 import logging
-import math
 import os
 import time
 from collections import Counter
@@ -17,10 +16,10 @@ from torchmetrics import CatMetric, MetricCollection
 from torchmetrics.classification import BinaryAccuracy, BinaryAUROC
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
-from lightning_decgan.gossip.run import pace
 from lightning_decgan.peers import PeerError
 from tests.distributed.models import make_trainer
 from tests.distributed.workers import run_cases
+from tests.simulation import kernel, runners
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -50,15 +49,22 @@ class Scheduled(Mean):
         return super().configure_optimizers()
 
 
+def simulated_process():
+    return getattr(kernel.getcurrent(), "process", None)
+
+
 class Lines(logging.Handler):
+    """The log of the worker that makes it. Simulated workers share their loggers."""
+
     def __init__(self):
         super().__init__()
-        self.text = ""
+        self.text, self._process = "", simulated_process()
         logging.getLogger("lightning_decgan").addHandler(self)
         logging.getLogger("lightning_decgan").setLevel(logging.INFO)
 
     def emit(self, record):
-        self.text += record.getMessage() + "\n"
+        if simulated_process() is self._process:
+            self.text += record.getMessage() + "\n"
 
 
 def loader(site, count):
@@ -72,10 +78,7 @@ def fit(counts, seconds=(0.02, 0.02), weights=(1, 1), kind=Mean, settings=None, 
         **{"pace": "own"} if settings is None else settings, site_weight=weights[site]
     )
     trainer = make_trainer(strategy, 2, **limits)
-    with pytest.MonkeyPatch.context() as patch:
-        if seconds[0] == seconds[1]:  # or other processes may slow one of the equal workers down
-            patch.setattr(pace, "_LEAST_DIFFERENCE_SECONDS", math.inf)
-        trainer.fit(model, loader(site, counts[site]), loader(site, counts[site] // 10))
+    trainer.fit(model, loader(site, counts[site]), loader(site, counts[site] // 10))
     passes = Counter(model.seen)
     return {
         "w": model.w.item(), "steps": trainer.global_step, "planned": getattr(model, "planned", None),
@@ -164,7 +167,7 @@ def found():
         "slow, light": case((240, 200), seconds=(0.02, 0.07), weights=(1, 0.3), **long),
         "very slow": case((240, 200), seconds=(0.01, 0.2), max_steps=300, limit_val_batches=0),
     }
-    return run_cases(2, {name: (call, *its) for name, its in cases.items()} | {"object": (send_an_object,)})
+    return runners.run_cases(2, {name: (call, *its) for name, its in cases.items()} | {"object": (send_an_object,)})
 
 
 @pytest.mark.parametrize("name", ["unequal", "unequal, one pace"])
