@@ -56,7 +56,7 @@ def assert_is_mean(found, size, workers):
         assert torch.equal(as_real(value), (total / sum(weights.values())).to(as_real(value).dtype)), name
 
 
-@pytest.mark.parametrize(("workers", "size", "phases"), [(4, 101, 2), (4, 20_001, 3), (2, 20_001, 2)])
+@pytest.mark.parametrize(("workers", "size", "phases"), [(4, 101, 2), (4, 20_001, 3), (2, 101, 2), (2, 20_001, 3)])
 def test_a_mean_is_one_comparison_and_one_collective(workers, size, phases):
     for mean, sent_phases in run_peers(workers, take_mean, size).values():
         assert sent_phases == phases

@@ -46,6 +46,8 @@ _NEGLIGIBLE = 1e-4  # a worker sends nothing if its weight is below this fractio
 class _Rounded(Encoder):
     """Sends a tensor's difference from a reference, in `bits` a number. It may have any shape and device."""
 
+    is_exact = False
+
     def __init__(self, own: Tensor, mean: Tensor, reference: Tensor, weights: Weights, bits: int) -> None:
         super().__init__(own, mean.view(-1), weights)
         self._reference, self._passes = reference.reshape(-1), _passes(bits)

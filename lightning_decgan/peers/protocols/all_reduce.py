@@ -7,7 +7,8 @@ A piece takes two phases:
     1. each worker gets one shard of everybody's numbers, and averages it
     2. each worker sends that shard of the mean to all others
 
-If it adds few bytes or none, as between two workers, each sends all its numbers to all. That saves one network latency.
+If the piece is small, each worker sends all its numbers to all, which saves one network latency. So do two workers that
+round their numbers: they send no more bytes that way, and the mean need not be rounded again.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ class Encoder:
         weights: the workers' weights in the mean.
         is_counted: whether the numbers count towards the distance and the norm that `all_reduce` returns.
     """
+
+    is_exact = True
 
     def __init__(self, own: Tensor, mean: Tensor, weights: Weights, is_counted: bool = False) -> None:
         self.own, self.mean, self.weights, self.is_counted = own, mean, weights, is_counted
@@ -126,7 +129,9 @@ class _AllReduce:
         return math.sqrt(squared_distance), math.sqrt(squared_mean)
 
     def _has_one_phase(self, piece: list[_Part], workers: int) -> bool:
-        return _size_bytes(piece) * (workers - 2) <= self._spare_bytes
+        if workers == 1 or (workers == 2 and not all(part.encoder.is_exact for part in piece)):
+            return True
+        return _size_bytes(piece) * max(workers - 2, 1) <= self._spare_bytes
 
     def _share(self, piece: list[_Part], following: list[_Part], attempt: Attempt) -> Share:
         """Return what this worker sends in the last phase: its own numbers, or its shard of the mean."""
