@@ -25,6 +25,7 @@ SCRIPT = '''
 import json
 import multiprocessing
 import os
+import signal
 import sys
 import time
 
@@ -79,6 +80,10 @@ class LikeRays(LightningEnvironment):
 
 
 if __name__ == "__main__":
+    if "IN_BACKGROUND" in os.environ:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the workers inherit this
+    with open(os.path.join(os.environ["FOLDER"], f"started-{os.environ.get('LOCAL_RANK', 0)}.txt"), "w") as file:
+        file.write(str(os.getpid()))
     seed_everything(1)
     arguments = json.loads(os.environ["TRAINER"])
     if "LIKE_RAY" in os.environ:
@@ -172,8 +177,14 @@ def _assert_trained(workers: dict[int, dict[str, Any]]) -> None:
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 
 
-@pytest.mark.parametrize("name", ["decentralized_gossip", "decentralized_gossip_spawn", "decentralized_gossip_fork"])
-@pytest.mark.new_interpreters
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("decentralized_gossip", marks=pytest.mark.new_interpreters),
+        "decentralized_gossip_spawn",  # its workers are new interpreters in any case
+        pytest.param("decentralized_gossip_fork", marks=pytest.mark.new_interpreters),
+    ],
+)
 def test_lightning_starts_the_workers(tmp_path: Path, name: str) -> None:
     run = Run(tmp_path)
     # One of them has more to do than the other; whoever has spawned them waits for both.
@@ -201,8 +212,8 @@ def test_the_main_process_lets_the_others_finish_when_it_is_given_up(tmp_path: P
 def test_spawned_workers_do_not_outlive_the_process_that_started_them(tmp_path: Path) -> None:
     """A shell ignores SIGINT for what it starts in the background, and that is what torch sends to orphans."""
     run = Run(tmp_path)
-    in_background = ["sh", "-c", 'trap "" INT; exec "$0" "$@"', sys.executable]
-    run.start(in_background, {"strategy": "decentralized_gossip_spawn", "devices": 2, "max_epochs": -1})
+    trainer = {"strategy": "decentralized_gossip_spawn", "devices": 2, "max_epochs": -1}
+    run.start([sys.executable], trainer, IN_BACKGROUND="1")
     try:
         workers = [_read_number(tmp_path / f"pid-{worker}.txt") for worker in range(2)]
         assert all(map(_lives, workers))
@@ -218,17 +229,16 @@ def test_spawned_workers_do_not_outlive_the_process_that_started_them(tmp_path: 
             os.killpg(run.processes[0].pid, 9)
 
 
-@pytest.mark.new_interpreters
 def test_a_worker_does_not_wait_for_a_first_one_that_is_gone_before_they_meet(tmp_path: Path) -> None:
     run = Run(tmp_path)
     run.start([sys.executable], {"strategy": "decentralized_gossip", "devices": 2}, SLOW="yes")
     try:
-        children = Path(f"/proc/{run.processes[0].pid}/task/{run.processes[0].pid}/children")
         deadline = time.perf_counter() + 500.0
         while "waits for worker 0 to gather" not in (tmp_path / "output-0.txt").read_text():
             assert time.perf_counter() < deadline
             time.sleep(0.2)
-        (waiting,) = map(int, children.read_text().split())
+        waiting = _read_number(tmp_path / "started-1.txt")
+        assert _lives(waiting)
         run.processes[0].kill()
         run.processes[0].wait()
         deadline = time.perf_counter() + 20.0
