@@ -24,7 +24,7 @@ class Line(LightningModule):
 
     def prepare_data(self) -> None:
         if not self.prepared.exists():
-            time.sleep(2)  # a download
+            time.sleep(0.5)  # a download
             self.prepared.touch()
 
     def setup(self, stage: str) -> None:

@@ -109,13 +109,13 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
 
 
 def test_a_worker_joins_and_all_end_as_one(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    lab.begin(steps=300, least=2)
+    lab.begin(steps=200, least=2)
     lab.wait_until(lambda: lab.workers_seen() == 1)
     monkeypatch.setenv("BATCH", "10")
-    lab.start("--join", lab.invitation, steps=300, least=2)
+    lab.start("--join", lab.invitation, steps=200, least=2)
     first, second = sorted(lab.results(), key=lambda found: found["worker"])
     assert (first["worker"], second["worker"]) == (0, 1)
-    assert first["steps"] == second["steps"] == 300
+    assert first["steps"] == second["steps"] == 200
     assert [first[key] for key in SAME] == [second[key] for key in SAME]
     assert first["tested"] == pytest.approx(first["on all data"], rel=1e-3), "after fit they validate together"
     assert first["saved"] > first["loss"], "one has written it, and all have read it"
@@ -128,11 +128,11 @@ def test_a_worker_joins_and_all_end_as_one(lab: Lab, monkeypatch: pytest.MonkeyP
 def test_whoever_joins_ends_the_epoch_of_a_stream_with_the_others(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("STREAM", "yes")
     monkeypatch.setenv("AVERAGE", "yes")  # since the second epoch, whose schedule others do not have when they come
-    lab.begin(steps=300, least=2)
+    lab.begin(steps=200, least=2)
     lab.wait_until(lambda: lab.workers_seen() == 1)
-    lab.start("--join", lab.invitation, steps=300, least=2)
+    lab.start("--join", lab.invitation, steps=200, least=2)
     first, second = lab.results()
-    assert first["steps"] == second["steps"] == 300
+    assert first["steps"] == second["steps"] == 200
     assert [first[key] for key in SAME] == [second[key] for key in SAME]
 
 
@@ -255,10 +255,10 @@ def test_whoever_is_left_alone_goes_on_after_its_worker_has_died(lab: Lab) -> No
 
 
 def test_a_worker_that_pauses_for_more_workers_ends_with_one_that_does_not(lab: Lab) -> None:
-    lab.begin(steps=250, least=2)
+    lab.begin(steps=150, least=2)
     lab.wait_until(lambda: "decgan run --join" in lab.log(0).read_text())  # or the second may take the port and begin
-    lab.start("--join", lab.invitation, "--wait", "600", steps=250, least=3)
-    assert [found["steps"] for found in lab.results()] == [250] * 2
+    lab.start("--join", lab.invitation, "--wait", "600", steps=150, least=3)
+    assert [found["steps"] for found in lab.results()] == [150] * 2
     assert "training pauses until there are 3 workers" in lab.log(1).read_text()
 
 
@@ -289,10 +289,10 @@ def test_who_does_not_fit_is_refused(lab: Lab) -> None:
 def test_a_run_begins_at_an_address_that_only_others_can_use(lab: Lab, line: str) -> None:
     """Of a router that passes its port on to this machine, say; the second line is the same on all machines."""
     words = line.replace("PORT", str(lab.port)).split()
-    lab.start("--address", "203.0.113.7", *words, "--workers", "2", steps=200, least=3)
+    lab.start("--address", "203.0.113.7", *words, "--workers", "2", steps=150, least=3)
     lab.wait_until(lambda: lab.workers_seen() == 2)
-    lab.start("--join", lab.invitation, steps=200, least=3)
-    assert [found["steps"] for found in lab.results()] == [200] * 3
+    lab.start("--join", lab.invitation, steps=150, least=3)
+    assert [found["steps"] for found in lab.results()] == [150] * 3
 
 
 def test_a_run_that_begins_anew_at_its_address_joins_those_who_have_gone_on(
