@@ -46,7 +46,7 @@ from lightning_decgan.peers.backend import BACKEND
 from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.protocols.world import LAST, Participants
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.strategy import internals, like_ddp, rerouting
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints import best_model, loading
@@ -311,8 +311,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
                 rerouting.watch_length(trainer)
         super().setup_environment()
         self._until_setup.enter_context(rerouting.no_group_for_preparing())
-        if open_run := OpenRun.of_this_process():
-            prepares = self._until_setup.enter_context(open_run.preparing(self.peers))
+        if (prepares := self._until_setup.enter_context(current_launcher().preparing(self.peers))) is not None:
             self._until_setup.enter_context(changed(self.cluster_environment, prepares=prepares))
 
     @override

@@ -11,7 +11,7 @@ from lightning_decgan.gossip.tensors.codebooks import keep_default_local
 from lightning_decgan.peers.backend import make_default_group
 from lightning_decgan.peers.rendezvous import meeting
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import OpenRun, current_launcher
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.utils.terminal import show_log
 
@@ -33,7 +33,7 @@ def connect(
         check_workers: called during the rendezvous; raises an error if one of the workers has exited.
     """
     show_log()
-    if run := OpenRun.of_this_process():
+    if isinstance(run := current_launcher(), OpenRun):
         peers = meeting.stay_connected(lambda: run.connect(*settings.waits, settings.min_workers))
         settings.override(run.options)
     elif workers == 1:

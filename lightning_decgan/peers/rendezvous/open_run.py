@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from typing import NoReturn
 
 from lightning_decgan.launch.description import Launch
@@ -28,7 +28,6 @@ from lightning_decgan.launch.invitation import (
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.membership.members import FINISHED, TICK_SECONDS, Row, View
-from lightning_decgan.peers.protocols.results import Results
 from lightning_decgan.peers.rendezvous import meeting
 from lightning_decgan.peers.rendezvous.entrance import Entrance
 from lightning_decgan.peers.rendezvous.launcher import Launcher
@@ -59,7 +58,6 @@ class OpenRun(Launcher):
 
     Attributes:
         options: the flags of this machine's `decgan run`. After `connect`, the run's first worker supplies the rest.
-        results: this machine's results of the trainings that have finished.
     """
 
     def __init__(self, launch: Launch) -> None:
@@ -71,7 +69,6 @@ class OpenRun(Launcher):
         self._entrance = Entrance((self._first_invitation.address, self._first_invitation.port))
         self._view = View()  # the membership that `follow` saw last
         self._script_digest = digest_script()
-        self.results = Results(self.journal.folder)
         # Another command on this machine may have reserved the port, which is closed while it passes to its worker.
         self._has_port = launch.may_begin and not launch.port_is_taken
 
@@ -257,10 +254,6 @@ class OpenRun(Launcher):
             # A machine's only worker prepares again after a restart, as its script may keep the data in memory.
             yield not (is_joining and prepared.exists() and _planned("LOCAL_WORLD_SIZE") > 1)
             prepared.touch()
-
-    def try_lock(self, name: str) -> AbstractContextManager[bool]:
-        """Hold a lock within the block. If another worker of this machine holds it, yield False at once."""
-        return locks.try_lock(self.journal.folder / name)
 
     def is_first_of_command(self, peers: Peers) -> bool:
         """Whether this worker is the oldest that takes part, among those that its `decgan run` has started."""

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.gossip.averaging.edits import fingerprints
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.utils.files import stamp_of
@@ -133,10 +133,8 @@ class Catalog:
 
     def is_own(self, path: str) -> bool:
         """Whether this machine has saved a checkpoint under this name, in this run or in the one that it resumes."""
-        if path in self.saved_as or path in self.resumed_paths:
-            return True
-        open_run, file = OpenRun.of_this_process(), self._files.place(path)
-        return open_run is not None and any(saved.path == file for saved in open_run.journal.checkpoints())
+        in_journal = {saved.path for saved in current_launcher().journal.checkpoints()}
+        return path in self.saved_as or path in self.resumed_paths or self._files.place(path) in in_journal
 
 
 def renamed(path: str | Path, other: str) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from lightning_decgan.gossip.sharing.policy import token_for
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.utils.files import stamp_of
 
 _log = logging.getLogger("lightning_decgan")
@@ -23,8 +23,8 @@ def save_on_each_machine(peers: Peers, path: str, step: int, write: Callable[[],
     All workers must hold the same weights, so that nothing needs to be sent. Scripts remove their old files on the
     first worker only, so the copies of those are removed here.
     """
-    open_run = OpenRun.of_this_process()
-    if open_run is None or peers.collectives.is_alone:
+    launcher = current_launcher()
+    if peers.collectives.is_alone:
         return
     gone = [old for old in _saved if not stamp_of(old)]
     report = stamp_of(path), [*map(_token, gone)]
@@ -32,7 +32,7 @@ def save_on_each_machine(peers: Peers, path: str, step: int, write: Callable[[],
     for old in gone:
         del _saved[old]
     _saved[path] = None
-    if open_run.is_first_of_command(peers):
+    if launcher.is_first_of_command(peers):
         try:
             if "://" not in path and stamp_of(path) != first_stamp:
                 with peers.world.among(Participants.SOLO):
@@ -42,7 +42,7 @@ def save_on_each_machine(peers: Peers, path: str, step: int, write: Callable[[],
                         os.remove(old)
                 _saved[path] = stamp_of(path)
             # Only the script knows how to resume from this file.
-            open_run.journal.note_checkpoint(path, step, can_resume=False)
+            launcher.journal.note_checkpoint(path, step, can_resume=False)
         except OSError as error:  # the script may have a folder that exists only on the first machine
             _log.error("this machine could not save its model: %s", error)
     peers.collectives.gather_values("save_checkpoint", None)  # the script's next line may read the file

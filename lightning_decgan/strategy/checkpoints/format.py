@@ -27,7 +27,7 @@ from torch.utils._pytree import tree_map
 from typing_extensions import override
 
 from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, TorchCheckpointIO, Trainer, takes
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.strategy.checkpoints import migration
 from lightning_decgan.strategy.introspection.access_tracking import WatchedRank
 from lightning_decgan.utils.files import flush_to_disk, remove_unfinished, replaced
@@ -51,8 +51,7 @@ class WholeFiles(TorchCheckpointIO):
             return
         target = Path(path).expanduser()
         remove_unfinished(target.parent)  # the worker that wrote the last checkpoint may have been killed meanwhile
-        if open_run := OpenRun.of_this_process():
-            open_run.journal.note_writing(str(target))
+        current_launcher().journal.note_writing(str(target))
         # A file must be on disk before it replaces an older one. `Checkpoints` flushes other files in the background.
         with replaced(target, flush=target.exists()) as temporary, temporary.open("wb") as file:
             _save(checkpoint, file)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, rank_zero_info
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints import own_files, own_state, site_filter
@@ -49,13 +49,13 @@ class Loader:
                 weights_only = is_weights_only(args[0] if args else kwargs.get("weights_only"))
                 run.read_own_checkpoint = partial(own_state.read, str(path), run, weights_only)
             return
-        open_run = OpenRun.of_this_process()
+        restart = current_launcher().restart
         is_tuning = any(getattr(callback, "_early_exit", False) for callback in run.trainer.callbacks)
-        if open_run and open_run.restart.must_resume and run.is_fitting and not is_tuning:
+        if restart.must_resume and run.is_fitting and not is_tuning:
             try:
-                original(self._agree_to_resume(open_run.restart.choose(path and str(path))), *args, **kwargs)
+                original(self._agree_to_resume(restart.choose(path and str(path))), *args, **kwargs)
             except stored.CheckpointError as error:
-                open_run.restart.give_up(str(error))
+                restart.give_up(str(error))
         else:
             original(self._agree_to_resume(path), *args, **kwargs)
 

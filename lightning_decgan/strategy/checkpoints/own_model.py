@@ -18,12 +18,13 @@ from torch import Tensor
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.protocols.world import LAST
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.program import has_hook
+from lightning_decgan.utils.locks import try_lock
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -39,7 +40,7 @@ class OwnModel:
 
     def __init__(self, run: Run, checkpoints: Checkpoints) -> None:
         self._run, self._checkpoints = run, checkpoints
-        self._open_run = OpenRun.of_this_process()
+        self._launcher, self._is_needed = current_launcher(), run.settings.mode.is_open
         self.path: str | None = None
         self.has_trained = False
         self._before_validation: dict[Tensor, Tensor] = {}
@@ -50,7 +51,7 @@ class OwnModel:
         trainer = self._run.trainer
         modules = internals.averaged_modules(trainer)
         may_swap = len(modules) > 1 or has_hook(trainer, "on_validation_start", "on_validation_epoch_start")
-        if self._open_run and may_swap and (self.path or self._folder()):
+        if self._is_needed and may_swap and (self.path or self._folder()):
             trained = (weight for module in modules for weight in module.parameters() if weight.requires_grad)
             self._before_validation = {weight: weight.detach().to("cpu", copy=True) for weight in trained}
         yield
@@ -58,14 +59,14 @@ class OwnModel:
 
     def save_at_end(self) -> None:
         """Save the final model, unless the run's last checkpoint is on this machine. All workers must call this."""
-        if self._open_run is None:
+        if not self._is_needed:
             return
         is_first = self._run.peers.world.is_first
         if self.path is not None:
             if not is_first and self._run.trainer.checkpoint_callbacks:
                 self._checkpoints.save_alone(self.path)
             return
-        if self._open_run.is_first_of_command(self._run.peers):
+        if self._launcher.is_first_of_command(self._run.peers):
             if self._checkpoints.last_saved is not None:
                 _, step = self._checkpoints.last_saved
                 self._save_unless_there(step)
@@ -79,7 +80,7 @@ class OwnModel:
         engine = self._run.engine
         is_signal = isinstance(error, SystemExit) and self._run.trainer.received_sigterm
         is_leaving = is_signal or isinstance(error, KeyboardInterrupt | RunEnded)
-        if self._open_run is None or engine is None or not (is_leaving and self.has_trained):
+        if not self._is_needed or engine is None or not (is_leaving and self.has_trained):
             return
         if self._before_validation:
             engine.consensus.restore()
@@ -91,13 +92,13 @@ class OwnModel:
 
     def _save_unless_there(self, step: int) -> None:
         """Save a checkpoint, unless this machine has one of `step` or later."""
-        assert self._open_run is not None
         try:
             if self.path is not None:
                 self._checkpoints.save_alone(self.path)
             elif folder := self._folder():
-                with self._open_run.try_lock("saving") as is_free:  # otherwise another worker is saving just now
-                    newest = self._open_run.journal.checkpoints()[:1]
+                journal = self._launcher.journal
+                with try_lock(journal.folder / "saving") as is_free:  # otherwise another worker is saving just now
+                    newest = journal.checkpoints()[:1]
                     if is_free and not any(saved.step >= step for saved in newest):
                         self._checkpoints.save_alone(os.path.join(folder, self._name()))
         except Exception as error:  # the script has not asked for this file, and must go on without it
@@ -121,8 +122,7 @@ class OwnModel:
 
         The weights of an evicted worker may be older than the run's checkpoints, so "last" must not find those.
         """
-        assert self._open_run is not None
-        journal = self._open_run.journal
+        journal = self._launcher.journal
         training = journal.training()
         token = hashlib.sha256(repr((journal.folder, training and training.number)).encode()).hexdigest()[:6]
         saver = next(iter(self._savers()), ModelCheckpoint)

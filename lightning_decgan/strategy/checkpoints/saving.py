@@ -16,7 +16,7 @@ from typing import Any
 from lightning_decgan.compat.lightning_api import rank_zero_warn
 from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model, own_files, own_state
 from lightning_decgan.strategy.checkpoints import format as stored
@@ -223,8 +223,8 @@ class Checkpoints:
 
     def _note_on_disk(self, checkpoint: dict[str, Any], file: str) -> None:
         """Tell `decgan run` that this machine has a checkpoint."""
-        if (open_run := OpenRun.of_this_process()) and self._run.stage is not Stage.SETUP:
-            open_run.journal.note_checkpoint(file, self._step, can_resume="optimizer_states" in checkpoint)
+        if self._run.stage is not Stage.SETUP:
+            current_launcher().journal.note_checkpoint(file, self._step, can_resume="optimizer_states" in checkpoint)
 
     @property
     def _plugin(self) -> Any:

@@ -24,7 +24,7 @@ from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed, is_
 from lightning_decgan.peers.protocols import results
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.open_run import OpenRun, refuse, report_refusal
+from lightning_decgan.peers.rendezvous.open_run import current_launcher, refuse, report_refusal
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints.best_model import PATHS, redirect, savers_of
@@ -46,8 +46,8 @@ class _QuietSharingPolicy(SharingPolicy):
 
 def keep_result(run: Run) -> None:
     """Keep the result of the `fit` that has just ended, once on each machine."""
-    open_run, trainer, mesh = OpenRun.of_this_process(), run.trainer, run.peers.mesh
-    if open_run is None or run.is_outside or not open_run.is_first_of_command(run.peers):
+    trainer, mesh = run.trainer, run.peers.mesh
+    if run.is_outside or not current_launcher().is_first_of_command(run.peers):
         return
     try:
         sharing = _QuietSharingPolicy(run.sharing.declarations, lambda: True, set())
@@ -67,16 +67,17 @@ def keep_result(run: Run) -> None:
                 if is_single_number(value) and sharing.allows("" if name in monitors else name, value)
             },
         }
-        _keep(result, open_run, mesh.session)
+        _keep(result, mesh.session)
     except Exception as error:  # the script has not asked for this, and must go on without it
         _log.warning("this machine cannot keep the model for machines that join a later fit: %r", error)
 
 
-def _keep(result: dict[str, Any], open_run: OpenRun, session: int) -> None:
+def _keep(result: dict[str, Any], session: int) -> None:
     """Write a result, if it fits into the space that is left for results."""
+    kept = current_launcher().results
     tensors = {leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)}
-    if sum(tensor.numel() * tensor.element_size() for tensor in tensors) <= open_run.results.free_bytes:
-        with replaced(open_run.results.file(session), flush=False) as file:
+    if sum(tensor.numel() * tensor.element_size() for tensor in tensors) <= kept.free_bytes:
+        with replaced(kept.file(session), flush=False) as file:
             torch.save(result, file)
 
 
@@ -119,8 +120,8 @@ def take_result(run: Run) -> bool:
     Raises:
         SystemExit: the run has no such result; the log says why.
     """
-    open_run, mesh = OpenRun.of_this_process(), run.peers.mesh
-    if open_run is None or not run.is_outside or not is_over(mesh) or not (later := _wait_for_later_fit(mesh)):
+    launcher, mesh = current_launcher(), run.peers.mesh
+    if not run.is_outside or not is_over(mesh) or not (later := _wait_for_later_fit(mesh)):
         return False
     _log.info("the run has finished this fit and is in a later one, so this worker copies the finished model")
     if (result := results.fetch(mesh)) is None:
@@ -130,10 +131,10 @@ def take_result(run: Run) -> bool:
     if result["work"] != mesh.members.own.status["work"] or has_later_data:
         _refuse(mesh, "it had another model, other settings or other data. All scripts must make the same calls of fit")
     with suppress(OSError, RuntimeError):  # the disk may be full
-        _keep(result, open_run, mesh.session)  # for later machines, and before this one's own buffers complete it
-    _load(result, run, os.path.join(open_run.journal.folder, f"fit-{mesh.session}-of-worker-{mesh.worker}"))
+        _keep(result, mesh.session)  # for later machines, and before this one's own buffers complete it
+    _load(result, run, os.path.join(launcher.journal.folder, f"fit-{mesh.session}-of-worker-{mesh.worker}"))
     mesh.tell(data=[*Data(setting=run.settings.data)])  # beside a later fit's data, this one's looks like another site
-    open_run.restart.note_begin()  # after a death, a checkpoint of the next fit must not be taken for this one's
+    launcher.restart.note_begin()  # after a death, a checkpoint of the next fit must not be taken for this one's
     return True
 
 
