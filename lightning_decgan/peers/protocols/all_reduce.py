@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -151,7 +151,7 @@ class _AllReduce:
 
         def encoded(parts: list[_Part]) -> Share:
             sent = (part for part in parts if self._worker in senders(part.encoder.weights, workers))
-            return Share(body=_joined([encoder.encode(encoder.read(numbers)) for encoder, numbers in sent]))
+            return Share(body=_joined([encoder.encode(encoder.read(numbers)) for encoder, numbers in _merged(sent)]))
 
         if self._ahead[0] != (piece, workers):
             if self._has_one_phase(piece, len(workers)):
@@ -199,8 +199,11 @@ def _means(parts: list[_Part], shares: Shares, squares: list[float]) -> Iterator
             content, unread[worker] = unread[worker].tensor_split([part.size_bytes])
             values.append(part.encoder.decode(content, part.length))
         # Products and sums are separate operations, as only some processors would fuse them, and round differently.
-        terms = map(_weighted, values, weights.values())
-        total = next(terms)
+        terms = (
+            each if weight == 1 else each.double() * weight
+            for each, weight in zip(values, weights.values(), strict=True)
+        )
+        total = next(terms).to(torch.float64, copy=True)
         for term in terms:
             total.add_(term)
         mean = total.div_(sum(weights.values())).to(values[0].dtype)
@@ -210,9 +213,13 @@ def _means(parts: list[_Part], shares: Shares, squares: list[float]) -> Iterator
         yield part, mean
 
 
-def _weighted(values: Tensor, weight: float) -> Tensor:
-    wide = values.to(torch.float64, copy=True)
-    return wide if weight == 1 else wide.mul_(weight)
+def _merged(parts: Iterable[_Part]) -> Iterator[_Part]:
+    """Join the consecutive parts of each exact encoder, whose numbers can then be sent without a copy."""
+    for encoder, group in itertools.groupby(parts, lambda part: part.encoder):
+        alike = [*group]
+        yield from (
+            [_Part(encoder, slice(alike[0].numbers.start, alike[-1].numbers.stop))] if encoder.is_exact else alike
+        )
 
 
 def _divide(parts: list[_Part], count: int) -> list[list[_Part]]:
@@ -235,7 +242,7 @@ def _size_bytes(parts: list[_Part]) -> int:
 
 
 def _joined(contents: list[Tensor]) -> Tensor:
-    return torch.cat(contents) if contents else Share().body
+    return torch.cat(contents) if len(contents) > 1 else next(iter(contents), Share().body)
 
 
 def squared_norm(flat: Tensor) -> float:
