@@ -179,7 +179,7 @@ class Engine:
         """Start the training; a worker that arrives after the run has begun joins it here."""
         mesh, session = self.peers.mesh, self.peers.mesh.session
         module = self._training.modules()[0]
-        self.consensus.trained = {id(parameter) for parameter in module.parameters() if parameter.requires_grad}
+        self.consensus.inventory.trained = {id(each) for each in module.parameters() if each.requires_grad}
         self.peers.collectives.is_by_moment = self.policy.pairs_by_moment
         self.clock.is_shared = not self.settings.mode.has_rounds
         self.recorder.begin()
@@ -230,7 +230,7 @@ class Engine:
             self.same_start.tell(self._training.optimizers(), has_trained=True)
         self.optimizers.look_for_copies()
         if self.exchanges.follow_layout():
-            self.consensus.gossiped = {*map(id, self.gossiper.vector.tensors)}
+            self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.tensors)}
         if not self.steps:
             start_together(self._layout.codebooks.values(), self.peers.collectives)
         self.exchanges.follow_bandwidth()
@@ -336,8 +336,8 @@ class Engine:
 
     def watch_updates(self) -> None:
         """Start anew to look for tensors that change without gossiping, such as moving averages."""
-        self.consensus.gossiped = {*map(id, self.gossiper.vector.tensors)}
-        self.consensus.watch()
+        self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.tensors)}
+        self.consensus.inventory.watch()
 
     def take_average(self) -> None:
         """Compute the mean of all workers and store it in `consensus`; all workers must call this."""

@@ -42,7 +42,7 @@ def take_mean(peers, kinds, bytes_a_second=1e4, fault=""):
         values["weight"][3] = torch.nan
     model = nn.ParameterDict({name: value.clone() for name, value in values.items()})
     mean = Consensus(lambda: [model])
-    mean.gossiped = {id(model[name]) for name in ("weight", "frozen", "bias")}
+    mean.inventory.gossiped = {id(model[name]) for name in ("weight", "frozen", "bias")}
     references = {"origin": origin, "point": point, "differing": point + worker}
     sent, send = [], peers.mesh.send
 

@@ -96,28 +96,6 @@ class Consensus(StoredMean):
         self.relative_distance: float | None = None
         self.is_for_good = False
 
-    @property
-    def trained(self) -> set[int]:
-        """See `Inventory.trained`."""
-        return self.inventory.trained
-
-    @trained.setter
-    def trained(self, ids: set[int]) -> None:
-        self.inventory.trained = ids
-
-    @property
-    def gossiped(self) -> set[int]:
-        """See `Inventory.gossiped`."""
-        return self.inventory.gossiped
-
-    @gossiped.setter
-    def gossiped(self, ids: set[int]) -> None:
-        self.inventory.gossiped = ids
-
-    def watch(self) -> None:
-        """See `Inventory.watch`."""
-        self.inventory.watch()
-
     # In inference mode the averages could not be written to outside of Lightning's evaluation.
     @torch.inference_mode(False)
     @torch.no_grad()
