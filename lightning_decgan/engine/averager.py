@@ -12,9 +12,9 @@ from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.tensors.codebooks import correct_means
-from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.peers.transport.waits import Wait, waiting
 
 _log = logging.getLogger("lightning_decgan")
@@ -67,7 +67,7 @@ class Averager:
             )
         self._consensus.inventory.gossiped = {*map(id, self._layout.tensors().values())}
         world, bytes_a_second = self._peers.world, self._roster.bandwidth_for(self._gossiper.vector.size_bytes)
-        with busy_with("averaging the models of all workers"):
+        with Activity("averaging the models of all workers"):
             is_new = self._consensus.take(
                 self._peers.collectives, mass, lag, bytes_a_second, self._exchanges.references()
             )

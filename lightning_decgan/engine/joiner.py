@@ -32,10 +32,10 @@ from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import RunEnded
-from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.rendezvous.open_run import current_launcher
+from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.peers.transport.waits import Wait, waiting
 
 _log = logging.getLogger("lightning_decgan")
@@ -100,7 +100,7 @@ class Joiner:
                 reason = mesh.members.own.reason
                 _log.warning("worker %d was evicted: %s. It joins the others again.", mesh.worker, reason)
                 entry.wait_for_own_side(mesh)
-            with busy_with("joining the run"):
+            with Activity("joining the run"):
                 self._enter(is_new=about is not None)
         except RunEnded:
             current_launcher().restart.note_end()  # no worker should be restarted for a run that has ended

@@ -43,10 +43,10 @@ from lightning_decgan.gossip.run.connection import connect
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.peers.backend import BACKEND
-from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.rendezvous.open_run import current_launcher
+from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.strategy import internals, like_ddp, rerouting
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints import best_model, loading
@@ -363,7 +363,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def setup(self, trainer: Trainer) -> None:
-        with busy_with("setting up the model"):
+        with Activity("setting up the model"):
             self._set_up(trainer)
 
     def _set_up(self, trainer: Trainer) -> None:
@@ -549,7 +549,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def on_train_end(self) -> None:
         assert self.steps is not None
-        with busy_with("ending the training"):
+        with Activity("ending the training"):
             self.steps.after_last_hooks()
 
     @override
@@ -561,7 +561,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             if run.stage is Stage.TRAINING and trainer.fit_loop.max_batches and not trainer.interrupted:
                 steps.before_last_hooks()
             if run.stage is Stage.OVER and not trainer.interrupted:
-                with busy_with("ending the training"):
+                with Activity("ending the training"):
                     finished_fits.keep_result(run)
             trainer.callbacks = [
                 callback for callback in trainer.callbacks if not isinstance(callback, rerouting.FirstHooks)

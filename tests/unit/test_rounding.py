@@ -8,7 +8,7 @@ import torch
 from lightning_decgan.gossip.joining import packing
 from lightning_decgan.gossip.joining.roles import Role
 from lightning_decgan.gossip.tensors.rounding import restore_blocks, round_blocks, rounded_bytes
-from lightning_decgan.peers.protocols.meter import Meter
+from lightning_decgan.peers.transport.activity import Activity
 
 
 @pytest.mark.parametrize("bits", range(2, 9))
@@ -43,11 +43,12 @@ def test_bytes_of_another_length_are_refused():
         restore_blocks(round_blocks(torch.ones(3)), 300)
 
 
-def test_a_meter_tells_bytes_total_and_time_left(monkeypatch, caplog):
+def test_a_transfer_tells_bytes_total_and_time_left(monkeypatch, caplog):
     second = 0
     monkeypatch.setattr(time, "perf_counter", lambda: second)
-    meter = Meter("sending", 20_000_000)
+    transfer = Activity("sending", 20_000_000)
     for second in range(19):
-        meter.show(min(second, 6) * 2_000_000)
+        transfer.done_bytes = min(second, 6) * 2_000_000
+        transfer.show()
     assert caplog.messages[:2] == ["sending: 6.0 of 20.0 MB, 7 s left", "sending: 12.0 of 20.0 MB, 4 s left"]
     assert caplog.messages[5:] == ["sending: 12.0 of 20.0 MB, stalled"]

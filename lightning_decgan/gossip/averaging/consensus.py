@@ -21,6 +21,7 @@ from lightning_decgan.peers.protocols.all_reduce import Weights, squared_norm
 from lightning_decgan.peers.protocols.averages import average
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Collectives
+from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
@@ -179,7 +180,7 @@ class Consensus(StoredMean):
             is_long = is_slow and total_bytes > _LONG_SECONDS * bytes_a_second
             if is_long:
                 _log.info("%s: %.1f MB, about %.0f s", what, total_bytes / 1e6, total_bytes / bytes_a_second)
-            with collectives.metered(what, total_bytes):
+            with Activity(what, total_bytes):
                 quantized.send(bytes_a_second)
                 tensors, their_weights = [live[name] for name in rest], [weights[name] for name in rest]
                 exact = average(collectives, tensors, len(counted), their_weights, bytes_a_second)

@@ -22,7 +22,6 @@ from lightning_decgan.gossip.optimizers.profile import is_known
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.membership.members import TICK_SECONDS, Row
-from lightning_decgan.peers.protocols.meter import Meter
 from lightning_decgan.peers.protocols.objects import unpack
 from lightning_decgan.peers.protocols.transfer import (
     BREAK_TIMEOUTS,
@@ -68,7 +67,6 @@ class Fetcher:
     ) -> None:
         self._mesh, self._training, self._origin, self._interrupt = mesh, training, origin, interrupt
         self._see_line = see_line
-        self._meter = Meter(f"receiving {COPY}")
         module = training.modules()[0]
         kept = sharing.kept_buffers(module)
         buffers = {name: each for name, each in module.named_buffers() if id(each) not in kept and is_large(each)}
@@ -79,7 +77,6 @@ class Fetcher:
             for worker in sources(mesh)[:1] if origin.tensors else ():
                 mesh.measure(worker)  # the probes travel meanwhile
             self._fingerprints[name] = packing.fingerprint(tensor)
-            self._meter.show(0)
 
     def take(self, is_new: bool, is_recent: bool) -> tuple[Age, packing.Form] | None:
         """Load a fast worker's training state, and return its age and form; None if there is no such worker.
@@ -114,14 +111,13 @@ class Fetcher:
         check_not_over(self._mesh)
 
     def _wait(self, ready: Callable[[], object], seconds: float) -> bool:
-        """Wait until `ready` returns a true value, and say so in the log. Returns whether that happened in time."""
+        """Wait until `ready` returns a true value. Returns whether that happened in time."""
         deadline = time.perf_counter() + seconds
         while (left_seconds := deadline - time.perf_counter()) > 0:
             self._check()
             with self._mesh.changed:
                 if self._mesh.changed.wait_for(ready, min(left_seconds, TICK_SECONDS)):
                     return True
-            self._meter.show(0)
         return False
 
     def _measure(self, source: Row) -> float:

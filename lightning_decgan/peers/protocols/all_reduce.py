@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.peers.protocols.collectives import Attempt, Collectives, Share, Shares
+from lightning_decgan.peers.transport.activity import count_bytes
 
 Weights = Mapping[int, float] | None
 """Each worker's weight in a mean, which is 0 if it is not listed. None takes the numbers of the first worker alone."""
@@ -123,7 +124,7 @@ class _AllReduce:
                     self._squares[1] += squared_norm(own) if encoder.is_counted else 0.0
             else:
                 self._unread.append((piece, shares))
-            self._collectives.count_bytes(_size_bytes(piece))
+            count_bytes(_size_bytes(piece))
         self._work_ahead([], ())
         squared_distance, squared_mean = self._squares
         return math.sqrt(squared_distance), math.sqrt(squared_mean)

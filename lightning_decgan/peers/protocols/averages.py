@@ -13,6 +13,7 @@ from torch import Tensor
 from lightning_decgan.peers.protocols.all_reduce import Encoder, Weights, all_reduce
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Attempt, Collectives, Share
+from lightning_decgan.peers.transport.activity import Activity, count_bytes
 
 _LEAST_PASSED_BYTES, _MOST_PIECES = 1 << 17, 256  # limits on the pieces in which `_spread` sends the weights
 _FIRST_FREE_PHASE = 2  # `Collectives` uses the phases 0 and 1 of a call itself
@@ -81,9 +82,9 @@ def copy_from_first(collectives: Collectives, tensors: Sequence[Tensor]) -> None
 
     def take_copy(attempt: Attempt) -> Share:  # the first worker may change during the transfer
         joined = _join(differing)
-        with collectives.metered("copying the first worker's weights to all", len(joined)):
+        with Activity("copying the first worker's weights to all", len(joined)):
             for size_bytes in _spread(attempt, worker, joined):
-                collectives.count_bytes(size_bytes)
+                count_bytes(size_bytes)
         for tensor, value in zip(differing, joined.split([tensor.nbytes for tensor in differing]), strict=True):
             if worker != attempt.workers[0]:
                 tensor.copy_(value.clone().view(tensor.dtype).view(tensor.shape))

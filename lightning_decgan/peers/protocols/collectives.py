@@ -19,8 +19,7 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -30,7 +29,6 @@ from torch import Tensor
 
 from lightning_decgan.peers.errors import WorkerLost
 from lightning_decgan.peers.membership.members import FINISHED
-from lightning_decgan.peers.protocols.meter import Meter
 from lightning_decgan.peers.protocols.world import Participants, World
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import Lane
@@ -133,8 +131,6 @@ class Collectives:
         self._posted: dict[Key, _Posted] = {}
         self._known_losses: set[int] = set()
         self._missing: Callable[[], set[int]] = set
-        self._meter: Meter | None = None
-        self._metered_bytes = 0
         self._session = mesh.session
         mesh.on("share", self._hear_share)
         mesh.on("result", self._hear_result)
@@ -281,21 +277,6 @@ class Collectives:
         shares = self._gather(what, Share(), group) | {worker: own}
         reduced = combine(torch.stack([share.body.view(flat.dtype) for share in shares.values()]))
         return reduced.view(tensor.shape).to(tensor.dtype).to(tensor.device)
-
-    @contextmanager
-    def metered(self, what: str, total_bytes: int) -> Iterator[None]:
-        """Log the progress of the collectives in the block, which `count_bytes` reports."""
-        self._meter, self._metered_bytes = Meter(what, total_bytes), 0
-        try:
-            yield
-        finally:
-            self._meter = None
-
-    def count_bytes(self, size_bytes: int = 0) -> None:
-        """Add to the progress of a `metered` block, and log it if a line is due."""
-        if self._meter is not None:
-            self._metered_bytes = min(self._metered_bytes + size_bytes, self._meter.total_bytes)
-            self._meter.show(self._metered_bytes)
 
     def check_losses(self) -> None:
         """Record the lost workers, and raise WorkerLost if this run cannot continue without them."""
@@ -510,8 +491,7 @@ class Attempt:
             return self._check_shares(call, {*workers} - arrived.keys())
 
         try:
-            show = collectives.count_bytes if collectives._meter else None
-            mesh.wait(have_arrived, collectives._missing, f"in {self._what}", show=show)
+            mesh.wait(have_arrived, collectives._missing, f"in {self._what}")
         finally:
             collectives._missing = set
         return {worker: arrived[worker] for worker in workers}

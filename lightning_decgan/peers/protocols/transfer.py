@@ -25,7 +25,7 @@ import numpy as np
 
 from lightning_decgan.peers.errors import RunEnded, WorkerLost
 from lightning_decgan.peers.membership.members import ENDED, TICK_SECONDS, State
-from lightning_decgan.peers.protocols.meter import Meter
+from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import NOTHING, Lane
 from lightning_decgan.peers.transport.mesh import Mesh
@@ -68,12 +68,14 @@ class Content:
 
 @dataclass
 class _Receiver:
-    """A download as its sender sees it. The `attempt` is a number that the receiver changes when it sees a gap."""
+    """A download as its sender sees it.
 
-    meter: Meter
+    The `activity` counts the bytes that the receiver has confirmed. It changes the `attempt` when it sees a gap.
+    """
+
+    activity: Activity
     queued: deque[threading.Event]
     attempt: int = -1
-    confirmed_bytes: int = 0
     sent_bytes: int = 0
     sent_time: float = -math.inf
 
@@ -81,9 +83,9 @@ class _Receiver:
         """Return the attempt, offset and size of the pieces that may be sent now, and count them as sent."""
         while self.queued and self.queued[0].is_set():
             self.queued.popleft()
-        piece_bytes = min(max(self.meter.total_bytes // _PIECES, _LEAST_PIECE_BYTES), _MOST_PIECE_BYTES)
+        piece_bytes = min(max(self.activity.total_bytes // _PIECES, _LEAST_PIECE_BYTES), _MOST_PIECE_BYTES)
         start, room_bytes = self.sent_bytes, (_QUEUED_PIECES - len(self.queued)) * piece_bytes
-        end = min(start + room_bytes, available_bytes, self.confirmed_bytes + _WINDOW_BYTES)
+        end = min(start + room_bytes, available_bytes, self.activity.done_bytes + _WINDOW_BYTES)
         pieces = [(self.attempt, offset, min(piece_bytes, end - offset)) for offset in range(start, end, piece_bytes)]
         if not pieces and not self.queued and time.perf_counter() - self.sent_time >= TICK_SECONDS:
             pieces = [(self.attempt, start, 0)]  # this shows a gap if the last pieces were lost
@@ -132,11 +134,11 @@ class Offer:
             self._mesh.send(message, f"piece:{self.ticket.number}", None)
             return
         if name not in self._receivers:
-            meter = Meter(f"sending {self._what} to worker {message.worker}", self.ticket.size_bytes, has_bytes)
-            self._receivers[name] = _Receiver(meter, deque())
+            what = f"sending {self._what} to worker {message.worker}"
+            self._receivers[name] = _Receiver(Activity(what, self.ticket.size_bytes, has_bytes), deque())
             self.takers.add(name)
         receiver = self._receivers[name]
-        receiver.confirmed_bytes, self._heard_time = has_bytes, time.perf_counter()
+        receiver.activity.done_bytes, self._heard_time = has_bytes, time.perf_counter()
         if attempt != receiver.attempt or has_bytes > receiver.sent_bytes:
             receiver.attempt, receiver.sent_bytes = attempt, has_bytes
 
@@ -164,7 +166,7 @@ class Offer:
                     sent = mesh.send(_to(name), f"piece:{self.ticket.number}", [attempt, offset], body, Lane.BULK)
                     receivers[name].queued.append(sent)
                 for receiver in receivers.values():
-                    receiver.meter.show(receiver.confirmed_bytes)
+                    receiver.activity.show()
         finally:
             with mesh.changed:
                 self._has_ended, self.takers = True, set()
@@ -201,7 +203,7 @@ def download(
         TooLarge: the file is larger than this worker expects.
     """
     sender = f"worker {mesh.members.rows[ticket.sender].number}"
-    meter = Meter(f"receiving {what} from {sender}", ticket.size_bytes, content.size_bytes)
+    activity = Activity(f"receiving {what} from {sender}", ticket.size_bytes, content.size_bytes)
     pieces = deque[Message]()
     attempt = secrets.randbits(32)
     told_time, told_bytes, heard_time = -math.inf, 0, time.perf_counter()
@@ -236,7 +238,8 @@ def download(
                     heard_time = time.perf_counter()
                     with content.at(content.size_bytes) as file:
                         file.write(piece.body[content.size_bytes - offset : ticket.size_bytes - offset].data)
-            meter.show(content.size_bytes)
+            activity.done_bytes = content.size_bytes
+            activity.show()
             report()
     finally:
         mesh.on(f"piece:{ticket.number}", decline)

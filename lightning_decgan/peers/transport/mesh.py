@@ -26,6 +26,7 @@ from typing_extensions import override
 
 from lightning_decgan.peers.errors import GivenUp, PeerError, WorkerFailed
 from lightning_decgan.peers.membership.members import FAILED, FINISHED, TICK_SECONDS, Endpoint, Members, Row, State
+from lightning_decgan.peers.transport.activity import current_transfer
 from lightning_decgan.peers.transport.dispatcher import Dispatcher, Message
 from lightning_decgan.peers.transport.link import NOTHING, Lane, Link
 from lightning_decgan.peers.transport.place import Place, machine_name
@@ -200,7 +201,6 @@ class Mesh(Dispatcher):
         purpose: str,
         patience: float | None = None,
         *,
-        show: Callable[[], None] | None = None,
         is_in_background: bool = False,
     ) -> _T:
         """Wait until `ready` returns a true value, and return it. Both functions are called with the lock held.
@@ -211,7 +211,6 @@ class Mesh(Dispatcher):
                 evicted if they take too long.
             purpose: the words that complete "waiting for workers [1, 2] ..." in the log and in errors.
             patience: the timeout in seconds; by default the mesh's `patience`.
-            show: logs a transfer's progress, in place of the usual lines. It is called each tick, without the lock.
             is_in_background: whether the program goes on meanwhile. Such a wait is logged ever more rarely.
 
         Raises:
@@ -227,6 +226,7 @@ class Mesh(Dispatcher):
                 waited_for = [worker for worker in missing() if worker != self.worker]
                 self.check(waited_for)
                 seconds = time.perf_counter() - began
+                is_logged = bool(waited_for) and current_transfer() is None  # the lines of a transfer say more
                 if seconds > patience and not any(map(self.is_busy, waited_for)):
                     if not self.members.is_open or not waited_for:
                         raise TimeoutError(
@@ -236,13 +236,10 @@ class Mesh(Dispatcher):
                     for worker in waited_for:
                         self.evict(worker, "the others have waited too long for it")
                     began = time.perf_counter()
-                elif show and time.perf_counter() - shown >= TICK_SECONDS:
-                    shown = time.perf_counter()
-                    self._without_lock(show)
-                elif is_watched and time.perf_counter() - shown >= _OPEN_NEWS_SECONDS and waited_for:
+                elif is_logged and is_watched and time.perf_counter() - shown >= _OPEN_NEWS_SECONDS:
                     shown = time.perf_counter()
                     self._warn_of_wait(waited_for, seconds, purpose)
-                elif not (show or is_watched) and seconds > self._warn_after_seconds and waited_for:
+                elif is_logged and not is_watched and seconds > self._warn_after_seconds:
                     self._warn_after_seconds = min(2 * self._warn_after_seconds, self.patience)
                     self._warn_of_wait(waited_for, seconds, purpose)
                 else:
@@ -257,12 +254,9 @@ class Mesh(Dispatcher):
         )
         line = "worker %d has waited %.0f s for worker %s %s"
         level = logging.INFO if seconds < NEWS_SECONDS else logging.WARNING
-        self._without_lock(lambda: _log.log(level, line, self.worker, seconds, names, purpose))
-
-    def _without_lock(self, log: Callable[[], None]) -> None:
         self.changed.release()  # logging may block
         try:
-            log()
+            _log.log(level, line, self.worker, seconds, names, purpose)
         finally:
             self.changed.acquire()
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from lightning_decgan.peers.protocols.busy import busy_with
+from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.strategy.fit_state import Run
 
 
@@ -25,7 +25,7 @@ class DiskTasks:
         """Wait until all tasks are done, and raise the error of one that has failed."""
         tasks, self._tasks = self._tasks, []
         if self._thread is not None:
-            with busy_with("waiting until a checkpoint is on disk"):
+            with Activity("waiting until a checkpoint is on disk"):
                 self._thread.shutdown()
             self._thread = None
         for task in tasks:

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import rank_zero_warn
-from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.open_run import current_launcher
+from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model, own_files, own_state
 from lightning_decgan.strategy.checkpoints import format as stored
@@ -120,7 +120,7 @@ class Checkpoints:
         self.catalog.records[file] = Record(file, self._step, together.mark if together else "")
         self._removed.discard(renamed(path, file))  # the file exists again
         write = partial(self._plugin.save_checkpoint, checkpoint, file, storage_options=storage_options)
-        with busy_with(f"saving {os.path.basename(path)}"):
+        with Activity(f"saving {os.path.basename(path)}"):
             if together is None:
                 self._write_alone(checkpoint, file, write)
             else:

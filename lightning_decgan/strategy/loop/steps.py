@@ -18,9 +18,9 @@ from typing import Any
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.averaging.edits import Edits
-from lightning_decgan.peers.protocols.busy import busy_with
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.stop import Stop
+from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.strategy import internals, rerouting
 from lightning_decgan.strategy.checkpoints.own_model import OwnModel
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
@@ -264,7 +264,7 @@ class Steps:
         if run.stage is not Stage.TRAINING:  # this is the end of a Tuner's search
             self._evaluations.apply_mean()
             return
-        with busy_with("ending the training", has_parts=True):
+        with Activity("ending the training"):
             engine.end()
             self._checkpoints.wait_for_all()  # the training is not over while other workers still train
             self._finish_training()

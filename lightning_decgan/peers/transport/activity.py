@@ -1,0 +1,100 @@
+"""Reports long work in the log, so that a terminal is never silent for long.
+
+Code says what it does in a `with Activity(...)` block, and counts the bytes that it moves. A thread writes the lines:
+
+    sending last.ckpt to worker 1: 6.0 of 20.0 MB, 7 s left      every three seconds
+    saving last.ckpt: 5 s so far                                 whenever nothing else has been logged for a while
+
+Of nested blocks, the innermost one that is not brief is reported.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections import deque
+from contextvars import ContextVar
+
+from lightning_decgan.launch.invitation import is_open_run
+
+_log = logging.getLogger("lightning_decgan")
+
+_TRANSFER_SECONDS = 3.0  # between two lines of a transfer
+_SILENT_SECONDS = 4.5  # a little more than between the lines of a transfer or a wait, which say more
+_BRIEF_SECONDS = 1.0  # shorter work is never mentioned
+_TICK_SECONDS = 0.25
+_RATE_LINES = 4  # the time left follows from the bytes that were moved during this many of the last lines
+
+_nested: ContextVar[list[Activity]] = ContextVar("activities")  # those of the calling thread, outermost first
+_last_line_time = -math.inf
+
+
+class Activity:
+    """Work that may take long. It is reported within a `with` block, or else whenever its owner calls `show`.
+
+    Args:
+        what: the beginning of each line, such as "saving last.ckpt".
+        total_bytes: the size of a transfer. Other work has none, and is reported only under `decgan run`, where a
+            machine may have no progress bar.
+        done_bytes: the bytes that have been moved. Keep this attribute up to date, or call `count_bytes`.
+    """
+
+    def __init__(self, what: str, total_bytes: int = 0, done_bytes: int = 0) -> None:
+        self.what, self.total_bytes, self.done_bytes = what, total_bytes, done_bytes
+        self._began = time.perf_counter()
+        self._lines = deque([(self._began, done_bytes)], maxlen=_RATE_LINES)
+
+    def __enter__(self) -> Activity:
+        if not (nested := _nested.get(None)):
+            _nested.set(nested := [])
+        nested.append(self)
+        if len(nested) == 1:
+            _log.addFilter(_note_line)
+            threading.Thread(target=_report, args=(nested,), name="activity", daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _nested.get().remove(self)
+
+    def show(self) -> None:
+        """Log a line if one is due. Logging may block, so do not hold the mesh's lock."""
+        now, (last_time, _) = time.perf_counter(), self._lines[-1]
+        if self.total_bytes and now - last_time >= _TRANSFER_SECONDS:
+            done_bytes, (then, bytes_then) = min(self.done_bytes, self.total_bytes), self._lines[0]
+            self._lines.append((now, done_bytes))
+            outlook = "stalled"
+            if done_bytes > bytes_then:
+                seconds = math.ceil((self.total_bytes - done_bytes) * (now - then) / (done_bytes - bytes_then))
+                outlook = f"{seconds} s left" if seconds < 120 else f"{seconds / 60:.0f} min left"
+            _log.info("%s: %.1f of %.1f MB, %s", self.what, done_bytes / 1e6, self.total_bytes / 1e6, outlook)
+        elif not self.total_bytes and now - _last_line_time >= _SILENT_SECONDS and is_open_run():
+            _note_line()  # the logger may be turned off
+            _log.info("%s: %.0f s so far", self.what, now - self._began)
+
+
+def current_transfer() -> Activity | None:
+    """Return the transfer within whose block the calling thread is, if there is one."""
+    return next((each for each in reversed(_nested.get([])) if each.total_bytes), None)
+
+
+def count_bytes(size_bytes: int) -> None:
+    """Add to the bytes that the `current_transfer` has moved."""
+    if (transfer := current_transfer()) is not None:
+        transfer.done_bytes += size_bytes
+
+
+def _report(nested: list[Activity]) -> None:
+    """Show a thread's activities until it has left the outermost."""
+    while activities := [*nested]:
+        if long := [each for each in activities if time.perf_counter() - each._began >= _BRIEF_SECONDS]:
+            long[-1].show()
+        time.sleep(_TICK_SECONDS)
+
+
+def _note_line(record: logging.LogRecord | None = None) -> bool:
+    """Record the time of a line. This is a logging filter that lets every record pass."""
+    global _last_line_time
+    _last_line_time = time.perf_counter()
+    return True
