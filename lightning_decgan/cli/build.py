@@ -13,21 +13,43 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import torch
 from hydra.errors import HydraException, InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import MissingMandatoryValue, OmegaConfBaseException
+from torch.nn import Module
 
+from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.cli.arguments import UsageError, one_line
+from lightning_decgan.cli.callbacks.own_curves import OwnCurves
+from lightning_decgan.cli.callbacks.sites import OwnResults, SharedClasses
+from lightning_decgan.cli.callbacks.stopping import SaveAndStop
+from lightning_decgan.cli.checkpoint import CLASSES_KEY, EmbedConfig, version_advice
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.config import check_keys, is_referred_to, trained_steps
 from lightning_decgan.cli.options.words import nearest
 from lightning_decgan.cli.run_folder.runs import OWN_CURVES
+from lightning_decgan.compat.lightning_api import (
+    Checkpoint,
+    LightningEnvironment,
+    MisconfigurationException,
+    ProgressBar,
+    Trainer,
+    _SubprocessScriptLauncher,
+)
+from lightning_decgan.data import ImageDataModule, ImageFolderDataModule
+from lightning_decgan.data.base import names_of_classes
+from lightning_decgan.data.class_table import ClassTable
+from lightning_decgan.gan import DecentralizedGANModule, ProjectedDiscriminator
+from lightning_decgan.gan.checks import check_classes
+from lightning_decgan.gan.networks.pretrained import feature_maps
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.launch.journal import Note
+from lightning_decgan.strategy.checkpoints.format import CheckpointError, lacks_shards, verify
 from lightning_decgan.utils.checks import check_integer
 from lightning_decgan.utils.files import import_from_here
 
@@ -44,11 +66,6 @@ _SET_ELSEWHERE = {
 }
 """Arguments of a Trainer, and what to say instead."""
 
-if TYPE_CHECKING:
-    from torch.nn import Module
-
-    from lightning_decgan.compat.lightning_api import Trainer
-
 
 def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Trainer, Any, Any]:
     """Makes the Trainer, the LightningModule and the LightningDataModule that a configuration names.
@@ -58,17 +75,6 @@ def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Tr
     Raises:
         UsageError: if something cannot be made with the values given; it names the section.
     """
-    from lightning_decgan.cli.callbacks.own_curves import OwnCurves
-    from lightning_decgan.cli.callbacks.sites import OwnResults
-    from lightning_decgan.cli.callbacks.stopping import SaveAndStop
-    from lightning_decgan.cli.checkpoint import EmbedConfig
-    from lightning_decgan.compat.lightning_api import (
-        Checkpoint,
-        LightningEnvironment,
-        ProgressBar,
-        _SubprocessScriptLauncher,
-    )
-
     import_from_here()  # the user's own classes
     _refuse_epochs(config)
     check_keys(config)
@@ -108,10 +114,6 @@ def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Tr
 
 def _for_sites(config: DictConfig, model: Any, datamodule: Any) -> list[Any]:
     """With `class_slots`, give the GAN a table of classes; returns the callback that fills it."""
-    from lightning_decgan.cli.callbacks.sites import SharedClasses
-    from lightning_decgan.data.class_table import ClassTable
-    from lightning_decgan.gan.checks import check_classes
-
     if config.get("class_slots") is None:
         return []
     try:
@@ -151,8 +153,6 @@ def make(config: DictConfig, key: str, **arguments: Any) -> Any:
     try:
         return instantiate(section, _convert_="all", **arguments)
     except InstantiationException as error:
-        from lightning_decgan.compat.lightning_api import MisconfigurationException
-
         cause = error.__cause__
         # Hydra wraps whatever a constructor raises; only a refusal of arguments is bad input
         refusals = (ValueError, TypeError, OSError, ImportError, HydraException, MisconfigurationException)
@@ -200,8 +200,6 @@ def warnings_logged_once(told: str = "") -> Iterator[None]:
 
 def _refuse_epochs(config: DictConfig) -> None:
     """Says how many steps the epochs are that somebody has asked for."""
-    from lightning_decgan.data import ImageDataModule
-
     for key in ("epochs", "max_epochs", "num_epochs", "n_epochs"):
         if key in config and not is_referred_to(key, config):
             steps: int | str = "N"
@@ -236,11 +234,6 @@ def _check_trainer(config: DictConfig) -> None:
 
 def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
     """Refuses what every worker would: networks that do not fit the data, the optimizer or the checkpoint."""
-    import torch
-
-    from lightning_decgan.gan import DecentralizedGANModule, ProjectedDiscriminator
-    from lightning_decgan.gan.networks.pretrained import feature_maps
-
     if isinstance(model, DecentralizedGANModule):
         if isinstance(model.discriminator, ProjectedDiscriminator):
             try:  # a download happens here too, once for all workers
@@ -260,10 +253,6 @@ def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
             if "not attached to a `Trainer`" not in str(error):  # a subclass may ask for it, which it has later
                 raise UsageError(f"model.optimizer or model.lr_scheduler: {one_line(error)}") from error
     if config.ckpt_path is not None and getattr(model, "strict_loading", True):
-        from lightning_decgan.cli.checkpoint import CLASSES_KEY, version_advice
-        from lightning_decgan.data.base import names_of_classes
-        from lightning_decgan.strategy.checkpoints.format import CheckpointError, lacks_shards, verify
-
         content = torch.load(config.ckpt_path, map_location="cpu", weights_only=True, mmap=True)
         older = version_advice(content)
         found = {name: tuple(value.shape) for name, value in content["state_dict"].items()}
@@ -297,9 +286,6 @@ def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
 
 def _check_amount(config: DictConfig, workers: int, callbacks: dict[str, Any]) -> None:
     """Refuses fewer images than the workers' batches and the scores need."""
-    from lightning_decgan.callbacks import FidelityCallback
-    from lightning_decgan.data import ImageDataModule, ImageFolderDataModule
-
     data = make(config, "data")  # a copy reads them, so that what travels to the workers stays as small as it was
     if not isinstance(data, ImageDataModule) or getattr(data, "download", False):  # yet to be fetched
         return

@@ -6,16 +6,17 @@ import os
 from contextlib import suppress
 from typing import Any
 
+import torch
 from omegaconf import DictConfig, open_dict
 
 from lightning_decgan.cli import build
-from lightning_decgan.legacy import restore
+from lightning_decgan.gan import R3GANDiscriminator
+from lightning_decgan.legacy import restore, split
+from lightning_decgan.legacy.r3gan import halve_as_in
 from lightning_decgan.legacy.restore import Function
 
 
 def _content(config: DictConfig) -> dict[str, Any]:
-    import torch
-
     with suppress(Exception):  # there is no checkpoint, or the command will refuse it
         return dict(torch.load(config.ckpt_path, map_location="cpu", weights_only=True, mmap=True))
     return {}
@@ -23,8 +24,6 @@ def _content(config: DictConfig) -> dict[str, Any]:
 
 @restore.around(build, "make_run")
 def _make_run(make: Function, config: DictConfig, offer: Any = None) -> Any:
-    from lightning_decgan.legacy import split
-
     if config.get("ckpt_path") is not None:
         content = _content(config)
         with open_dict(config):
@@ -36,9 +35,6 @@ def _make_run(make: Function, config: DictConfig, offer: Any = None) -> Any:
 
 @restore.around(build, "_check_model")
 def _check_model(check: Function, config: DictConfig, model: Any, datamodule: Any) -> None:
-    from lightning_decgan.gan import R3GANDiscriminator
-    from lightning_decgan.legacy.r3gan import halve_as_in
-
     for name, network in list(model.named_modules()):
         if isinstance(network, R3GANDiscriminator) and config.ckpt_path is not None:
             halve_as_in(_content(config)["state_dict"], f"{name}.", network)

@@ -107,13 +107,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
 
 def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, Any]:
     """Everything that was asked for, as it stands in the JSON."""
-    from lightning_decgan.metrics import (
-        PUBLISHED_INCEPTION,
-        ScoreSettings,
-        import_torch_fidelity,
-        network_digest,
-        real_features,
-    )
+    from lightning_decgan import metrics
 
     states: dict[int, dict[str, Any]] = {}
     if arguments.per_worker:  # read now: a run that still trains removes these files at its next checkpoint
@@ -122,9 +116,9 @@ def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, 
         trained.model.load_state_dict(consensus)
     scorer = arguments.scorer or ("torchmetrics" if find_spec("torch_fidelity") is None else "torch-fidelity")
     if scorer == "torch-fidelity":
-        import_torch_fidelity()
+        metrics.import_torch_fidelity()
     data = _load_data(arguments, trained)
-    settings = PUBLISHED_INCEPTION if arguments.features == "inception" else ScoreSettings()
+    settings = metrics.PUBLISHED_INCEPTION if arguments.features == "inception" else metrics.ScoreSettings()
     count = len(data.part(arguments.part))
     if arguments.kernel_subset_size is not None:
         settings = replace(settings, kernel_subset_size=arguments.kernel_subset_size)
@@ -133,16 +127,13 @@ def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, 
     settings.check_counts(count, arguments.samples)
     network = _load_features(arguments, data)
     trained.model.to(arguments.device)
-    real = real_features(data, network, arguments.part)
+    real = metrics.real_features(data, network, arguments.part)
     drawn = {"samples": arguments.samples, "seed": arguments.seed}
     labels = trained.labels_like(data, arguments.part, arguments.samples)
 
     def score(model: DecentralizedGANModule) -> tuple[dict[str, float], Tensor]:
-        from lightning_decgan.metrics import published_names
-        from lightning_decgan.metrics import score as compute
-
         fake = features_of_samples(model, network, **drawn, labels=labels)
-        return published_names(compute(real, fake, network, settings, scorer), network), fake
+        return metrics.published_names(metrics.score(real, fake, network, settings, scorer), network), fake
 
     scores, fake = score(trained.model)
     result: dict[str, Any] = {
@@ -154,7 +145,7 @@ def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, 
         **drawn,
         "features": network.name,
         "features_accuracy": getattr(network, "accuracy", None),
-        "features_sha256": network_digest(network),
+        "features_sha256": metrics.network_digest(network),
         "scorer": scorer,
         "scorer_version": metadata.version(scorer),
         "settings": asdict(settings),

@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lightning_decgan.cli.arguments import Parser
+from lightning_decgan.cli.drawing.charts import Chart, Series, score_chart
 from lightning_decgan.cli.run_folder.runs import find_runs, run_folder
+from lightning_decgan.utils.files import write_bytes_atomically
 
 if TYPE_CHECKING:
-    from lightning_decgan.cli.drawing.charts import Chart, Series
     from lightning_decgan.cli.run_folder.run_facts import Run
 
 REFRESH_SECONDS = 10
@@ -64,7 +65,6 @@ def write_report(paths: Sequence[Path], output: Path, live: bool = False) -> lis
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
     from lightning_decgan.cli.run_folder.run_facts import Run
-    from lightning_decgan.utils.files import write_bytes_atomically
 
     folders = list(dict.fromkeys(folder for path in paths for folder in find_runs(path)))
     common = Path(os.path.commonpath([folder.parent for folder in folders]))
@@ -103,8 +103,6 @@ def differing_options(runs: Sequence[Run]) -> list[str]:
 
 def compare(runs: Sequence[Run], labels: dict[str, str]) -> list[Chart]:
     """A chart of the best runs' Frechet distances for each network of features."""
-    from lightning_decgan.cli.drawing.charts import score_chart
-
     last_step = max(run.last_step for run in runs)
     curves: dict[str, dict[str, Series]] = {}
     for run in runs:

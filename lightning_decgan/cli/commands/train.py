@@ -26,7 +26,6 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.cli.arguments import UsageError, one_line, usable_cores
-from lightning_decgan.cli.build import check_numbers, make_run, silence_warnings, warnings_logged_once
 from lightning_decgan.cli.commands import run
 from lightning_decgan.cli.commands.report import write_report
 from lightning_decgan.cli.options import joining
@@ -144,6 +143,17 @@ def train(
     Raises:
         UsageError: if a value of the configuration cannot be used, before any worker is started.
     """
+    import torch
+
+    from lightning_decgan.callbacks.batches import find_callback
+    from lightning_decgan.callbacks.run_summary import RunSummary, cause_of, mark_failed
+    from lightning_decgan.callbacks.sample_grid import REAL, SampleGrid
+    from lightning_decgan.cli.build import check_numbers, make_run, warnings_logged_once
+    from lightning_decgan.cli.callbacks.stopping import SaveAndStop, stops_on_signals
+    from lightning_decgan.compat.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
+    from lightning_decgan.data import ImageDataModule
+    from lightning_decgan.strategy.launchers import let_parametrized_layers_travel
+
     if offer is not None:
         joining.take_offer(config, offer, typed or {})
     try:
@@ -160,16 +170,6 @@ def train(
         config.data.root = path_option(os.path.abspath(os.path.expanduser(root)))  # it may go on from another folder
     if config.partition != "iid" and is_open_run():
         raise UsageError(f"partition must be iid under decgan run, whose workers change, found {config.partition}")
-    import torch
-
-    from lightning_decgan.callbacks.batches import find_callback
-    from lightning_decgan.callbacks.run_summary import RunSummary, cause_of, mark_failed
-    from lightning_decgan.callbacks.sample_grid import REAL, SampleGrid
-    from lightning_decgan.cli.callbacks.stopping import SaveAndStop, stops_on_signals
-    from lightning_decgan.compat.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
-    from lightning_decgan.data import ImageDataModule
-    from lightning_decgan.strategy.launchers import let_parametrized_layers_travel
-
     # The next run of a sweep must not inherit this run's port or seed through the environment.
     with restored_environment(), _environment():
         if (cores := usable_cores()) < _num_cpus_available():  # Lightning would share out all that it sees
@@ -349,6 +349,8 @@ class _PlainProgress(logging.Formatter):
 @contextmanager
 def _environment() -> Iterator[None]:
     """Sets the start method and the environment variables that workers inherit. The caller restores the variables."""
+    from lightning_decgan.cli.build import silence_warnings
+
     start_method = multiprocessing.get_start_method(allow_none=True)
     if start_method is not None and start_method not in multiprocessing.get_all_start_methods():
         # In a process of Hydra's joblib launcher it is "loky", which processes started from there have never heard of
