@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 import math
 import os
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -30,6 +30,15 @@ def one_line(error: BaseException) -> str:
     text = " ".join(str(error).split())
     # the text of these says nothing without the type
     return f"{type(error).__name__}: {text}" if isinstance(error, KeyError | AssertionError) or not text else text
+
+
+@contextmanager
+def as_usage_error(*kinds: type[Exception], prefix: str = "") -> Iterator[None]:
+    """Within the block, errors of these kinds mean bad input: raise a UsageError with their text after the prefix."""
+    try:
+        yield
+    except kinds as error:
+        raise UsageError(prefix + one_line(error)) from error
 
 
 class Parser(argparse.ArgumentParser):

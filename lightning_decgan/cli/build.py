@@ -23,7 +23,7 @@ from omegaconf.errors import MissingMandatoryValue, OmegaConfBaseException
 from torch.nn import Module
 
 from lightning_decgan.callbacks import FidelityCallback
-from lightning_decgan.cli.arguments import UsageError, one_line
+from lightning_decgan.cli.arguments import UsageError, as_usage_error, one_line
 from lightning_decgan.cli.callbacks.own_curves import OwnCurves
 from lightning_decgan.cli.callbacks.sites import OwnResults, SharedClasses
 from lightning_decgan.cli.callbacks.stopping import SaveAndStop
@@ -116,10 +116,8 @@ def _for_sites(config: DictConfig, model: Any, datamodule: Any) -> list[Any]:
     """With `class_slots`, give the GAN a table of classes; returns the callback that fills it."""
     if config.get("class_slots") is None:
         return []
-    try:
+    with as_usage_error(ValueError, prefix="model and data do not fit: "):
         check_classes(config.num_classes, datamodule)
-    except ValueError as error:
-        raise UsageError(f"model and data do not fit: {one_line(error)}") from error
     if model.num_classes != config.class_slots:
         raise UsageError(
             f"the networks' num_classes must be class_slots={config.class_slots}, found {model.num_classes}"
@@ -171,10 +169,8 @@ def check_numbers(config: DictConfig) -> None:
     """Refuses whole numbers that are none, or out of range: they would be noticed late, or in another process."""
     for key, least in (("seed", 0), ("workers", 1), ("steps", 1), ("validate_every_steps", 1), ("class_slots", 1)):
         if config.get(key) is not None:
-            try:
+            with as_usage_error(TypeError, ValueError):
                 check_integer(key, config[key], least, 2**32 - 1 if key == "seed" else None)
-            except (TypeError, ValueError) as error:
-                raise UsageError(str(error)) from error
 
 
 def silence_warnings(beginning: str) -> None:
@@ -236,15 +232,12 @@ def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
     """Refuses what every worker would: networks that do not fit the data, the optimizer or the checkpoint."""
     if isinstance(model, DecentralizedGANModule):
         if isinstance(model.discriminator, ProjectedDiscriminator):
-            try:  # a download happens here too, once for all workers
+            # A download happens here too, once for all workers.
+            with as_usage_error(ValueError, ImportError, prefix="model.discriminator: "):
                 feature_maps(torch.zeros(1, 3, 32, 32), model.discriminator.weights)
-            except (ValueError, ImportError) as error:
-                raise UsageError(f"model.discriminator: {one_line(error)}") from error
-        try:
+        with as_usage_error(ValueError, prefix="model and data do not fit: "):
             # What is yet to be fetched does not know its classes.
             model.check_data(datamodule, with_classes=not getattr(datamodule, "download", False))
-        except ValueError as error:
-            raise UsageError(f"model and data do not fit: {one_line(error)}") from error
         if (rate := OmegaConf.select(config, "optim.lr")) is not None:
             raise UsageError(f"optim.lr has no effect here: say lr={rate}, or generator.lr and discriminator.lr")
         try:

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parametrize
 from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.cli.arguments import SMALL_GENERATOR, UsageError, one_line
+from lightning_decgan.cli.arguments import SMALL_GENERATOR, UsageError, as_usage_error, one_line
 from lightning_decgan.cli.callbacks.sites import SITE_KEY, TABLE_KEY
 from lightning_decgan.cli.options.joining import split_options
 from lightning_decgan.cli.options.trust import TRUSTED_PACKAGES, is_trusted
@@ -365,10 +365,8 @@ def _averaged(model: DecentralizedGANModule) -> nn.Module:
 
 def _parse_config(text: str, path: Path, trust_targets: bool) -> dict[str, Any]:
     """The options that a checkpoint carries, if they name trusted classes only and read nothing of this machine."""
-    try:
+    with as_usage_error(yaml.YAMLError, prefix=f"the options in {path} are not valid YAML: "):
         config = yaml.safe_load(text)
-    except yaml.YAMLError as error:
-        raise UsageError(f"the options in {path} are not valid YAML: {one_line(error)}") from error
     if not isinstance(config, dict) or not all(isinstance(config.get(key), dict) for key in ("model", "data")):
         raise UsageError(f"the options in {path} must have the sections 'model' and 'data'")
     for where, value in leaves(config):

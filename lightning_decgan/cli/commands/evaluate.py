@@ -15,7 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lightning_decgan.cli.arguments import Parser, UsageError, file, integer, one_line, picture
+from lightning_decgan.cli.arguments import Parser, UsageError, as_usage_error, file, integer, one_line, picture
 from lightning_decgan.cli.run_folder.runs import run_folder
 
 if TYPE_CHECKING:
@@ -35,10 +35,8 @@ def main(argv: Sequence[str]) -> int:
     from lightning_decgan.utils.files import write_json_atomically
 
     trained = load_trained(arguments.run, trust_targets=arguments.trust_targets)
-    try:
+    with as_usage_error(ValueError, TypeError, ImportError, FileNotFoundError):
         result = evaluate(arguments, trained)
-    except (ValueError, TypeError, ImportError, FileNotFoundError) as error:
-        raise UsageError(one_line(error)) from error
     _print_result(result)  # first: the file may not be writable
     if arguments.json is not None:
         write_json_atomically(arguments.json, result)

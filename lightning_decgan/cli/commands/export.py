@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lightning_decgan.cli.arguments import Parser, UsageError, one_line
+from lightning_decgan.cli.arguments import Parser, UsageError, as_usage_error
 from lightning_decgan.cli.run_folder.runs import find_checkpoint, run_folder
 
 if TYPE_CHECKING:
@@ -111,10 +111,9 @@ def _program(generator: Any) -> ExportedProgram:
     import torch
 
     inputs, batch = _inputs(generator, 5), torch.export.Dim("batch")
-    try:
+    # A network of the user's own may do anything.
+    with as_usage_error(Exception, prefix=f"{type(generator).__name__} cannot be exported by torch.export: "):
         return torch.export.export(generator, inputs, dynamic_shapes=tuple({0: batch} for _ in inputs))
-    except Exception as error:  # a network of the user's own may do anything
-        raise UsageError(f"{type(generator).__name__} cannot be exported by torch.export: {one_line(error)}") from error
 
 
 def _onnx(program: ExportedProgram) -> bytes:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from lightning_decgan.cli.arguments import Parser, UsageError, number, one_line
+from lightning_decgan.cli.arguments import Parser, UsageError, as_usage_error, number
 from lightning_decgan.cli.launch.inviting import hide_key, invite, printed
 from lightning_decgan.launch.invitation import Invitation
 
@@ -137,7 +137,7 @@ def _measure(place: Invitation, seconds: float, listener: socket.socket | None =
     from lightning_decgan.peers.transport.speed import Speed
 
     first, keys = (place.address, place.port), {Key.SECRET: place.key}
-    try:
+    with as_usage_error(PeerError, TimeoutError):
         if listener is None:
             own = Place(1, 2, [first], keys)
         else:
@@ -152,6 +152,4 @@ def _measure(place: Invitation, seconds: float, listener: socket.socket | None =
             time.sleep(_BETWEEN_SECONDS)
         speeds = [Speed(*found) for found in collectives.gather_values("decgan plan", speed).values()]
         mesh.close()
-    except (PeerError, TimeoutError) as error:
-        raise UsageError(one_line(error)) from error
     return Speed(min(speed.bytes_a_second for speed in speeds), max(speed.latency_seconds for speed in speeds))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
-from lightning_decgan.cli.arguments import Parser, UsageError, integer, number, one_line, picture
+from lightning_decgan.cli.arguments import Parser, as_usage_error, integer, number, picture
 from lightning_decgan.topology import TOPOLOGIES, Topology, build_topology
 
 TOLERANCE = 1e-2
@@ -52,10 +52,8 @@ def main(argv: Sequence[str]) -> int:
     )
     parser.add_argument("--plot", type=picture(".png", ".svg", ".pdf"), metavar="FILE", help="draw the graph")
     arguments = parser.parse_args(argv)
-    try:
+    with as_usage_error(ValueError, TypeError):
         topology = build_topology(arguments.topology, arguments.workers, seed=arguments.seed, rounds=arguments.rounds)
-    except (ValueError, TypeError) as error:
-        raise UsageError(one_line(error)) from error
     if arguments.plot is not None:
         from lightning_decgan.cli.drawing.plots import plot_topology  # matplotlib takes a second to import
 

@@ -25,7 +25,7 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from lightning_decgan.cli.arguments import UsageError, one_line, usable_cores
+from lightning_decgan.cli.arguments import UsageError, as_usage_error, usable_cores
 from lightning_decgan.cli.commands import run
 from lightning_decgan.cli.commands.report import write_report
 from lightning_decgan.cli.options import joining
@@ -156,10 +156,8 @@ def train(
 
     if offer is not None:
         joining.take_offer(config, offer, typed or {})
-    try:
+    with as_usage_error(OmegaConfBaseException):
         OmegaConf.to_container(config, resolve=True)
-    except OmegaConfBaseException as error:
-        raise UsageError(one_line(error)) from error
     check_numbers(config)
     if is_open_run():
         config.workers = 1  # `decgan run` starts the others, each with a GPU of its own

@@ -25,7 +25,7 @@ from unicodedata import normalize
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
-from lightning_decgan.cli.arguments import UsageError, one_line
+from lightning_decgan.cli.arguments import UsageError, as_usage_error
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.trust import is_trusted
 from lightning_decgan.cli.run_folder.runs import leaves
@@ -233,7 +233,7 @@ def take_offer(config: DictConfig, offer: Offer, typed: Mapping[str, str]) -> No
     """
     if offer.data != config.data.get("_target_") and not typed.keys() & {"data", "experiment", "resume"}:
         raise UsageError("data must be given, because a run does not send its images: add this machine's folder")
-    try:
+    with as_usage_error(OmegaConfBaseException, prefix="the run's options cannot be used: "):
         before = _shared_values(config)
         for where, value in leaves(offer.options):
             is_target = where.rpartition(".")[2] == "_target_"
@@ -252,8 +252,6 @@ def take_offer(config: DictConfig, offer: Offer, typed: Mapping[str, str]) -> No
             for where, value in own.items():
                 OmegaConf.update(config, where, value, force_add=True)
         after = _shared_values(config)
-    except OmegaConfBaseException as error:
-        raise UsageError(f"the run's options cannot be used: {one_line(error)}") from error
     changed = {where: after.get(where) for where in before | after if before.get(where) != after.get(where)}
     for where in changed:
         if (key := where.partition("[")[0]) in typed:

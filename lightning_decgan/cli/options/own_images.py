@@ -14,7 +14,7 @@ from hydra.core.config_store import ConfigStore
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import OmegaConf
 
-from lightning_decgan.cli.arguments import UsageError, one_line, usable_cores
+from lightning_decgan.cli.arguments import UsageError, as_usage_error, usable_cores
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.joining import SHARED, Offer
 from lightning_decgan.cli.options.words import asks_for_sweep, nearest
@@ -225,14 +225,12 @@ def look_at(root: Path, typed: Mapping[str, str], run_classes: Sequence[str] = (
     given = {name: int(typed[name]) for name in ("image_size", "channels") if typed.get(name, "").isdecimal()}
     known = ("labels", "value_range", "background", "encoding", "ignore_case")
     choices = {name: _value(typed[f"data.{name}"]) for name in known if f"data.{name}" in typed}
-    try:
+    with as_usage_error(ValueError, OSError, prefix="data: "):
         source = open_source(root)
         # The pixels are kept while all files are looked at, so that they are read once: guess how they are wanted.
         side_pixels, is_colour = glance(source)
         image_size = check_integer("image_size", given.get("image_size", _size_for(side_pixels)), 8, 1024)
         contents = Contents(source, image_size, check_channels(given.get("channels", 3 if is_colour else 1)), **choices)
-    except (ValueError, OSError) as error:
-        raise UsageError(f"data: {one_line(error)}") from error
     if len(contents) < LEAST_IMAGES:
         reasons = "".join(f"; {line}" for line in contents.describe() if line.startswith("left out"))
         raise UsageError(
