@@ -254,10 +254,10 @@ class FidelityCallback(Callback):
 
     def _own_samples(self, trainer: Trainer) -> tuple[int, int]:
         """The range of generated images that this worker draws. A slower worker draws as few as it validates on."""
-        shares, worker = [1] * trainer.world_size, trainer.global_rank
+        shares = [1] * trainer.world_size
         if _is_dealt_by_pace(loader := _first_loader(trainer)):
             shares = [int(share) for share in gather_rows(trainer, [len(loader.sampler)])[:, 0]]
-            worker = trainer.global_rank  # a worker may have been lost meanwhile
+        worker = trainer.global_rank  # only now: a worker may have been lost meanwhile
         first, end = (self.samples * sum(shares[:count]) // sum(shares) for count in (worker, worker + 1))
         return first, end
 

@@ -145,10 +145,8 @@ def report(results: dict[str, Result]) -> list[str]:
         with suppress(metadata.PackageNotFoundError):
             versions.append(f"{name} {metadata.version(name)}")
     system = f"{platform.system()} {platform.release()}, {platform.machine()}, {usable_cores()} cores"
-    lines, width = (
-        ["", "decgan check", f"versions: {', '.join(versions)}", f"system: {system}", ""],
-        max(map(len, PARTS)),
-    )
+    lines = ["", "decgan check", f"versions: {', '.join(versions)}", f"system: {system}", ""]
+    width = max(map(len, PARTS))
     failed = {name: result for name, result in results.items() if result.status == "failed"}
     for name, (status, text, *_) in results.items():
         lines.append(f"{name:{width}}  {status:7}  {without_names(text) if name in failed else text}".rstrip())

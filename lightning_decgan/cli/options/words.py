@@ -142,9 +142,8 @@ def _our_value(key: str, value: str, is_sweep: bool) -> str:
     if re.fullmatch(r"0,0\d+" if is_sweep else r"\+?\d+,\d+([eE]-?\d+)?", value):
         one = value.replace(",", "" if key in _WHOLE_NUMBERS else ".")
         is_one = key not in _WHOLE_NUMBERS or re.search(r",\d{3}$", value)
-        advice = [f"for one number say {key}={one}"] * bool(is_one) + ["for a run with each value add -m"] * (
-            not is_sweep
-        )
+        advice = [f"for one number say {key}={one}"] if is_one else []
+        advice += [] if is_sweep else ["for a run with each value add -m"]
         raise UsageError(f"a comma separates several values, found {key}={value}: {'; '.join(advice)}")
     if value == "None" or (key, value.lower()) == ("num_classes", "none"):
         return "none" if key in ("logger", "callbacks") else "null"
