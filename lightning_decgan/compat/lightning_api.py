@@ -51,97 +51,70 @@ PACKAGE = _choose()
 _check_version("torch", ">=2.6")
 _check_version(PACKAGE.partition(".")[0], ">=2.1,!=2.6.2,!=2.6.3,<2.7")
 
-# ruff: noqa: F401 (other files import these names from here)
 if TYPE_CHECKING or PACKAGE == "lightning.pytorch":
-    from lightning.fabric.loggers.csv_logs import CSVLogger
-    from lightning.fabric.loggers.tensorboard import TensorBoardLogger
-    from lightning.fabric.plugins import CheckpointIO, ClusterEnvironment, TorchCheckpointIO
-    from lightning.fabric.plugins.environments import LightningEnvironment, SLURMEnvironment, TorchElasticEnvironment
-    from lightning.fabric.strategies.launchers.multiprocessing import (
-        _check_bad_cuda_fork,
-        _check_missing_main_guard,
-        _disable_module_memory_sharing,
-    )
-    from lightning.fabric.utilities import move_data_to_device
-    from lightning.fabric.utilities.data import _num_cpus_available
-    from lightning.fabric.utilities.distributed import _set_num_threads_if_needed
-    from lightning.fabric.utilities.exceptions import MisconfigurationException
-    from lightning.fabric.utilities.optimizer import _optimizers_to_device
-    from lightning.fabric.utilities.seed import reset_seed
-    from lightning.fabric.utilities.types import _Stateful
-    from lightning.pytorch import Callback, LightningDataModule, LightningModule, Trainer, seed_everything
-    from lightning.pytorch.accelerators import Accelerator, CPUAccelerator, MPSAccelerator
-    from lightning.pytorch.callbacks import (
-        BaseFinetuning,
-        Checkpoint,
-        EarlyStopping,
-        ModelCheckpoint,
-        ProgressBar,
-        Timer,
-        TQDMProgressBar,
-    )
-    from lightning.pytorch.loggers import MLFlowLogger, WandbLogger
-    from lightning.pytorch.loops import _FitLoop
-    from lightning.pytorch.plugins import AsyncCheckpointIO
-    from lightning.pytorch.strategies import DDPStrategy
-    from lightning.pytorch.strategies.launchers.multiprocessing import (
-        _GlobalStateSnapshot,
-        _MultiProcessingLauncher,
-    )
-    from lightning.pytorch.strategies.launchers.subprocess_script import _SubprocessScriptLauncher
-    from lightning.pytorch.trainer.states import TrainerFn
-    from lightning.pytorch.utilities.data import extract_batch_size
-    from lightning.pytorch.utilities.exceptions import SIGTERMException, _TunerExitException
-    from lightning.pytorch.utilities.rank_zero import rank_zero_info, rank_zero_only, rank_zero_warn
-    from lightning.pytorch.utilities.types import EVAL_DATALOADERS, OptimizerLRScheduler
+    import lightning.pytorch as pl
+    from lightning import fabric
 else:
-    from lightning_fabric.loggers.csv_logs import CSVLogger
-    from lightning_fabric.loggers.tensorboard import TensorBoardLogger
-    from lightning_fabric.plugins import CheckpointIO, ClusterEnvironment, TorchCheckpointIO
-    from lightning_fabric.plugins.environments import LightningEnvironment, SLURMEnvironment, TorchElasticEnvironment
-    from lightning_fabric.strategies.launchers.multiprocessing import (
-        _check_bad_cuda_fork,
-        _check_missing_main_guard,
-        _disable_module_memory_sharing,
-    )
-    from lightning_fabric.utilities import move_data_to_device
-    from lightning_fabric.utilities.data import _num_cpus_available
-    from lightning_fabric.utilities.distributed import _set_num_threads_if_needed
-    from lightning_fabric.utilities.exceptions import MisconfigurationException
-    from lightning_fabric.utilities.optimizer import _optimizers_to_device
-    from lightning_fabric.utilities.seed import reset_seed
-    from lightning_fabric.utilities.types import _Stateful
-    from pytorch_lightning import Callback, LightningDataModule, LightningModule, Trainer, seed_everything
-    from pytorch_lightning.accelerators import Accelerator, CPUAccelerator, MPSAccelerator
-    from pytorch_lightning.callbacks import (
-        BaseFinetuning,
-        Checkpoint,
-        EarlyStopping,
-        ModelCheckpoint,
-        ProgressBar,
-        Timer,
-        TQDMProgressBar,
-    )
-    from pytorch_lightning.loggers import MLFlowLogger, WandbLogger
-    from pytorch_lightning.loops import _FitLoop
-    from pytorch_lightning.plugins import AsyncCheckpointIO
-    from pytorch_lightning.strategies import DDPStrategy
-    from pytorch_lightning.strategies.launchers.multiprocessing import (
-        _GlobalStateSnapshot,
-        _MultiProcessingLauncher,
-    )
-    from pytorch_lightning.strategies.launchers.subprocess_script import _SubprocessScriptLauncher
-    from pytorch_lightning.trainer.states import TrainerFn
-    from pytorch_lightning.utilities.data import extract_batch_size
-    from pytorch_lightning.utilities.exceptions import SIGTERMException, _TunerExitException
-    from pytorch_lightning.utilities.rank_zero import rank_zero_info, rank_zero_only, rank_zero_warn
-    from pytorch_lightning.utilities.types import EVAL_DATALOADERS, OptimizerLRScheduler
+    import lightning_fabric as fabric
+    import pytorch_lightning as pl
+
+# Other files import these names from here. Lightning itself has imported every module that they come from.
+CSVLogger = fabric.loggers.csv_logs.CSVLogger
+TensorBoardLogger = fabric.loggers.tensorboard.TensorBoardLogger
+CheckpointIO = fabric.plugins.CheckpointIO
+ClusterEnvironment = fabric.plugins.ClusterEnvironment
+TorchCheckpointIO = fabric.plugins.TorchCheckpointIO
+LightningEnvironment = fabric.plugins.environments.LightningEnvironment
+SLURMEnvironment = fabric.plugins.environments.SLURMEnvironment
+TorchElasticEnvironment = fabric.plugins.environments.TorchElasticEnvironment
+_check_bad_cuda_fork = fabric.strategies.launchers.multiprocessing._check_bad_cuda_fork
+_check_missing_main_guard = fabric.strategies.launchers.multiprocessing._check_missing_main_guard
+_disable_module_memory_sharing = fabric.strategies.launchers.multiprocessing._disable_module_memory_sharing
+move_data_to_device = fabric.utilities.move_data_to_device
+_num_cpus_available = fabric.utilities.data._num_cpus_available
+_set_num_threads_if_needed = fabric.utilities.distributed._set_num_threads_if_needed
+MisconfigurationException = fabric.utilities.exceptions.MisconfigurationException
+_optimizers_to_device = fabric.utilities.optimizer._optimizers_to_device
+reset_seed = fabric.utilities.seed.reset_seed
+_Stateful = fabric.utilities.types._Stateful
+
+Callback = pl.Callback
+LightningDataModule = pl.LightningDataModule
+LightningModule = pl.LightningModule
+Trainer = pl.Trainer
+seed_everything = pl.seed_everything
+Accelerator = pl.accelerators.Accelerator
+CPUAccelerator = pl.accelerators.CPUAccelerator
+MPSAccelerator = pl.accelerators.MPSAccelerator
+BaseFinetuning = pl.callbacks.BaseFinetuning
+Checkpoint = pl.callbacks.Checkpoint
+EarlyStopping = pl.callbacks.EarlyStopping
+ModelCheckpoint = pl.callbacks.ModelCheckpoint
+ProgressBar = pl.callbacks.ProgressBar
+Timer = pl.callbacks.Timer
+TQDMProgressBar = pl.callbacks.TQDMProgressBar
+MLFlowLogger = pl.loggers.MLFlowLogger
+WandbLogger = pl.loggers.WandbLogger
+_FitLoop = pl.loops._FitLoop
+AsyncCheckpointIO = pl.plugins.AsyncCheckpointIO
+DDPStrategy = pl.strategies.DDPStrategy
+_GlobalStateSnapshot = pl.strategies.launchers.multiprocessing._GlobalStateSnapshot
+_MultiProcessingLauncher = pl.strategies.launchers.multiprocessing._MultiProcessingLauncher
+_SubprocessScriptLauncher = pl.strategies.launchers.subprocess_script._SubprocessScriptLauncher
+TrainerFn = pl.trainer.states.TrainerFn
+extract_batch_size = pl.utilities.data.extract_batch_size
+SIGTERMException = pl.utilities.exceptions.SIGTERMException
+_TunerExitException = pl.utilities.exceptions._TunerExitException
+rank_zero_info = pl.utilities.rank_zero.rank_zero_info
+rank_zero_only = pl.utilities.rank_zero.rank_zero_only
+rank_zero_warn = pl.utilities.rank_zero.rank_zero_warn
+EVAL_DATALOADERS = pl.utilities.types.EVAL_DATALOADERS
+OptimizerLRScheduler = pl.utilities.types.OptimizerLRScheduler
 
 if TYPE_CHECKING:
-    from lightning.pytorch.plugins import Precision
+    Precision = pl.plugins.Precision
 else:
-    _plugins = sys.modules[f"{PACKAGE}.plugins"]
-    Precision = getattr(_plugins, "Precision", None) or _plugins.PrecisionPlugin  # its name in 2.1
+    Precision = getattr(pl.plugins, "Precision", None) or pl.plugins.PrecisionPlugin  # its name in 2.1
 
 UNPICKLE_ALL = "TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD"
 """The variable by which a user lets `torch.load` unpickle any object."""
