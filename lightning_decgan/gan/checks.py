@@ -132,12 +132,11 @@ def check_range(game: Game, images: Tensor, labels: Tensor | None, sample_latent
             f"images must have values in [-1, 1], as the generator ends in a tanh, found {low:.4g} to {high:.4g}:"
             " scale them where they are loaded, or in a subclass's real_images"
         )
-    if low >= 0 and high > 0:
-        warnings.warn(
-            f"the images of the first batch have values from {low:.4g} to {high:.4g}; a generator draws from -1 to 1,"
-            " so a discriminator could tell the two apart by their range",
-            stacklevel=2,
-        )
+    warnings.warn(
+        f"the images of the first batch have values from {low:.4g} to {high:.4g}; a generator draws from -1 to 1,"
+        " so a discriminator could tell the two apart by their range",
+        stacklevel=2,
+    )
 
 
 def _described(value: Any) -> str:

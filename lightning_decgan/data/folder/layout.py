@@ -50,11 +50,7 @@ class Layout:
 
 
 def find_layout(
-    source: Source,
-    paths: Sequence[str],
-    labels: bool | str,
-    encoding: str | None = None,
-    ignore_case: bool | None = None,
+    source: Source, paths: Sequence[str], labels: bool | str, encoding: str | None, ignore_case: bool | None
 ) -> Layout:
     """The classes of these images of a source, as `ImageFolderDataModule` describes the arguments.
 

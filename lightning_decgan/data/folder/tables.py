@@ -44,7 +44,7 @@ class _Table(NamedTuple):
 
 
 def read_tables(
-    source: Source, paths: Sequence[str], labels_option: str = "", encoding: str | None = None
+    source: Source, paths: Sequence[str], labels_option: str, encoding: str | None
 ) -> tuple[list[str] | None, str, list[str]]:
     """Read the labels of the images. A table labels the images in its folder and below.
 
