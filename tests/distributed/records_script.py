@@ -1,10 +1,12 @@
 """A user's script that writes down every hook, with counters, rates and a few attributes.
 
-    python records_script.py FOLDER STRATEGY SLOW_WORKER DIES_AT SEED...
+    python records_script.py FOLDER STRATEGY SLOW DIES_AT SEED...
 
-A seed chooses the Trainer's settings. A checkpoint from the middle of each run is resumed.
+A seed chooses the Trainer's settings. A checkpoint from the middle of each run is resumed. SLOW is "none" if
+steps take no time, "neither" if they take equally long, and "in turn" if the seed also chooses a slower worker.
 """
 
+import functools
 import json
 import math
 import os
@@ -27,7 +29,12 @@ HOOKS = (
     "on_train_batch_end", "on_validation_start", "on_validation_epoch_start", "on_validation_batch_end",
     "on_validation_epoch_end", "on_validation_end", "on_save_checkpoint", "on_train_epoch_end", "on_train_end",
 )  # fmt: skip
-RECORD = []
+
+
+@functools.cache
+def notes():
+    """Return the record of this run. As a global variable, the strategy would read all of it after each batch."""
+    return []
 
 
 def choose(seed, is_long):
@@ -129,7 +136,7 @@ def recording(hook):
         counters = trainer.current_epoch, trainer.fit_loop.total_batch_idx, trainer.global_step
         rate = round(trainer.optimizers[0].param_groups[0]["lr"], 12)
         attributes = module.calls, module.validations, module.phase, module.weight
-        RECORD.append([hook, *counters, trainer.is_last_batch, rate, *attributes, batch])
+        notes().append([hook, *counters, trainer.is_last_batch, rate, *attributes, batch])
 
     return record
 
@@ -139,7 +146,7 @@ for name in HOOKS:
 
 
 def main(folder, strategy, slow, dies_at, *seeds):
-    if not slow.isdigit() and "DECGAN_INVITATIONS" in os.environ:
+    if slow != "in turn" and "DECGAN_INVITATIONS" in os.environ:
         # Equal workers stay equal, also if one of them shares its core with another process.
         mock.patch("lightning_decgan.gossip.run.pace._LEAST_DIFFERENCE_SECONDS", math.inf).start()
     for seed in map(int, seeds):
@@ -153,10 +160,10 @@ def main(folder, strategy, slow, dies_at, *seeds):
                 enable_model_summary=False, callbacks=[Recorder(), saver], **settings,
             )  # fmt: skip
             place = int(os.environ.get("LOCAL_RANK", "0"))
-            seconds = 0.0 if slow == "none" else 0.1 if slow == str(place) else 0.02
-            RECORD.clear()
+            seconds = 0.0 if slow == "none" else 0.1 if (slow, place) == ("in turn", seed % 2) else 0.02
+            notes().clear()
             trainer.fit(Model(script, seconds, int(dies_at) * place), ckpt_path=checkpoint)
-            Path(folder, f"{seed}-{run}-{place}.json").write_text(json.dumps(RECORD))
+            Path(folder, f"{seed}-{run}-{place}.json").write_text(json.dumps(notes()))
             trainer.strategy.barrier()
             checkpoint = sorted((saved / run).glob("*.ckpt"))[0] if run == "whole" else None
 

@@ -60,17 +60,16 @@ def test_equal_workers_have_ddps_records(ddp, tmp_path):
         assert [entry[keep] for entry in found[seed, run, place]] == [entry[keep] for entry in expected], (seed, run)
 
 
-@pytest.mark.parametrize("slow", ["0", "1"])
-def test_a_slower_worker_has_ddps_record_but_for_the_batches_that_it_skips(ddp, tmp_path, slow):
-    found, skipped = records(tmp_path, "decgan run", slow, SEEDS), 0
+def test_a_slower_worker_has_ddps_record_but_for_the_batches_that_it_skips(ddp, tmp_path):
+    found, skipped = records(tmp_path, "decgan run", "in turn", SEEDS), [0, 0]
     for (seed, run, place), record in ddp.items():
         own, expected = without_data(found[seed, run, place]), without_data(record)
         trained = {entry[2] for entry in own if entry[0] == "on_train_batch_end"}
-        if place == slow:
-            skipped += sum(entry[0] == "on_train_batch_end" for entry in expected) - len(trained)
+        if int(place) == int(seed) % 2:
+            skipped[int(place)] += sum(entry[0] == "on_train_batch_end" for entry in expected) - len(trained)
             expected = [entry for entry in expected if entry[0] not in OF_A_BATCH or entry[2] in trained]
         assert own == expected, (seed, run, place)
-    assert skipped > 20 * len(SEEDS)
+    assert min(skipped) > 20 * len(SEEDS) / 2
 
 
 # Not with a stream: that begins again when the workers change, to be split by their new ranks.
