@@ -62,9 +62,8 @@ class ScriptLagLimit:
                 mesh.changed.wait(_REPEAT_SECONDS)
 
     def _behind(self, position: _Position) -> set[int]:
-        return {worker for worker in self._world.workers if self._heard.get(worker, ()) < position} - {
-            self._mesh.worker
-        }
+        others = {*self._world.workers} - {self._mesh.worker}
+        return {worker for worker in others if self._heard.get(worker, ()) < position}
 
     def _report(self, position: _Position) -> None:
         self._own, self._reported_at = position, time.perf_counter()

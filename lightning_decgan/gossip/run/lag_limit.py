@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 
+from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.peers.transport.mesh import Mesh
 
 _SLACK_SECONDS = 1.0  # workers may differ by the steps that fit into this time,
@@ -36,15 +37,15 @@ class LagLimit:
         is_needed: whether the others must wait for this worker, which is not so if it can skip what it has missed.
     """
 
-    def __init__(self, mesh: Mesh) -> None:
-        self._mesh, self._session = mesh, mesh.session
+    def __init__(self, mesh: Mesh, clock: Clock) -> None:
+        self._mesh, self._clock, self._session = mesh, clock, mesh.session
         self.steps, self.done, self.is_needed = allowed_lag_steps(0.0), 0, False
         self._limit: int | None = None
 
-    def follow(self, furthest: int) -> None:
-        """Publish, move or withdraw this worker's limit, given the steps of the worker that is furthest."""
+    def follow(self) -> None:
+        """Publish, move or withdraw this worker's limit, by how far it is behind the furthest worker."""
         with self._mesh.changed:
-            behind = furthest - self.done
+            behind = self._clock.furthest.steps - self.done
             limit = self.done + self.steps
             if not self.is_needed or behind <= self.steps // 4:
                 self._publish(None)
@@ -57,13 +58,11 @@ class LagLimit:
     def stragglers(self) -> list[int]:
         """Return the workers for which this one must wait before it begins its next step."""
         mesh = self._mesh
-        statuses = mesh.statuses(mesh.view.workers)
-        limits = {worker: limit for worker, status in statuses.items() if (limit := status.get("limit"))}
-        reached = (
-            worker
-            for worker, (session, last_step) in limits.items()
-            if session == self._session and last_step <= self.done
-        )
+        reached = []
+        for worker, status in mesh.statuses(mesh.view.workers).items():
+            session, last_step = status.get("limit") or (None, 0)
+            if session == self._session and last_step <= self.done:
+                reached.append(worker)
         return [worker for worker in reached if worker != mesh.worker and mesh.silence(worker) < _SILENT_SECONDS]
 
     def _publish(self, limit: int | None) -> None:

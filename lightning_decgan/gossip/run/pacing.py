@@ -25,16 +25,14 @@ class Pacing:
     """
 
     def __init__(self, peers: Peers, clock: Clock, roster: Roster) -> None:
-        self._mesh, self._world, self._collectives = peers.mesh, peers.world, peers.collectives
+        self._world, self._collectives = peers.world, peers.collectives
         self._clock, self._roster = clock, roster
-        self._lag_limit = LagLimit(peers.mesh)
+        self._lag_limit = LagLimit(peers.mesh, clock)
         self.has_skipped = False
         self._was_away = False  # this worker has missed much of the run, and skips steps until it has caught up
         self._is_held_up = False  # this worker has fallen behind at steps that it may not skip, so the others wait
         self._last_lag = 0  # the steps by which it stayed behind when it last chose what to skip
-        clock.on_record = lambda: self._lag_limit.follow(
-            clock.furthest.steps
-        )  # also in the middle of this worker's step
+        clock.on_record = self._lag_limit.follow  # also in the middle of this worker's step
 
     @property
     def skips(self) -> bool:
@@ -54,12 +52,12 @@ class Pacing:
         self._was_away = roster.may_skip and not has_caught_up and (self._was_away or is_away)
         self._is_held_up &= not has_caught_up
         limit.is_needed = not self._world.is_outside and (self._is_held_up or roster.most_lag > 0 or not self.skips)
-        limit.follow(self._clock.furthest.steps)
+        limit.follow()
 
     def let_others_go_ahead(self) -> None:
         """Let the others run ahead of this worker until the next `note_progress`, because it pauses or has finished."""
         self._lag_limit.is_needed = False
-        self._lag_limit.follow(self._clock.furthest.steps)
+        self._lag_limit.follow()
 
     def choose(
         self, position: Position, may_skip: Callable[[BatchRecord], bool] = lambda record: True, is_idle: bool = False
