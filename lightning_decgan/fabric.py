@@ -189,11 +189,10 @@ class DecentralizedGossipStrategy(Strategy):
         At equal pace the workers split the data. At their own pace each worker draws from all data in its own order,
         because a slow worker would fall behind on a fixed share.
         """
-        if self.settings.pace == "equal" and self._peers and (sites := Sites(self._peers, self.settings)).has_own_data:
-            rank_in_site, site_size = sites.place
-            return {"rank": rank_in_site, "num_replicas": site_size}
         if self.settings.pace == "equal":
-            return {"num_replicas": self.world_size, "rank": self.global_rank}
+            sites = self._peers and Sites(self._peers, self.settings)
+            rank, size = sites.place if sites and sites.has_own_data else (self.global_rank, self.world_size)
+            return {"num_replicas": size, "rank": rank}
         worker = self.global_rank if self._peers is None else self._peers.mesh.worker
         seed = int(os.environ.get("PL_GLOBAL_SEED", "0")) + worker * _SEED_SPACING
         return {"num_replicas": 1, "rank": 0, "seed": seed}

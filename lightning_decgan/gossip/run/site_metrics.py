@@ -91,7 +91,9 @@ class SiteMetrics:
         entries, structure = tree_flatten_with_path(value)
         leaves = {token_for(keystr(path)): leaf for path, leaf in entries}
         scores = {
-            token_for(keystr(path)): _as_floats(leaf) for path, leaf in entries if _is_score(metric, value, path, leaf)
+            token_for(keystr(path)): convert(leaf, "cpu", torch.float64).tolist() if isinstance(leaf, Tensor) else leaf
+            for path, leaf in entries
+            if _is_score(metric, value, path, leaf)
         }
         reports = self._collectives.gather_values(f"the value of {type(metric).__name__}", [weight, scores]).values()
         for key in scores:
@@ -175,10 +177,3 @@ def _with_average(metric: Any, compute: Callable[..., Any]) -> Callable[..., Any
         return value
 
     return compute_and_average
-
-
-def _as_floats(score: Any) -> Any:
-    """Return a number, an array or a tensor as a float or as nested lists of floats."""
-    if isinstance(score, Tensor):
-        return convert(score, "cpu", torch.float64).tolist()
-    return torch.as_tensor(score, dtype=torch.float64, device="cpu").tolist()

@@ -350,12 +350,11 @@ class Epochs:
         plan.first = batches
         plan.paces = {worker: report.pace for worker, report in reports.items()}
         plan.trained = {worker: report.trained for worker, report in reports.items()}
-        fast = {worker: report for worker, report in reports.items() if report.pace == max(plan.paces.values())}
-        counts = {
-            worker: math.ceil(sharding.count(plan.shares[worker]) / report.batch_size)
-            for worker, report in fast.items()
+        plan.last_batches = {
+            worker: batches + math.ceil(sharding.count(plan.shares[worker]) / report.batch_size)
+            for worker, report in reports.items()
+            if report.pace == max(plan.paces.values())
         }
-        plan.last_batches = {worker: batches + count for worker, count in counts.items()}
 
     def _deal_rest(self, reports: dict[int, _Report], batches: int, only_if_needed: bool) -> None:
         """Divide the epoch's remaining samples again, after a meeting within the epoch.
@@ -373,17 +372,16 @@ class Epochs:
             return
         if plan.has_sites or _are_sites(reports):
             self._plan_sites(reports, batches)
-            internals.set_length(self._trainer, plan.length, keeps_validations=True)
-            self._take_share(batches)
-            return
-        lost = next(iter(reports.values())).lost  # all workers use the first one's estimate
-        batches_left = plan.length - batches
-        fits = all(sharding.count(report.rest) <= batches_left * report.batch_size for report in reports.values())
-        if not only_if_needed or lost or not fits:
+        else:
+            lost = next(iter(reports.values())).lost  # all workers use the first one's estimate
+            batches_left = plan.length - batches
+            fits = all(sharding.count(report.rest) <= batches_left * report.batch_size for report in reports.values())
+            if only_if_needed and fits and not lost:
+                return
             rest = [span for report in reports.values() for span in report.rest]
             self._shard_by_pace(rest + lost, reports, batches)
-            internals.set_length(self._trainer, plan.length, keeps_validations=True)
-            self._take_share(batches)
+        internals.set_length(self._trainer, plan.length, keeps_validations=True)
+        self._take_share(batches)
 
     def _take_share(self, batches: int) -> None:
         """Give this worker's loaders their share under the plan, when `batches` batches of the epoch are done."""
@@ -419,9 +417,8 @@ class Epochs:
 
         If the workers together see more or less than all of the data, the share shifts from epoch to epoch.
         """
-        workers = self._world.size
+        rank, workers = self._world.rank, self._world.size
         epoch, samples = self.plan.epoch, sampler.num_samples
-        rank = self._world.rank
         # The shares rotate among the workers, so that a slower one does not miss the same samples in every epoch.
         rotation = epoch if self._engine.roster.slower else 0
         start = 0 if workers == sampler.num_replicas else workers * samples * epoch

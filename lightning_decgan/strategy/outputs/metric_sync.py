@@ -92,8 +92,7 @@ class Logs:
             results = {}
             for key in common_keys or due:
                 results[key] = _combine(due[key], [theirs[key] for theirs in reports if key in theirs])
-            for key, result in results.items():
-                internals.set_computed(due[key], result)
+                internals.set_computed(due[key], results[key])
             if wanted := [result for key, result in results.items() if due[key] is until]:
                 return wanted[0]
         return None
