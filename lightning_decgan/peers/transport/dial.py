@@ -174,7 +174,10 @@ class Door:
                 self._answer(link, greeting, kind)
         except (*FAILURES, asyncio.CancelledError) as error:
             _log.debug("a call was refused: %r", error)
-            _hang_up(link, writer)
+            if link:
+                link.close()
+            else:  # the handshake has not got as far as a link
+                writer.transport.abort()
         finally:
             self._strangers.pop(writer, None)
 
@@ -208,14 +211,6 @@ def refuse(link: Link, reason: str, is_final: bool = True) -> None:
     """Tell a caller why it is refused, and close the link. Unless `is_final`, the caller may retry."""
     link.post({"refusal": reason, "is_final": is_final})
     link.close(CALL_SECONDS)
-
-
-def _hang_up(link: Link | None, writer: asyncio.StreamWriter) -> None:
-    """Close a connection, whether or not its handshake has got as far as a link."""
-    if link:
-        link.close()
-    else:
-        writer.transport.abort()
 
 
 def end_when_unacknowledged(writer: asyncio.StreamWriter, seconds: float) -> None:

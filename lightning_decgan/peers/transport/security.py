@@ -28,6 +28,7 @@ import secrets
 import ssl
 import tempfile
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from lightning_decgan.launch.invitation import WrongKey
@@ -193,8 +194,6 @@ def home_key() -> str:
     if not file.exists():
         with tempfile.TemporaryDirectory(dir=file.parent) as folder:
             Path(folder, "key").write_text(secrets.token_hex(32))
-            try:
-                os.link(Path(folder, "key"), file)  # if several workers start at the same time, the first one wins
-            except FileExistsError:
-                return file.read_text()
+            with suppress(FileExistsError):  # if several workers start at the same time, the first one wins
+                os.link(Path(folder, "key"), file)
     return file.read_text()

@@ -214,7 +214,7 @@ class Switchboard:
                     self._mesh.tell(is_behind_router=True)
             self._adopt(link, answer, kind)
             if endpoint != self._members.own.endpoint:
-                self._mesh.dispatch(self._members.update(endpoint=endpoint))
+                self._mesh.update(endpoint=endpoint)
         return link.name
 
     # ---- answering ----

@@ -91,9 +91,8 @@ class Flow:
         with suppress(OSError):  # the system has not loaded BBR, or keeps it for root
             if sys.platform == "linux":
                 option = socket.IPPROTO_TCP, socket.TCP_CONGESTION
-                if self.socket.getsockopt(*option, 16).startswith(
-                    (b"cubic", b"reno")
-                ):  # any other was chosen with care
+                algorithm = self.socket.getsockopt(*option, 16)
+                if algorithm.startswith((b"cubic", b"reno")):  # any other was chosen with care
                     self.socket.setsockopt(*option, b"bbr")
                 self._has_bbr = self.socket.getsockopt(*option, 16).startswith(b"bbr")
 
