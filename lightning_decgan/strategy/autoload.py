@@ -22,17 +22,17 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
-_STRATEGIES = {  # for each module: the name of its registry, and the Lightning package that it belongs to
-    "lightning.pytorch.strategies": ("StrategyRegistry", "lightning.pytorch"),
-    "pytorch_lightning.strategies": ("StrategyRegistry", "pytorch_lightning"),
-    "lightning.fabric.strategies": ("STRATEGY_REGISTRY", "lightning.pytorch"),
-    "lightning_fabric.strategies": ("STRATEGY_REGISTRY", "pytorch_lightning"),
+_STRATEGIES = {  # for each module, the name of its registry
+    "lightning.pytorch.strategies": "StrategyRegistry",
+    "pytorch_lightning.strategies": "StrategyRegistry",
+    "lightning.fabric.strategies": "STRATEGY_REGISTRY",
+    "lightning_fabric.strategies": "STRATEGY_REGISTRY",
 }
-_CONNECTORS = {  # for each module: the class that reads the arguments of a Trainer or Fabric, and its Lightning package
-    "lightning.pytorch.trainer.connectors.accelerator_connector": ("_AcceleratorConnector", "lightning.pytorch"),
-    "pytorch_lightning.trainer.connectors.accelerator_connector": ("_AcceleratorConnector", "pytorch_lightning"),
-    "lightning.fabric.connector": ("_Connector", "lightning.pytorch"),
-    "lightning_fabric.connector": ("_Connector", "pytorch_lightning"),
+_CONNECTORS = {  # for each module, the class that reads the arguments of a Trainer or Fabric
+    "lightning.pytorch.trainer.connectors.accelerator_connector": "_AcceleratorConnector",
+    "pytorch_lightning.trainer.connectors.accelerator_connector": "_AcceleratorConnector",
+    "lightning.fabric.connector": "_Connector",
+    "lightning_fabric.connector": "_Connector",
 }
 _HYDRA = "hydra.core.utils"
 _SHARDING = "torch.distributed.fsdp", "deepspeed"
@@ -90,9 +90,8 @@ class _Finder(MetaPathFinder):
 def _register(strategies: ModuleType) -> None:
     """Add the strategy's names to the registry in one of Lightning's `strategies` modules."""
     try:
-        attribute, package = _STRATEGIES[strategies.__name__]
-        registry = getattr(strategies, attribute)
-        make = partial(_make_strategy, package, "fabric" in strategies.__name__)
+        registry = getattr(strategies, _STRATEGIES[strategies.__name__])
+        make = partial(_make_strategy, strategies.__name__)
         for name, start_method in _START_METHODS.items():
             if name not in registry:
                 description = f"neighbour gossip, with start_method={start_method!r}"
@@ -107,8 +106,7 @@ def _take_over(connector: ModuleType) -> None:
     """Make the connector class in this module pass a Trainer's or Fabric's arguments through `takeover.py`."""
     from lightning_decgan.compat.patches import patch
 
-    name, package = _CONNECTORS[connector.__name__]
-    cls = getattr(connector, name, None)
+    cls = getattr(connector, _CONNECTORS[connector.__name__], None)
     if cls is None or hasattr(construct := cls.__init__, "__wrapped__"):
         return
 
@@ -118,7 +116,7 @@ def _take_over(connector: ModuleType) -> None:
 
         call = signature(construct).bind(*args, **kwargs)
         call.apply_defaults()
-        make = partial(_make_strategy, package, "fabric" in connector.__name__)
+        make = partial(_make_strategy, connector.__name__)
         import_module("lightning_decgan.strategy.startup.takeover").take_over(call.arguments, make)
         construct(*call.args, **call.kwargs)
 
@@ -138,8 +136,10 @@ def _stop_hydras_clock(utils: ModuleType) -> None:
     patch(utils, datetime=SimpleNamespace(now=lambda: datetime.fromtimestamp(float(os.environ["DECGAN_BEGAN"]))))
 
 
-def _make_strategy(package: str, is_fabric: bool, **arguments: Any) -> Any:
-    """Create the strategy. Its module is imported only here, when a Trainer or Fabric asks for it."""
+def _make_strategy(caller: str, **arguments: Any) -> Any:
+    """Create the strategy for the Lightning module named `caller`. The strategy's module is imported only here."""
+    package = "lightning.pytorch" if caller.startswith("lightning.") else "pytorch_lightning"
+    is_fabric = "fabric" in caller
     import_module(package)  # `lightning_fabric` does not import `pytorch_lightning` by itself
     from lightning_decgan.compat.lightning_api import PACKAGE
 
