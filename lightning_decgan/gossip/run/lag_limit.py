@@ -1,6 +1,6 @@
 """Limits how far a worker may run ahead of another, in runs without common rounds.
 
-Workers of about the same speed all train every step. Some steps of slack absorb their jitter, so nobody waits in the
+Workers of about the same speed all train every step. A lag of some steps absorbs their jitter, so nobody waits in the
 usual case, and no message is needed. A worker that falls further behind publishes the last step that the others may
 begin, and moves that limit forward as it trains. A worker that is frozen or cut off holds nobody back.
 """
@@ -12,7 +12,7 @@ import math
 from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.peers.transport.mesh import Mesh
 
-_SLACK_SECONDS = 1.0  # workers may differ by the steps that fit into this time,
+_LAG_SECONDS = 1.0  # workers may differ by the steps that fit into this time,
 _LEAST_STEPS, _MOST_STEPS = 4, 64  # within these limits on their number
 _SILENT_SECONDS = 1.5  # the limit of a worker that has been silent for this long is ignored
 
@@ -24,7 +24,7 @@ def allowed_lag_steps(step_seconds: float) -> int:
         >>> [allowed_lag_steps(seconds) for seconds in (0.0, 0.001, 0.1, 5.0)]
         [4, 64, 10, 4]
     """
-    steps = math.ceil(_SLACK_SECONDS / (step_seconds or math.inf))
+    steps = math.ceil(_LAG_SECONDS / (step_seconds or math.inf))
     return min(max(steps, _LEAST_STEPS), _MOST_STEPS)
 
 

@@ -42,7 +42,7 @@ class Pacing:
     def note_progress(self, steps: int) -> None:
         """Record the steps that this worker has completed or skipped, and make the others wait if it cannot keep up."""
         roster, limit = self._roster, self._lag_limit
-        # A slower worker that trains every step uses up any slack for good, and would train on older schedules.
+        # A slower worker that trains every step stays at any lag limit for good, and would train on older schedules.
         sets_the_pace = roster.is_slower and not roster.may_skip
         allowed_lag = roster.most_lag or allowed_lag_steps(0.0 if sets_the_pace else roster.step_seconds)
         limit.done, limit.steps = steps, allowed_lag

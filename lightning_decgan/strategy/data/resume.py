@@ -91,7 +91,7 @@ class DataOrder:
 
     Attributes:
         goes_on: whether the next epoch continues each loader where the last epoch left it.
-        is_dealt: whether the samplers themselves leave out the samples that a resumed epoch has already trained on.
+        is_sharded: whether the samplers themselves leave out the samples that a resumed epoch has already trained on.
         has_restored: whether the saved random states have been restored.
     """
 
@@ -101,7 +101,7 @@ class DataOrder:
         self._epoch_start: dict[str, Any] | None = None
         self._restored: dict[str, Any] | None = None
         self._unfinished: dict[int, Iterator[Any]] = {}  # unfinished iterators, by the id of their loader
-        self.goes_on = self.is_dealt = False
+        self.goes_on = self.is_sharded = False
         self.has_restored = False
 
     def follow(self, loader: DataLoader, on_length: Callable[[], object] = bool) -> None:
@@ -154,7 +154,7 @@ class DataOrder:
         skip = 0
         if restored is not None:
             if len(self._loaders) == 1 and not isinstance(loader, _Stateful) and restored["epoch_start"] is not None:
-                skip = 0 if self.is_dealt else self._seen()
+                skip = 0 if self.is_sharded else self._seen()
             if skip or not self.has_restored:  # otherwise keep the states, as hooks may have drawn from them
                 self._restore(restored["epoch_start"] if skip else restored["now"])
             self.has_restored = True

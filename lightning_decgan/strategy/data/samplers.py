@@ -96,7 +96,7 @@ def validating_by_pace(loaders: list[Any], batches: list[Any], paces: Mapping[in
         own: this worker's ID.
     """
     batches_before = [*batches]
-    dealt = {}  # for each sampler that gets a share, its original `num_samples`
+    sizes_before = {}  # for each sampler that gets a share, its original `num_samples`
     for index, loader in enumerate(loaders):
         batch_sizes = {worker: theirs[index] if index < len(theirs) else None for worker, (_, theirs) in paces.items()}
         if not all(batch_sizes.values()) or (sampler := sampler_of(loader)).num_replicas != len(paces):
@@ -109,14 +109,14 @@ def validating_by_pace(loaders: list[Any], batches: list[Any], paces: Mapping[in
         }
         shares, _ = sharding.shard_by_pace([[0, samples, 1]], capacities, loader.batch_sampler.drop_last)
         if all(shares.values()):  # hooks at the end of a validation expect at least one batch on each worker
-            dealt[sampler] = sampler.num_samples
+            sizes_before[sampler] = sampler.num_samples
             sampler.num_samples = sharding.count(shares[own])
             give_share(sampler, _interleaved(shares[own], samples))
             batches[index] = len(loader)
     try:
-        yield sum(sampler.num_samples for sampler in dealt)
+        yield sum(sampler.num_samples for sampler in sizes_before)
     finally:
         batches[:] = batches_before
-        for sampler, samples in dealt.items():
+        for sampler, samples in sizes_before.items():
             sampler.num_samples = samples
             give_share(sampler, None)

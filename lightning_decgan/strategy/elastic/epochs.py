@@ -136,9 +136,9 @@ class Epochs:
         if plan.epoch != self._trainer.current_epoch:
             self._begin_epoch(batches, is_called)
         elif plan.is_exact and plan.met_after < self._before_last_step <= batches:
-            self._deal_rest(self._meet("all"), batches, only_if_needed=True)
+            self._shard_rest(self._meet("all"), batches, only_if_needed=True)
         elif self._follows_changes and may_meet and (is_called or self._is_outdated()):
-            self._deal_rest(self._meet("any"), batches, only_if_needed=False)
+            self._shard_rest(self._meet("any"), batches, only_if_needed=False)
         if is_meeting_point and not plan.shares:
             self._say_passes()
 
@@ -282,7 +282,7 @@ class Epochs:
         if plan.reason or plan.has_sites or other_sizes or not size:
             return
         if saved_rest is None and len({(report.pace, report.batch_size) for report in reports.values()}) == 1:
-            self._deal_evenly(reports, batches)
+            self._shard_evenly(reports, batches)
         else:
             done = min(int(size * batches / plan.length), size)
             self._shard_by_pace([[done, size, 1]] if saved_rest is None else saved_rest, reports, batches)
@@ -311,7 +311,7 @@ class Epochs:
         """Whether `max_epochs` limits the training."""
         return self._trainer.max_epochs not in (None, -1)
 
-    def _deal_evenly(self, reports: dict[int, _Report], batches: int) -> None:
+    def _shard_evenly(self, reports: dict[int, _Report], batches: int) -> None:
         """Split the data as DDP does, leaving out the samples of the `batches` batches that are done."""
         plan, loaders = self.plan, self._loaders
         sampler = loaders.samplers[0]
@@ -324,7 +324,7 @@ class Epochs:
             worker: sharding.in_turn(samples, rank, workers, done=done) for rank, worker in enumerate(reports)
         }
         plan.length = max(math.ceil(samples / loaders.batch_size), batches + 1)
-        self._note_deal(reports, batches)
+        self._note_sharding(reports, batches)
 
     def _shard_by_pace(self, rest: Share, reports: dict[int, _Report], batches: int) -> None:
         """Divide the samples in `rest` by the workers' paces, and end the epoch when they are used up."""
@@ -342,9 +342,9 @@ class Epochs:
                 first_sample, _ = sharding.cut(share, 1)
                 share += first_sample
         plan.length = batches + batches_left
-        self._note_deal(reports, batches)
+        self._note_sharding(reports, batches)
 
-    def _note_deal(self, reports: dict[int, _Report], batches: int) -> None:
+    def _note_sharding(self, reports: dict[int, _Report], batches: int) -> None:
         """Record in the plan when and for which paces the shares were assigned, and where they end."""
         plan = self.plan
         plan.first = batches
@@ -356,7 +356,7 @@ class Epochs:
             if report.pace == max(plan.paces.values())
         }
 
-    def _deal_rest(self, reports: dict[int, _Report], batches: int, only_if_needed: bool) -> None:
+    def _shard_rest(self, reports: dict[int, _Report], batches: int, only_if_needed: bool) -> None:
         """Divide the epoch's remaining samples again, after a meeting within the epoch.
 
         With `only_if_needed`, the shares stay if no samples were lost and each worker can finish its own in time.

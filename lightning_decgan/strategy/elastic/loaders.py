@@ -82,7 +82,7 @@ class Loaders:
         for sampler, share in zip(self.samplers, shares, strict=True):
             give_share(sampler, share, keeps_order)
         self._share, self._taken = shares[0], 0
-        self._run.data_order.is_dealt = True
+        self._run.data_order.is_sharded = True
         internals.fetch_anew(self._trainer, is_endless=True)
 
     @property
@@ -173,9 +173,9 @@ class Loaders:
             mesh.tell(first_batch="".join(map(checksum, tensors[:_COMPARED_TENSORS])))
         digests = {worker: status.get("first_batch") for worker, status in mesh.statuses(self._world.workers).items()}
         own_digest = digests.pop(mesh.worker, None)
-        if twins := [worker for worker, theirs in digests.items() if theirs and theirs == own_digest]:
+        if duplicates := [worker for worker, theirs in digests.items() if theirs and theirs == own_digest]:
             self._say(
-                f"this worker and worker {twins[0]} have begun with the same batch. Split the data by"
+                f"this worker and worker {duplicates[0]} have begun with the same batch. Split the data by"
                 " torch.distributed.get_rank() and get_world_size(), read in train_dataloader() or in __iter__"
             )
 
