@@ -198,16 +198,13 @@ class Dispatcher(ABC):
 
     # ---- receiving ----
 
-    def on(self, topic: str, handler: Callable[[Message], Any] | None) -> None:
-        """Set the handler of a topic's messages, or remove it with None.
+    def on(self, topic: str, handler: Callable[[Message], Any]) -> None:
+        """Set the handler of a topic's messages.
 
         The handler runs with the lock held, and first gets the messages that wait in the inbox. Its return value is the
         answer to `ask`.
         """
         with self.changed:
-            if handler is None:
-                self._handlers.pop(topic, None)
-                return
             self._handlers[topic] = handler
             while self.inbox[topic]:
                 self._handle(self.inbox[topic].popleft())
