@@ -255,7 +255,7 @@ class FidelityCallback(Callback):
     def _own_samples(self, trainer: Trainer) -> tuple[int, int]:
         """The range of generated images that this worker draws. A slower worker draws as few as it validates on."""
         shares = [1] * trainer.world_size
-        if _is_dealt_by_pace(loader := _first_loader(trainer)):
+        if _is_split_by_pace(loader := _first_loader(trainer)):
             shares = [int(share) for share in gather_rows(trainer, [len(loader.sampler)])[:, 0]]
         worker = trainer.global_rank  # only now: a worker may have been lost meanwhile
         first, end = (self.samples * sum(shares[:count]) // sum(shares) for count in (worker, worker + 1))
@@ -281,13 +281,13 @@ class FidelityCallback(Callback):
         images, batch_size = getattr(loader, "dataset", None), getattr(loader, "batch_size", None)
         # A BatchSampler in the place of a sampler asks a data set of single images for many at once.
         are_single = not _has_ready_batches(loader) or isinstance(getattr(loader, "sampler", None), BatchSampler)
-        if isinstance(images, Sized) and are_single and not _is_dealt_by_pace(loader):
+        if isinstance(images, Sized) and are_single and not _is_split_by_pace(loader):
             batches = trainer.num_val_batches[0] if trainer.num_val_batches else math.inf
             self.check_real_images(int(min(len(images), batches * (batch_size or math.inf) * trainer.world_size)))
 
     def _drop_repeated(self, loader: Any) -> None:
         """Forget the images that Lightning's sampler has repeated, to give all workers as many."""
-        sampler = None if _has_ready_batches(loader) or _is_dealt_by_pace(loader) else getattr(loader, "sampler", None)
+        sampler = None if _has_ready_batches(loader) or _is_split_by_pace(loader) else getattr(loader, "sampler", None)
         if self._needs_real and self.fidelity.real_features and isinstance(sampler, DistributedSampler):
             own = len(range(sampler.rank, len(sampler.dataset), sampler.num_replicas))  # type: ignore[arg-type]
             self.fidelity.real_features = [torch.cat(list(self.fidelity.real_features))[:own]]
@@ -322,7 +322,7 @@ def _first_loader(trainer: Trainer) -> Any:
     return next(iter(tree_leaves(trainer.val_dataloaders)), None)
 
 
-def _is_dealt_by_pace(loader: Any) -> bool:
+def _is_split_by_pace(loader: Any) -> bool:
     """Whether the gossip strategy has given this worker a share of the images that fits its pace, and none twice."""
     return getattr(getattr(loader, "sampler", None), "share", None) is not None
 
