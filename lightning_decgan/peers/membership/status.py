@@ -78,6 +78,8 @@ class Status(TypedDict, total=False):
     fetched: Sequence[Any]
     #: As `fetched`, but for the last batch that it has begun, where `on_train_batch_start` may end the epoch.
     begun: Sequence[Any]
+    #: The session, and the plan of an epoch whose share it will finish in time (`strategy/elastic/promises.py`).
+    promise: Sequence[int]
     #: The session and the epoch in which it has run out of data, at equal pace.
     idle: Sequence[int]
 

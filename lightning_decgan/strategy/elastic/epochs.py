@@ -7,9 +7,9 @@ the data as DDP does.
 
 Workers change the plan only at a meeting: a collective in which each reports its remaining samples and its pace. To
 make exactly one pass, they meet when the epoch begins, when workers or paces have changed, and before the last step, to
-redistribute the samples that slower workers have left over. These meetings would cost too much if epochs are short and
-the run has no `max_epochs`. In that case the workers meet only after a change, and a slower worker may miss some of its
-samples until the next epoch.
+redistribute the samples that slower workers have left over (`promises.py` spares them that if there are none). These
+meetings would cost too much if epochs are short and the run has no `max_epochs`. In that case the workers meet only
+after a change, and a slower worker may miss some of its samples until the next epoch.
 
 Sites (groups of workers with the same data) never pass samples to each other. Each site cycles through its own data,
 and an epoch lasts until every site has been through its data once.
@@ -27,6 +27,7 @@ from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.sharding import Capacity, Share
 from lightning_decgan.strategy.elastic.loaders import GOLDEN, Loaders
+from lightning_decgan.strategy.elastic.promises import LEAD_STEPS, Promises
 from lightning_decgan.strategy.fit_state import Run
 
 _MEETING = "a meeting about the epoch's data"
@@ -67,6 +68,11 @@ class Plan:
     last_batches: dict[int, int] = field(default_factory=dict)
     trained: dict[int, float] = field(default_factory=dict)
     met_after: int = 0
+
+    @property
+    def id(self) -> list[int]:
+        """Tells this plan from the earlier ones of the training."""
+        return [self.epoch, self.first]
 
 
 class _Report(NamedTuple):
@@ -119,6 +125,7 @@ class Epochs:
         self.plan = Plan()
         self.reason = ""
         self.batches_trained = 0
+        self._promises = Promises(engine)
         self._saved_rest: Share | None = None  # the samples left in the epoch that a checkpoint resumes
         self._said_passes = 1.0  # the passes through the data per epoch that the user was last told of
 
@@ -136,11 +143,31 @@ class Epochs:
         if plan.epoch != self._trainer.current_epoch:
             self._begin_epoch(batches, is_called)
         elif plan.is_exact and plan.met_after < self._before_last_step <= batches:
-            self._shard_rest(self._meet("all"), batches, only_if_needed=True)
+            self._meet_before_last_step(batches)
         elif self._follows_changes and may_meet and (is_called or self._is_outdated()):
             self._shard_rest(self._meet("any"), batches, only_if_needed=False)
         if is_meeting_point and not plan.shares:
             self._say_passes()
+        if self._is_on_schedule(batches):
+            self._promises.make(plan.id)
+
+    def _is_on_schedule(self, batches: int) -> bool:
+        """Whether the last step of an epoch at equal paces is near, and this worker will have no samples left over."""
+        plan, lead = self.plan, LEAD_STEPS * self._trainer.accumulate_grad_batches
+        if not plan.is_exact or not 0 < self._before_last_step - batches <= lead or len({*plan.paces.values()}) > 1:
+            return False
+        fits = sharding.count(self._loaders.rest) <= (plan.length - batches) * self._loaders.batch_size
+        return fits and not self._engine.pacing.skips and not self._own_reason()
+
+    def _meet_before_last_step(self, batches: int) -> None:
+        """Divide the samples that workers have left over, unless all have promised that they have none."""
+        plan, collectives = self.plan, self._engine.peers.collectives
+        reports = {}
+        if not self._promises.wait_for_all(plan.id, plan.shares, lambda: _MEETING in collectives.awaited.values()):
+            reports = self._meet("all")
+        # A worker may have gone on with all promises, before it heard of the loss for which the others meet.
+        have_all_come = reports.keys() >= {*self._world.present()}
+        self._shard_rest(reports if have_all_come else {}, batches, only_if_needed=True)
 
     @property
     def _follows_changes(self) -> bool:
@@ -161,8 +188,10 @@ class Epochs:
         return batches % (_MEETING_STEPS * self._trainer.accumulate_grad_batches) == 0
 
     def must_train(self, batches: int) -> bool:
-        """Whether the epoch's last step has begun after `batches` batches, and this worker has samples left for it."""
-        return self.plan.is_exact and batches >= self._before_last_step and bool(self._loaders.rest)
+        """Whether this worker has samples left after `batches` batches that no meeting will pass on to others."""
+        plan = self.plan
+        is_bound = plan.is_exact and (batches >= self._before_last_step or self._promises.is_made(plan.id))
+        return is_bound and bool(self._loaders.rest)
 
     def workers_with_samples(self, batches: int) -> list[int]:
         """If this worker has used up its share, return the workers that have samples for batch `batches + 1`."""
@@ -373,7 +402,8 @@ class Epochs:
         if plan.has_sites or _are_sites(reports):
             self._plan_sites(reports, batches)
         else:
-            lost = next(iter(reports.values())).lost  # all workers use the first one's estimate
+            # All workers use the same estimate. Some may have heard of a loss only during the meeting.
+            lost = next((report.lost for report in reports.values() if report.lost), [])
             batches_left = plan.length - batches
             fits = all(sharding.count(report.rest) <= batches_left * report.batch_size for report in reports.values())
             if only_if_needed and fits and not lost:
