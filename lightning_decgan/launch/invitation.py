@@ -28,9 +28,6 @@ WORKERS_LOST = 75
 JOINS_AGAIN = 76
 """The exit code of a worker that has left a run that goes on: started again, it joins the others."""
 
-TOGETHER = "together"
-"""The name of a file that nothing reads."""
-
 ONE_MACHINE = (
     "A script that counts its workers with torch.cuda.device_count(), or spawns them, sees only one machine. decgan run"
     " starts the workers itself: take their number from WORLD_SIZE, call the training function directly with RANK, and"

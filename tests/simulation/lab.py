@@ -112,8 +112,6 @@ class Lab:
         file = Path(str(len(self.workers)), "invitations")
         file.parent.mkdir()
         file.write_text(str(invitation.Invitation((join or machine).address, PORT, "the-key-of-this-test")))
-        if join in (None, machine):
-            file.with_name(invitation.TOGETHER).write_bytes(bytes(len(programs)))
         common = {"DECGAN_INVITATIONS": str(file), "DECGAN_WAIT": "120", "DECGAN_ADDRESS": machine.address}
         common |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(len(programs)))
         for rank, program in enumerate(programs):
