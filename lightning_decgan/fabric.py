@@ -38,8 +38,8 @@ from lightning_decgan.gossip.run.step_boundary import StepBoundary
 from lightning_decgan.gossip.sharing.policy import describe_error
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
+from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse, report_refusal
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import current_launcher, refuse, report_refusal
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.data import own_data

@@ -65,7 +65,7 @@ def _init_process_group(failure: Exception | None, original: Callable[..., None]
     from lightning_decgan.ddp import worker
     from lightning_decgan.launch.invitation import ONE_MACHINE
     from lightning_decgan.peers.backend import BACKEND
-    from lightning_decgan.peers.rendezvous.open_run import refuse
+    from lightning_decgan.peers.rendezvous.elastic import refuse
 
     if arguments.get("backend") == BACKEND or dist.is_initialized():  # torch refuses a second default group
         original(**arguments)
@@ -111,7 +111,7 @@ def refuse_sharding(module: ModuleType) -> None:
 
 def _forbid(owner: Any, name: str, library: str) -> None:
     def end(*_: Any, **__: Any) -> NoReturn:
-        from lightning_decgan.peers.rendezvous.open_run import refuse
+        from lightning_decgan.peers.rendezvous.elastic import refuse
 
         refuse(
             f"decgan run cannot use {library}: each of its workers holds the whole model. Wrap the model in"

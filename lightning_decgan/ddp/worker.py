@@ -46,8 +46,8 @@ from lightning_decgan.gossip.tensors.codebooks import find_codebooks
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers import WorkerLost
+from lightning_decgan.peers.rendezvous.elastic import refuse, report_refusal
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import refuse, report_refusal
 
 _log = logging.getLogger("lightning_decgan")
 

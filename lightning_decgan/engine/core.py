@@ -57,8 +57,8 @@ from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.membership.members import State
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.protocols.world import LAST
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.peers.transport.waits import Wait, waiting
 from lightning_decgan.utils.temporary import changed
 

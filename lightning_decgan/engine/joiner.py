@@ -33,8 +33,8 @@ from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.peers.transport.waits import Wait, waiting
 

@@ -84,7 +84,7 @@ def make_default_group(peers: Peers) -> None:
     _store = _Store(peers)
     earlier_hook = sys.excepthook
     rank, size = peers.world.rank, peers.world.size
-    timeout = timedelta(seconds=peers.mesh.patience)
+    timeout = timedelta(seconds=peers.mesh.world_timeout)
     dist.init_process_group(BACKEND, store=_store, rank=rank, world_size=size, timeout=timeout)
     # Torch has wrapped the hook in one that prefixes traceback lines with the rank. One worker needs no prefix, and
     # a second group must not add a second one.
@@ -377,7 +377,7 @@ class _Group(ProcessGroup):
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Allow longer waits. As in `init_process_group`, a short timeout that was meant for NCCL is ignored."""
-        self._mesh.patience = max(self._mesh.patience, timeout.total_seconds())
+        self._mesh.world_timeout = max(self._mesh.world_timeout, timeout.total_seconds())
 
     def alltoall(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None) -> Work:
         pieces = [value.detach().reshape(-1).to("cpu", copy=True).view(torch.uint8) for value in inputs]

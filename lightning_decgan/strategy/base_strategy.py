@@ -22,8 +22,8 @@ from lightning_decgan.gossip.sharing.policy import STAYS, describe_error, is_sin
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous import meeting
+from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher, current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import OpenRun, current_launcher
 from lightning_decgan.strategy import like_ddp
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.access_tracking import is_library
@@ -268,7 +268,9 @@ class WorkerStrategy(DDPStrategy):
 
     @override
     def set_world_ranks(self) -> None:
-        if isinstance(current_launcher(), OpenRun) and not isinstance(self.cluster_environment, start.OpenEnvironment):
+        if isinstance(current_launcher(), ElasticLauncher) and not isinstance(
+            self.cluster_environment, start.OpenEnvironment
+        ):
             self.cluster_environment = start.OpenEnvironment()
             self._start_method = "popen"
         if self._peers is None and not self.is_open:

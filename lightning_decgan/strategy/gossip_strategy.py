@@ -45,7 +45,7 @@ from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.peers.backend import BACKEND
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.protocols.world import LAST, Participants
-from lightning_decgan.peers.rendezvous.open_run import current_launcher
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.strategy import internals, like_ddp, rerouting
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
@@ -329,7 +329,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.run.connection = connect(self.settings, workers, place, check_workers=launcher.check_workers)
         launcher.all_have_met()
         mesh, world, collectives, _ = self.peers
-        mesh.members.timeout, mesh.patience = timeouts  # replaces the timeouts of an earlier Trainer
+        mesh.members.timeout, mesh.world_timeout = timeouts  # replaces the timeouts of an earlier Trainer
         world.participants = Participants.ALL
         collectives.outlive_losses = self.is_open
         collectives.prepare = self.logs.reduce
@@ -424,7 +424,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             if self.steps:
                 self.run.stage = Stage.TRAINING
                 internals.complete_saved_batch(self.trainer)
-        with changed(mesh, patience=math.inf if name == "pre_setup" else mesh.patience):  # a download may take hours
+        timeout = math.inf if name == "pre_setup" else mesh.world_timeout  # a download may take hours
+        with changed(mesh, world_timeout=timeout):
             self.gather_values(None, "barrier")
         if name == "run-stage" and self.is_open and self.trainer.predicting:
             self.evaluations.choose_predictions(self.is_for_one_device)

@@ -44,8 +44,8 @@ from lightning_decgan.compat.lightning_api import (
 from lightning_decgan.compat.patches import patch_pickling
 from lightning_decgan.launch.invitation import JOINS_AGAIN
 from lightning_decgan.peers import GivenUp, PeerError
+from lightning_decgan.peers.rendezvous.elastic import end_after
 from lightning_decgan.peers.rendezvous.meeting import is_connected
-from lightning_decgan.peers.rendezvous.open_run import end_after
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints import own_files
 from lightning_decgan.strategy.outputs.paths_and_loggers import follow_logs

@@ -18,7 +18,7 @@ from lightning_decgan.cli.launch.inviting import reserve
 from lightning_decgan.cli.options.config import trained_steps
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import Invitation, is_here
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher
 from tests.cli.conftest import GOSSIP
 from tests.distributed.workers import free_port
 
@@ -328,7 +328,7 @@ def test_a_joiner_leaves_the_port_to_the_command_that_has_reserved_it(decgan, tm
             monkeypatch.setenv(name, value)
     (tmp_path / "invitations").write_text(f"127.0.0.1:{port}/key")
     with pytest.raises(SystemExit):  # it has not begun a run of its own
-        OpenRun(replace(Launch.read(), invitations=str(tmp_path / "invitations"), wait=0)).connect(10, 60)
+        ElasticLauncher(replace(Launch.read(), invitations=str(tmp_path / "invitations"), wait=0)).connect(10, 60)
 
 
 def test_a_first_machine_with_a_new_address_prints_the_new_command_once(monkeypatch, capsys):

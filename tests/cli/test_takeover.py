@@ -13,7 +13,7 @@ from lightning.fabric import Fabric
 from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, FSDPStrategy
 
-from lightning_decgan.peers.rendezvous.open_run import OpenRun
+from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher
 from lightning_decgan.strategy.startup import devices, takeover
 from tests.distributed.test_joining import Lab, lab  # noqa: F401
 
@@ -43,7 +43,7 @@ def test_ddp_and_no_strategy_become_gossip_on_one_device(take_over, strategy, de
 def four_gpus(monkeypatch, tmp_path):
     """A machine on which `decgan run` has started this process, as far as making a Trainer or Fabric shows it."""
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
-    monkeypatch.setattr(OpenRun, "of_this_process", lambda: None)
+    monkeypatch.setattr(ElasticLauncher, "of_this_process", lambda: None)
     for name, value in {"DECGAN_INVITATIONS": str(tmp_path / "invitations"), "RANK": "0", "WORLD_SIZE": "4"}.items():
         monkeypatch.setenv(name, value)
 

@@ -46,10 +46,10 @@ def free_port() -> int:
 
 def begin_alone() -> None:
     """Make the first worker of `decgan run` begin alone and then pause for `min_workers`, so that others get a copy."""
-    from lightning_decgan.peers.rendezvous.open_run import OpenRun
+    from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher
 
-    connect = OpenRun.connect
-    OpenRun.connect = lambda run, timeout, patience, _: connect(run, timeout, patience, 1)
+    connect = ElasticLauncher.connect
+    ElasticLauncher.connect = lambda run, timeout, world_timeout, _: connect(run, timeout, world_timeout, 1)
 
 
 def start_workers(workers: int, function: Callable[..., Any], *args: Any) -> tuple[list, Any]:

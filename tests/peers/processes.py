@@ -77,7 +77,7 @@ def _work(answers, path, closed, place, timeout, function, args) -> None:
     if place.address:  # as if each worker had a machine of its own
         mesh_module.machine_name = partial(str, place.worker)
     try:
-        peers = meet(place, timeout, patience=30)
+        peers = meet(place, timeout, world_timeout=30)
         answers.put((place.worker, function(peers, *args), None))
         peers.mesh.close()
     except BaseException:
@@ -98,14 +98,14 @@ async def _call(call, address, port, *args):
 
 
 def meet_in_vain(place: Place) -> None:
-    """Call `meet` with a patience that ends when its first call to worker 0 has failed, however long that takes."""
+    """Call `meet` with a timeout that ends when its first call to worker 0 has failed, however long that takes."""
 
     def wait_after_a_failure(mesh, *arguments):
         mesh.wait(lambda: mesh.board.problems, list, "for a call to fail", 60.0)
         wait_for(mesh, *arguments)
 
     with mock.patch("lightning_decgan.peers.rendezvous.meeting.wait_for", wait_after_a_failure):
-        meet(place, patience=0.0)
+        meet(place, world_timeout=0.0)
 
 
 def cut(mesh, worker: int) -> None:

@@ -96,7 +96,7 @@ def test_a_newcomer_that_is_awaited_without_a_join_state_announces_a_later_batch
     node = SimpleNamespace(
         peers=SimpleNamespace(mesh=mesh, world=SimpleNamespace(workers=()), collectives=newcomer),
         between_batches=bool,
-        wait=lambda *arguments: mesh.wait(*arguments, patience=20),
+        wait=lambda *arguments: mesh.wait(*arguments, timeout=20),
         joiner=SimpleNamespace(announce_first_batch=announce_first_batch),
     )
     join_states = join_state.JoinStates(node, dict)

@@ -12,7 +12,7 @@ from lightning_decgan.peers.rendezvous import meeting
 def peers():
     """Of worker 0, which has just heard from worker 1 of the older run."""
     peers = meeting.alone()
-    peers.mesh.members.is_open, peers.mesh.patience = True, 1.0
+    peers.mesh.members.is_open, peers.mesh.world_timeout = True, 1.0
     peers.mesh.update(run="begun anew")
     verdict = peers.mesh.members.own.name, 0, "it trains in another run"
     older = Row(name=1, number=1, state=State.ACTIVE, run="gone on", given=2, step=500, evictions=(verdict,))

@@ -221,7 +221,7 @@ def test_a_worker_that_computes_and_cannot_answer_is_waited_for():
 def _come_too_late(peers, is_open):
     peers.collectives.outlive_losses = True
     who_is_there(peers)
-    peers.mesh.patience, peers.mesh.members.is_open = 1.0, is_open and peers.mesh.worker > 0
+    peers.mesh.world_timeout, peers.mesh.members.is_open = 1.0, is_open and peers.mesh.worker > 0
     time.sleep(0.0 if peers.mesh.worker else 2.5)  # it answers meanwhile
     try:
         return who_is_there(peers)

@@ -35,7 +35,7 @@ from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.run import clock
 from lightning_decgan.launch import invitation
 from lightning_decgan.peers import backend
-from lightning_decgan.peers.rendezvous import meeting, open_run
+from lightning_decgan.peers.rendezvous import elastic, meeting
 from lightning_decgan.peers.transport import dial, mesh, place, security
 from lightning_decgan.strategy import gossip_strategy  # noqa: F401  # loads what is changed
 from lightning_decgan.strategy import launchers as launcher  # loads what is changed
@@ -198,9 +198,9 @@ class Lab:
         socket.create_server, socket.gethostname = lambda where, **_: network.listen(where[1]), address
         security.prove, security.check, dial._configure_socket = prove, check, lambda writer: None
         meeting.Finalize = lambda _, function, **__: system.process.at_exit.append(function)
-        find_run = open_run.OpenRun.of_this_process.__wrapped__
-        run_of = functools.cache(lambda process: find_run(open_run.OpenRun))
-        open_run.OpenRun.of_this_process = lambda: run_of(system.process)
+        find_run = elastic.ElasticLauncher.of_this_process.__wrapped__
+        run_of = functools.cache(lambda process: find_run(elastic.ElasticLauncher))
+        elastic.ElasticLauncher.of_this_process = lambda: run_of(system.process)
         threads = SimpleNamespace(**vars(threading) | {"Thread": kernel.Thread, "Condition": kernel.Condition})
         imported = {
             id(threading): threads,
@@ -208,9 +208,9 @@ class Lab:
             id(futures.wait): kernel.wait,
             id(place.machine_name): address,
             id(invitation.is_here): lambda host: host in ("127.0.0.1", address()),
-            id(open_run.digest_script): str,
+            id(elastic.digest_script): str,
             id(consistency.digest_code): lambda module: {},  # its order, and so its compressed size, varies
-            id(open_run.end_after): lambda *_: None,
+            id(elastic.end_after): lambda *_: None,
             id(mesh._read_cpu_seconds): lambda row: 0.0,
         }
         for module in [module for name, module in sys.modules.items() if name.startswith("lightning_decgan.")]:

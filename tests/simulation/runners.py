@@ -114,7 +114,9 @@ def _as_peers(lab, count, function, arguments, timeout, apart):
     def work():
         rank = int(os.environ["RANK"])
         contacts = [(machines[0].address, PORT)] * bool(rank)
-        peers = meet(Place(rank, count, contacts, {Key.SECRET: ""}, PORT, machines[rank].address), timeout, patience=30)
+        peers = meet(
+            Place(rank, count, contacts, {Key.SECRET: ""}, PORT, machines[rank].address), timeout, world_timeout=30
+        )
         result = function(peers, *arguments)
         peers.mesh.close()
         return result

@@ -19,7 +19,7 @@ from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
 from lightning_decgan.data.folder.left_out import listed
 from lightning_decgan.peers.protocols.transfer import check_not_over
 from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.open_run import refuse
+from lightning_decgan.peers.rendezvous.elastic import refuse
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 
@@ -133,7 +133,7 @@ class SharedClasses(Callback):
             first = next((worker for worker in mesh.view.workers if worker != mesh.worker), None)
             return first is not None and mesh.ask(first, _TOPIC, self._claim, _ASK_SECONDS)
 
-        return ClassTable.from_state(mesh.wait(ask, tuple, "to say which classes they have", mesh.patience))
+        return ClassTable.from_state(mesh.wait(ask, tuple, "to say which classes they have", mesh.world_timeout))
 
     def _compare(self, strategy: Any, gan: Any) -> None:
         """All take the table that knows most, and add everybody's classes in the same order; a collective."""

@@ -142,7 +142,7 @@ def _measure(place: Invitation, seconds: float, listener: socket.socket | None =
             own = Place(1, 2, [first], keys)
         else:
             own = Place(0, 2, [], keys, place.port, place.address, listener=listener)
-        mesh, _, collectives, _ = meet(own, patience=seconds)
+        mesh, _, collectives, _ = meet(own, world_timeout=seconds)
         began, other = time.perf_counter(), 1 - own.worker
         while (
             speed := mesh.measure(other, _BETWEEN_SECONDS)

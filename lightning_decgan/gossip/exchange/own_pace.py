@@ -313,14 +313,14 @@ class OwnPaceGossiper(Gossiper):
             self._start(has_snapshot=True)
             self.exchange.budget.count_pause(time.perf_counter() - began)
             if not self.overlap:
-                patience_seconds = _NO_OVERLAP_WAIT_SECONDS
+                timeout_seconds = _NO_OVERLAP_WAIT_SECONDS
             elif self.exchange.is_slow and not are_answers_late:
-                patience_seconds = _SLOW_WAIT * step_seconds
+                timeout_seconds = _SLOW_WAIT * step_seconds
             else:
-                patience_seconds = 0.0
-            if patience_seconds and self._in_flight is not None:
+                timeout_seconds = 0.0
+            if timeout_seconds and self._in_flight is not None:
                 self._timer.wait_for_batch()  # only then can the snapshot leave
-                if wait([self._in_flight], patience_seconds).done:
+                if wait([self._in_flight], timeout_seconds).done:
                     self.finish()
         elif self.exchange.has_open_swaps:
             self._start(has_snapshot=False)

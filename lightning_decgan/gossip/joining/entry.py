@@ -11,8 +11,8 @@ from lightning_decgan.gossip.model.consistency import explain_differences, expla
 from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.peers.membership.members import TICK_SECONDS, State
 from lightning_decgan.peers.protocols.transfer import BREAK_TIMEOUTS, check_not_over
+from lightning_decgan.peers.rendezvous.elastic import refuse, report_refusal
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import refuse, report_refusal
 from lightning_decgan.peers.transport.mesh import Mesh
 
 
@@ -29,8 +29,8 @@ def check_consistency(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
         answers = (mesh.ask(worker, "about", mesh.session, 4 * TICK_SECONDS) for worker in sources(mesh))
         return next(filter(None, answers), None)
 
-    patience = mesh.patience if mesh.members.living else 0.0
-    run_about = mesh.wait(ask_the_run, _no_workers, "to say what they train", patience)
+    timeout = mesh.world_timeout if mesh.members.living else 0.0
+    run_about = mesh.wait(ask_the_run, _no_workers, "to say what they train", timeout)
 
     def explain(who: str) -> str:
         differences = explain_differences({"the run": run_about["description"], who: own_about["description"]})

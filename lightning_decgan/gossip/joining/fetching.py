@@ -150,7 +150,7 @@ class Fetcher:
                 inbox.popleft()
             return bool(inbox) or mesh.connection_to(worker) != connection or worker not in mesh.view.workers
 
-        if not self._wait(is_decided, mesh.patience):
+        if not self._wait(is_decided, mesh.world_timeout):
             mesh.evict(worker, "the others have waited too long for it")
         if not inbox:
             raise WorkerLost(f"worker {worker} was lost before it sent {COPY}")

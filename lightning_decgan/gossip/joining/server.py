@@ -149,7 +149,9 @@ class CopyServer:
         """Return the answer for a newcomer that can follow another. If it cannot, its `new` chain begins."""
         mesh, (name,) = self._mesh, new.names
         with mesh.changed:
-            mesh.changed.wait_for(lambda: key not in self._chains or not self._chains[key].is_packing, mesh.patience)
+            mesh.changed.wait_for(
+                lambda: key not in self._chains or not self._chains[key].is_packing, mesh.world_timeout
+            )
             self._chains = {
                 its_key: chain
                 for its_key, chain in self._chains.items()

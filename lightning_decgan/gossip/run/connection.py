@@ -10,8 +10,8 @@ from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.tensors.codebooks import keep_default_local
 from lightning_decgan.peers.backend import make_default_group
 from lightning_decgan.peers.rendezvous import meeting
+from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher, current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import OpenRun, current_launcher
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.utils.terminal import show_log
 
@@ -33,7 +33,7 @@ def connect(
         check_workers: called during the rendezvous; raises an error if one of the workers has exited.
     """
     show_log()
-    if isinstance(run := current_launcher(), OpenRun):
+    if isinstance(run := current_launcher(), ElasticLauncher):
         peers = meeting.stay_connected(lambda: run.connect(*settings.waits, settings.min_workers))
         settings.override(run.options)
     elif workers == 1:

@@ -13,7 +13,7 @@ class Status(TypedDict, total=False):
     A "session" is the number of a `fit`, `test` or similar call (`Mesh.session`).
     """
 
-    # ---- the start of a run: meeting.py, open_run.py, switchboard.py, dispatcher.py ----
+    # ---- the start of a run: meeting.py, elastic.py, switchboard.py, dispatcher.py ----
     #: The names of the workers that begin the run together. Only the first worker lists them, and only at the start.
     founders: Sequence[int]
     #: How many workers have begun the run.

@@ -161,7 +161,7 @@ class Swaps:
     def wait_until_sent(self, neighbor: int, sent: threading.Event) -> None:
         """Wait until the event that `post` has returned is set."""
         if not sent.is_set():  # wait twice as long: the neighbour may first wait a full timeout for another worker
-            self._mesh.wait(sent.is_set, lambda: [neighbor], "to receive a snapshot", 2 * self._mesh.patience)
+            self._mesh.wait(sent.is_set, lambda: [neighbor], "to receive a snapshot", 2 * self._mesh.world_timeout)
 
     def resign(self, reason: str) -> None:
         """Leave the run, so that the others continue without this worker. Its next wait raises an error."""

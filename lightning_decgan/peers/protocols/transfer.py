@@ -219,8 +219,8 @@ def download(
                 now, worker = time.perf_counter(), number_of(mesh, ticket.sender)
                 mesh.check(() if worker is None else [worker])
                 check()
-                patience = BREAK_TIMEOUTS * mesh.members.timeout if worker is None else mesh.patience
-                if not pieces and (_is_gone_for_good(mesh, ticket.sender) or now - heard_time > patience):
+                timeout = BREAK_TIMEOUTS * mesh.members.timeout if worker is None else mesh.world_timeout
+                if not pieces and (_is_gone_for_good(mesh, ticket.sender) or now - heard_time > timeout):
                     raise WorkerLost(f"{sender} was lost while it sent {what}")
                 if now - told_time >= TICK_SECONDS or content.size_bytes - told_bytes >= _WINDOW_BYTES // 4:
                     told_time, told_bytes = now, content.size_bytes

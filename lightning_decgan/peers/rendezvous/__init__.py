@@ -1,6 +1,6 @@
 """How workers find their run, and what its terminals say about it.
 
-meeting.py, open_run.py   connect workers that start together, and those of `decgan run`
+meeting.py, elastic.py    connect workers that start together, and those of `decgan run`
 launcher.py               what a worker tells the launcher that has started it
 restart.py                keeps a restarted worker from setting its run back
 entrance.py, progress.py  log where others can join, and the training's progress

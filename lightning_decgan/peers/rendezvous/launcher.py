@@ -1,4 +1,4 @@
-"""What a worker tells the launcher that has started it. `open_run.current_launcher` returns this process's."""
+"""What a worker tells the launcher that has started it. `elastic.current_launcher` returns this process's."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from lightning_decgan.peers.transport.mesh import Mesh
 class Launcher:
     """A launcher that starts a fixed number of workers once: Lightning, torchrun or SLURM.
 
-    Its journal stays empty, so the notes of a worker do nothing. `OpenRun` is the subclass for `decgan run`.
+    Its journal stays empty, so the notes of a worker do nothing. `ElasticLauncher` is the subclass for `decgan run`.
 
     Attributes:
         journal: the records of this machine's progress and checkpoints.

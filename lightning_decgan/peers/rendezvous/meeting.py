@@ -87,21 +87,21 @@ def alone() -> Peers:
 
 
 def meet(
-    place: Place, timeout: float = 30.0, patience: float = 1800.0, check_workers: Callable[[], None] = lambda: None
+    place: Place, timeout: float = 30.0, world_timeout: float = 1800.0, check_workers: Callable[[], None] = lambda: None
 ) -> Peers:
     """Connect this worker with all others that are started with it; every one of them must call this.
 
     Args:
         place: this worker's number, where it listens, and how it finds worker 0.
         timeout: seconds of silence after which a worker is evicted.
-        patience: seconds to wait for the others.
+        world_timeout: seconds to wait for the others.
         check_workers: is called periodically, and should raise an error if an awaited worker has already exited.
 
     Raises:
         TimeoutError: a worker did not connect or could not be reached. The message says which, where, and what to do.
         PeerError: worker 0 refuses this worker, or its address cannot be used.
     """
-    mesh = Mesh(place, timeout, patience)
+    mesh = Mesh(place, timeout, world_timeout)
 
     def describe_missing() -> str:
         check_workers()
@@ -119,7 +119,7 @@ def meet(
         return f"worker {place.worker} waits for worker 0 to gather all {place.workers} workers"
 
     try:
-        wait_for(mesh, describe_missing, patience)
+        wait_for(mesh, describe_missing, world_timeout)
         if place.worker == 0:
             found(mesh, [mesh.view.rows[worker] for worker in range(1, place.workers)])
         return begin(mesh)
@@ -167,9 +167,9 @@ def begin(mesh: Mesh) -> Peers:
             return False
         return members.lost[name].was_active if name in members.lost else members.rows[name].state is State.ACTIVE
 
-    wait_for(mesh, lambda: describe_missing("to answer", mesh.board.is_settled), mesh.patience)
+    wait_for(mesh, lambda: describe_missing("to answer", mesh.board.is_settled), mesh.world_timeout)
     mesh.update(state=State.ACTIVE)
-    wait_for(mesh, lambda: describe_missing("to connect", has_begun), mesh.patience)
+    wait_for(mesh, lambda: describe_missing("to connect", has_begun), mesh.world_timeout)
     mesh.tell(founders=[], began_with=len(founders))
     return Peers.over(mesh)
 

@@ -69,7 +69,7 @@ class Mesh(Dispatcher):
     Args:
         place: this worker's number, where it listens, and how it finds the run.
         timeout: seconds of silence after which a worker is evicted.
-        patience: seconds to wait for a worker that is alive but does not do its part; see `wait`.
+        world_timeout: seconds to wait for a worker that is alive but does not do its part; see `wait`.
         name: this worker's ID in the membership table; by default a random one.
 
     Attributes:
@@ -81,10 +81,10 @@ class Mesh(Dispatcher):
     """
 
     def __init__(
-        self, place: Place | None = None, timeout: float = 30.0, patience: float = 1800.0, name: int = 0
+        self, place: Place | None = None, timeout: float = 30.0, world_timeout: float = 1800.0, name: int = 0
     ) -> None:
         self.place = place or Place()
-        self.patience, self.session, self.error_name = patience, 0, ""
+        self.world_timeout, self.session, self.error_name = world_timeout, 0, ""
         listener = place and place.listen()
         port = listener.getsockname()[1] if listener else 0
         endpoint = Endpoint(self.place.address, port, machine_name(), socket.gethostname(), os.getpid())
@@ -199,7 +199,7 @@ class Mesh(Dispatcher):
         ready: Callable[[], _T],
         missing: Callable[[], Iterable[int]],
         purpose: str,
-        patience: float | None = None,
+        timeout: float | None = None,
         *,
         is_in_background: bool = False,
     ) -> _T:
@@ -210,7 +210,7 @@ class Mesh(Dispatcher):
             missing: returns the workers that this worker still waits for. In a run that others can join, they are
                 evicted if they take too long.
             purpose: the words that complete "waiting for workers [1, 2] ..." in the log and in errors.
-            patience: the timeout in seconds; by default the mesh's `patience`.
+            timeout: in seconds; by default the mesh's `world_timeout`.
             is_in_background: whether the program goes on meanwhile. Such a wait is logged ever more rarely.
 
         Raises:
@@ -219,7 +219,7 @@ class Mesh(Dispatcher):
         """
         began = shown = time.perf_counter()
         is_watched = self.members.is_open and not is_in_background
-        patience = self.patience if patience is None else patience
+        timeout = self.world_timeout if timeout is None else timeout
         with waiting(Wait.WORKERS), self.changed:
             # `ready` comes before `check`, so that if all workers hit the same error, each raises its own.
             while not (result := ready()):
@@ -227,7 +227,7 @@ class Mesh(Dispatcher):
                 self.check(waited_for)
                 seconds = time.perf_counter() - began
                 is_logged = bool(waited_for) and current_transfer() is None  # the lines of a transfer say more
-                if seconds > patience and not any(map(self.is_busy, waited_for)):
+                if seconds > timeout and not any(map(self.is_busy, waited_for)):
                     if not self.members.is_open or not waited_for:
                         raise TimeoutError(
                             f"worker {self.worker} has waited {seconds:.0f} s for workers {waited_for} {purpose}; they"
@@ -240,10 +240,10 @@ class Mesh(Dispatcher):
                     shown = time.perf_counter()
                     self._warn_of_wait(waited_for, seconds, purpose)
                 elif is_logged and not is_watched and seconds > self._warn_after_seconds:
-                    self._warn_after_seconds = min(2 * self._warn_after_seconds, self.patience)
+                    self._warn_after_seconds = min(2 * self._warn_after_seconds, self.world_timeout)
                     self._warn_of_wait(waited_for, seconds, purpose)
                 else:
-                    self.changed.wait(min(TICK_SECONDS, max(patience - seconds, 0.01)))
+                    self.changed.wait(min(TICK_SECONDS, max(timeout - seconds, 0.01)))
             return result
 
     def _warn_of_wait(self, workers: list[int], seconds: float, purpose: str) -> None:

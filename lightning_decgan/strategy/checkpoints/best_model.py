@@ -13,7 +13,7 @@ import secrets
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
-from lightning_decgan.peers.rendezvous.open_run import current_launcher
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy.checkpoints.catalog import Catalog, Record
 from lightning_decgan.strategy.checkpoints.sending import ensure_local
 from lightning_decgan.strategy.fit_state import Run

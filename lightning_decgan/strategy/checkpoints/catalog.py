@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.gossip.averaging.edits import fingerprints
-from lightning_decgan.peers.rendezvous.open_run import current_launcher
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.utils.files import stamp_of

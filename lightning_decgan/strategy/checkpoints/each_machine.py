@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from lightning_decgan.gossip.sharing.policy import token_for
 from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.rendezvous.open_run import current_launcher
 from lightning_decgan.utils.files import stamp_of
 
 _log = logging.getLogger("lightning_decgan")

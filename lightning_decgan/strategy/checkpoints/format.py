@@ -27,7 +27,7 @@ from torch.utils._pytree import tree_map
 from typing_extensions import override
 
 from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, TorchCheckpointIO, Trainer, takes
-from lightning_decgan.peers.rendezvous.open_run import current_launcher
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy.checkpoints import migration
 from lightning_decgan.strategy.introspection.access_tracking import WatchedRank
 from lightning_decgan.utils.files import flush_to_disk, remove_unfinished, replaced

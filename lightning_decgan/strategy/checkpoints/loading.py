@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, rank_zero_info
-from lightning_decgan.peers.rendezvous.open_run import current_launcher
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints import own_files, own_state, site_filter

@@ -18,7 +18,7 @@ from torch import Tensor
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.protocols.world import LAST
-from lightning_decgan.peers.rendezvous.open_run import current_launcher
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints

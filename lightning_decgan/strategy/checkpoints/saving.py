@@ -15,7 +15,7 @@ from typing import Any
 
 from lightning_decgan.compat.lightning_api import rank_zero_warn
 from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.open_run import current_launcher
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model, own_files, own_state

@@ -130,7 +130,7 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
     elif run.worker in takers:
         problem = WorkerLost(f"worker {source.worker} was lost before it sent {_name(path)}")
     # A worker may relay the file, so all stay until it has arrived. Only the source sees that, and keeps the deadline.
-    with changed(mesh, patience=mesh.patience if is_source else math.inf):
+    with changed(mesh, world_timeout=mesh.world_timeout if is_source else math.inf):
         run.gather_values(None, "sending a checkpoint")
     if problem is not None:
         raise problem

@@ -61,7 +61,7 @@ class Notices:
         elif is_due and (first := self._promised_by) is not None and first != mesh.worker:
             self._wait_for(first, this_epoch, math.inf)
         elif is_due and self._edits.has_edits and not (self._world.is_first or is_joining):
-            self._wait_for(self._world.workers[0], this_epoch, min(_UNPROMISED_SECONDS, mesh.patience / 2))
+            self._wait_for(self._world.workers[0], this_epoch, min(_UNPROMISED_SECONDS, mesh.world_timeout / 2))
         while inbox and _epoch_of(inbox[0]) <= this_epoch:
             message = inbox.popleft()
             (session, _), promises_next = message.head

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from lightning_decgan.peers.rendezvous.open_run import current_launcher
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy import internals
 
 _MOST_VALUES = 6  # how many logged values the line shows

@@ -24,7 +24,7 @@ from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed, is_
 from lightning_decgan.peers.protocols import results
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.open_run import current_launcher, refuse, report_refusal
+from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse, report_refusal
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints.best_model import PATHS, redirect, savers_of

@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
+from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse
 from lightning_decgan.peers.rendezvous.meeting import is_connected
-from lightning_decgan.peers.rendezvous.open_run import current_launcher, refuse
 from lightning_decgan.strategy.startup.devices import choose_gpu
 from lightning_decgan.utils.terminal import show_log
 

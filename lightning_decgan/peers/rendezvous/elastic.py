@@ -50,10 +50,10 @@ _FIXED_LAUNCHER = Launcher(Launch())
 
 def current_launcher() -> Launcher:
     """Return the launcher that has started this process."""
-    return OpenRun.of_this_process() or _FIXED_LAUNCHER
+    return ElasticLauncher.of_this_process() or _FIXED_LAUNCHER
 
 
-class OpenRun(Launcher):
+class ElasticLauncher(Launcher):
     """The launcher `decgan run`, whose run is elastic: workers can join and leave it at any time.
 
     Attributes:
@@ -74,7 +74,7 @@ class OpenRun(Launcher):
 
     @classmethod
     @functools.cache
-    def of_this_process(cls) -> OpenRun | None:
+    def of_this_process(cls) -> ElasticLauncher | None:
         """Return the run for which `decgan run` started this process, or None if it did not start this process."""
         if not is_open_run():
             return None
@@ -88,7 +88,7 @@ class OpenRun(Launcher):
         end_after(launch.parent if is_worker and launch.parent else os.getppid())
         return cls(launch)
 
-    def connect(self, timeout: float, patience: float, founders: int = 1) -> Peers:
+    def connect(self, timeout: float, world_timeout: float, founders: int = 1) -> Peers:
         """Start the run or find it. A worker that finds the run becomes a member, but does not train with it yet.
 
         The workers of one machine start a run. If they are fewer than `founders`, they wait for other machines.
@@ -110,7 +110,7 @@ class OpenRun(Launcher):
             port=self._first_invitation.port if self._has_port else 0,
             address=self._launch.address,
         )
-        mesh = Mesh(place, timeout, patience)
+        mesh = Mesh(place, timeout, world_timeout)
         mesh.tell(sibling=[self._command_id, local_rank], options=self.options, script=self._script_digest)
         mesh.tell(planned_rank=int(os.environ.get("RANK", "0")), gathers=max(founders, _planned("WORLD_SIZE")))
         mesh.on("refused", functools.partial(_hear_refusal, mesh))
