@@ -1,7 +1,9 @@
 """What a joining worker is sent, how exact it is, and what happens when the transfer breaks."""
 
 import copy
+import errno
 import itertools
+import math
 import re
 import time
 from collections import Counter
@@ -17,7 +19,7 @@ from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.gossip.averaging import consensus
 from lightning_decgan.optim import OptimisticAdam
 from lightning_decgan.peers.transport.link import Link
-from lightning_decgan.strategy.checkpoints.sending import local_copy
+from lightning_decgan.strategy.checkpoints import sending
 from tests.distributed.models import make_trainer
 from tests.simulation import network
 from tests.simulation.runners import simulated
@@ -245,6 +247,14 @@ def test_gossip_catches_a_sleeper_up_and_the_other_loses_nothing(lab, has_traine
     assert friend.optimizer.param_groups[0]["eps"] == 1e-9
 
 
+def as_run(node):
+    """Return what sending a checkpoint needs of a Trainer's `Run`."""
+    engine = node.engine
+    run = SimpleNamespace(worker=node.rank, peers=engine.peers, sites=engine.sites, settings=engine.settings)
+    run.gather_values = lambda value, what: [*engine.peers.collectives.gather_values(what, value).values()]
+    return run
+
+
 @simulated
 def test_a_checkpoint_reaches_a_machine_that_lacks_it_in_spite_of_a_break(lab):
     content = lab.random.randbytes(6_000_000)
@@ -252,11 +262,7 @@ def test_a_checkpoint_reaches_a_machine_that_lacks_it_in_spite_of_a_break(lab):
 
     def load():
         node = Node(torch.nn.Linear(1, 1), [])
-        run = SimpleNamespace(
-            worker=node.rank, peers=node.engine.peers, sites=node.engine.sites, settings=node.engine.settings
-        )
-        run.gather_values = lambda value, what: [*node.engine.peers.collectives.gather_values(what, value).values()]
-        with local_copy(f"{node.rank}.ckpt", run) as file:
+        with sending.local_copy(f"{node.rank}.ckpt", as_run(node)) as file:
             return Path(file).read_bytes()
 
     sent = count_sent_bytes(lab)
@@ -268,3 +274,20 @@ def test_a_checkpoint_reaches_a_machine_that_lacks_it_in_spite_of_a_break(lab):
     assert sent[first.machine] < 1.1 * len(content)
     assert first.said("of 6.0 MB, ")
     assert second.said("of 6.0 MB, ")
+
+
+@simulated
+def test_a_checkpoint_that_its_machine_cannot_read_is_a_warning_and_leaves_nobody_waiting(lab):
+    def unreadable(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    def fetch():
+        node = Node(torch.nn.Linear(1, 1), [])
+        return sending.ensure_local(f"{node.rank}.ckpt", as_run(node), math.inf)
+
+    (lab.folder / "0.ckpt").write_bytes(b"weights")
+    sending._offer = unreadable
+    first, second = lab.torchrun(fetch, [lab.network.add(), lab.network.add()])
+    lab.finish(10)
+    assert (first.result, second.result) == (0, 0)
+    assert second.said("1.ckpt stays on the machine of worker 0: that machine could not read or copy it")

@@ -1,4 +1,4 @@
-"""The one way by which a checkpoint gets to another machine. Only one machine writes it, and disks may not be shared.
+"""The one way by which a checkpoint gets to another machine. In `fit` one machine writes it, to its own disk.
 
 All workers say what they have under the checkpoint's name, and the one with the newest file sends it to those that want
 it. `local_copy` gives them a temporary copy to load, and `ensure_local` keeps that copy. If workers may mean different
@@ -25,6 +25,7 @@ import torch
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.objects import unpack
 from lightning_decgan.peers.protocols.transfer import Content, Offer, Ticket, download
+from lightning_decgan.peers.transport.limits import TooLarge
 from lightning_decgan.strategy.checkpoints import site_filter
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.files import replaced
@@ -36,7 +37,7 @@ _INDEX_BYTES = 1 << 16  # a checkpoint is a zip file, and this many bytes at its
 
 
 class NotSent(PeerError):
-    """Raised if a checkpoint stays where it is: it is larger than a worker wants, or another site must not get it."""
+    """Raised if a checkpoint stays where it is: it is larger than a worker wants, or its owner cannot send it."""
 
 
 class _Holding(NamedTuple):
@@ -62,10 +63,11 @@ def local_copy(path: str, run: Run, most_bytes: float = math.inf, completes: boo
         path: the checkpoint's path on this machine.
         run: this worker's `Run`.
         most_bytes: the size of the largest file that this worker wants. With 0 it gets `path` back unchanged.
-        completes: whether to fill in what has stayed at another site. If not, the caller must use `site_filter.py`.
+        completes: another site sends a checkpoint without its private entries. Whether to put this worker's own in
+            their place; if not, the caller must do so with `site_filter.py`.
 
     Raises:
-        NotSent, WorkerLost: in a worker that wants the file and has not got it.
+        NotSent, WorkerLost, TooLarge: in a worker that wants the file and has not got it.
     """
     own = _holding(path, run, most_bytes)
     holdings = [*map(_Holding._make, run.gather_values(own, "load_checkpoint"))]
@@ -100,7 +102,7 @@ def ensure_local(path: str, run: Run, most_bytes: float) -> int:
                 with replaced(Path(path)) as temporary:
                     shutil.copyfile(file, temporary)
                 return os.path.getsize(path)
-    except (NotSent, WorkerLost, OSError) as error:
+    except (NotSent, WorkerLost, TooLarge, OSError) as error:
         _log.warning("%s does not open on this machine: %s", path or "a checkpoint", error)
     return 0
 
@@ -110,26 +112,32 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
     mesh, is_source, is_private = run.peers.mesh, source.worker == run.worker, run.sites.is_private
     if is_source or run.worker in takers:
         _log.info("%s (%.1f MB) is sent to the machines that lack it", _name(path), source.size_bytes / 1e6)
-    offer = _offer(path, run, takers, is_private) if is_source else None
-    answers = run.gather_values(is_source and [offer and offer.ticket, is_private], "sending a checkpoint")
-    ticket, is_of_other_site = next(filter(None, answers), (None, False))
+    offer, refusal = None, ""
+    if is_source:
+        try:
+            offer = _offer(path, run, takers, is_private)
+        except pickle.UnpicklingError:
+            refusal = (
+                "it holds Python objects, such as hyperparameters that are no plain values, and sites with data of"
+                " their own unpickle nothing"
+            )
+        except OSError as error:  # the others wait for this worker's answer
+            refusal = f"that machine could not read or copy it ({error.strerror})"
+    answers = run.gather_values(is_source and [offer and offer.ticket, refusal, is_private], "sending a checkpoint")
+    ticket, refusal, is_of_other_site = next(filter(None, answers), (None, "that worker was lost", False))
     problem: Exception | None = None
     if offer is not None:
         offer.wait()
-    elif run.worker in takers and ticket is not None:
+    elif run.worker in takers and ticket is None:
+        problem = NotSent(f"{_name(path)} stays on the machine of worker {source.worker}: {refusal}")
+    elif run.worker in takers:
         try:
             with open(copy, "wb") as written:
                 download(mesh, Ticket(*ticket), Content(written), _name(path))
-        except (WorkerLost, OSError) as error:
+        except (WorkerLost, TooLarge, OSError) as error:
             problem = error
-    elif run.worker in takers and any(answers):
-        problem = NotSent(
-            f"{_name(path)} stays on the machine of worker {source.worker}: it holds Python objects, such as"
-            " hyperparameters that are no plain values, and sites with data of their own unpickle nothing"
-        )
-    elif run.worker in takers:
-        problem = WorkerLost(f"worker {source.worker} was lost before it sent {_name(path)}")
-    # A worker may relay the file, so all stay until it has arrived. Only the source sees that, and keeps the deadline.
+    # Any worker may relay the file, so all stay until it has arrived. Only the source knows when all takers are done,
+    # so only its wait has a deadline.
     with changed(mesh, world_timeout=mesh.world_timeout if is_source else math.inf):
         run.gather_values(None, "sending a checkpoint")
     if problem is not None:
@@ -137,14 +145,11 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
     return is_of_other_site
 
 
-def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> Offer | None:
-    """Offer a checkpoint to some workers; returns None if it would have to reach another site with pickled objects."""
+def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> Offer:
+    """Offer a checkpoint to some workers. With `is_private` they get only what may leave this site."""
     content = Content(None if is_private else open(path, "rb"))  # noqa: SIM115
     if is_private:
-        try:
-            checkpoint = site_filter.for_others(_read(path), run)
-        except pickle.UnpicklingError:
-            return None
+        checkpoint = site_filter.for_others(_read(path), run)
         with content.at(0) as file:
             torch.save(checkpoint, file)
     names = [row.name for worker, row in run.peers.mesh.view.rows.items() if worker in workers]
