@@ -5,7 +5,9 @@
 An ordinary script with 11 MB of parameters and the strategy's defaults runs on four emulated machines, as under
 `decgan run`: one begins, and the others join. A step sleeps, as when a GPU computes. Each machine first trains alone,
 without validations and checkpoints: that is what it could. The run counts from `--settle` seconds after the last
-machine has joined. A pause is the longest time from one batch of the fastest machine to its next.
+machine has joined. The setup `small` has 0.7 MB and starts as under torchrun.
+
+A pause is the longest time from one batch of the fastest machine to its next.
 
 The machines and their network share this computer's cores. `--slowly 2` makes the network and the sleep twice as slow
 and halves the times, as if there were twice as many cores.
@@ -38,21 +40,27 @@ from workload import Images, make_module
 
 from lightning_decgan import DecentralizedGossipStrategy
 
-WIDTH, BATCH, VALIDATION_BATCHES, EPOCH_SECONDS = 42, 8, 16, 15.0
+BATCH, VALIDATION_BATCHES, EPOCH_SECONDS = 8, 16, 15.0
 
 
 class Setup(NamedTuple):
-    """The seconds of each machine's step, their network, and whether each epoch ends in a validation and a file."""
+    """The seconds of each machine's step, their network, and whether each epoch ends in a validation and a file.
+
+    Without `is_open` the workers start together, as under torchrun, and each validation gets their mean.
+    """
 
     steps: Sequence[float]
     network: dict[str, float]
     validates: bool
+    width: int = 42
+    is_open: bool = True
 
 
 UNEQUAL, EQUAL = (0.1, 0.2, 0.4, 1.0), (0.1,) * 4
 SETUPS = {
     "unequal": Setup(UNEQUAL, {"mbit": 100, "delay_ms": 10}, validates=False),
     "thin": Setup(EQUAL, {"mbit": 10, "delay_ms": 50}, validates=True),
+    "small": Setup(EQUAL, {"mbit": 100, "delay_ms": 50}, validates=True, width=8, is_open=False),
     "lossy": Setup(UNEQUAL, {"mbit": 100, "delay_ms": 10, "loss": 0.005}, validates=True),
 }
 
@@ -76,7 +84,7 @@ class Batches(Callback):
 
 def train(setup: Setup, machines: int, seconds: float, slowly: float) -> Result:
     """One machine's script."""
-    module = make_module(WIDTH, 10 * slowly * setup.steps[own_number()])
+    module = make_module(setup.width, 10 * slowly * setup.steps[own_number()])
     batches = Batches(machines, slowly * seconds)
     images = Images(round(BATCH * EPOCH_SECONDS * sum(1 / step for step in setup.steps)))
     held_back = DataLoader(Images(BATCH * VALIDATION_BATCHES), BATCH) if setup.validates else None
@@ -94,10 +102,10 @@ def measure(case: Result, options: argparse.Namespace) -> Result:
     setup, slowly, could = SETUPS[case["setup"]], options.slowly, {}
     network = setup.network | {"mbit": setup.network["mbit"] / slowly, "delay_ms": setup.network["delay_ms"] * slowly}
     for step in set(setup.steps):
-        times = run_workers(1, train, Setup([step], {}, validates=False), 1, 6.0, slowly)[0]["times"]
+        times = run_workers(1, train, Setup([step], {}, False, setup.width), 1, 6.0, slowly)[0]["times"]
         could[step] = 1 / statistics.median(later - earlier for earlier, later in itertools.pairwise(times))
     machines, seconds = len(setup.steps), options.settle + options.seconds
-    answers = run_workers(machines, train, setup, machines, seconds, slowly, network=network, is_open=True)
+    answers = run_workers(machines, train, setup, machines, seconds, slowly, network=network, is_open=setup.is_open)
     begin = max(answer["times"][0] for answer in answers.values()) + options.settle
     end = min(answer["times"][-1] for answer in answers.values())
     counted = [[moment for moment in answer["times"] if begin <= moment <= end] for answer in answers.values()]
@@ -114,9 +122,10 @@ def table(results: Sequence[Result]) -> str:
     """A row for each setup."""
     rows = []
     for result in results:
-        steps, network, validates = SETUPS[result["setup"]]
+        steps, network, validates, _, is_open = SETUPS[result["setup"]]
         line = f"{network['mbit']} Mbit/s, {network['delay_ms']} ms"
         line += f", {network['loss']:.1%} lost" if "loss" in network else ""
+        line += "" if is_open else "; a small model, with torchrun"
         rows.append(
             [", ".join(f"{step:g}" for step in steps), line, str(result["validations"]) if validates else "",
              f"{result['seconds']:.0f}", f"{sum(result['did']) / sum(result['could']):.2f}",
