@@ -1,11 +1,12 @@
-"""Reports long work in the log, so that a terminal is never silent for long.
+"""Reports transfers in the log, and under `decgan run` also other long work, so that no terminal is silent for long.
 
 Code says what it does in a `with Activity(...)` block, and counts the bytes that it moves. A thread writes the lines:
 
-    sending last.ckpt to worker 1: 6.0 of 20.0 MB, 7 s left      every three seconds
-    saving last.ckpt: 5 s so far                                 whenever nothing else has been logged for a while
+    averaging the models of all workers: 6.0 of 20.0 MB, 7 s left    every three seconds
+    saving last.ckpt: 5 s so far                                     whenever nothing else has been logged for a while
 
-Of nested blocks, the innermost one that is not brief is reported.
+Of nested blocks, the innermost one that is not brief is reported. Code that has a loop of its own, as `transfer.py`
+does, calls `show` there instead of opening a block.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from lightning_decgan.launch.invitation import is_open_run
 _log = logging.getLogger("lightning_decgan")
 
 _TRANSFER_SECONDS = 3.0  # between two lines of a transfer
-_SILENT_SECONDS = 4.5  # a little more than between the lines of a transfer or a wait, which say more
+_SILENT_SECONDS = 4.5  # longer than between the lines of a transfer or a wait, so that those take precedence
 _BRIEF_SECONDS = 1.0  # shorter work is never mentioned
 _TICK_SECONDS = 0.25
 _RATE_LINES = 4  # the time left follows from the bytes that were moved during this many of the last lines

@@ -1,8 +1,9 @@
-"""Makes the checkpoints that callbacks have kept open where the script expects them, when the training ends.
+"""Puts the checkpoints of `ModelCheckpoint` callbacks where the script expects them, when the training ends.
 
-Any worker may have written one, so the first worker collects them. Under `decgan run`, `best_model_path` and
-`last_model_path` then open on every machine. A machine uses the first worker's file if it shares that disk, or else the
-final model that it has saved itself (`own_model.py`) if that is the same model. Only otherwise is the file sent.
+In a run without rounds any worker may have written one, so the first worker collects them. Under `decgan run`,
+`best_model_path` and `last_model_path` then open on every machine. A machine uses the first worker's file if it shares
+that disk, or else the final model that it has saved itself (`own_model.py`) if that is the same model. Only otherwise
+is the file sent.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def restore_paths(trainer: Any) -> None:
 def bring_to_first(run: Run, catalog: Catalog) -> None:
     """Copy the kept checkpoints that other machines have written to the first worker. All workers must call this.
 
-    Those that `PATHS` name are always copied, and further ones as long as that takes a minute in all.
+    Those that `PATHS` name are always copied, and further ones as long as the measured line needs a minute for them.
     """
     savers = savers_of(run.trainer)
     named = {getattr(saver, attribute) for saver in savers for attribute in PATHS} - {""}

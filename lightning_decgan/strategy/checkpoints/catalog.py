@@ -1,7 +1,7 @@
 """What a worker knows of the run's checkpoint files.
 
 Between sites with data of their own no path or file name is sent. Each worker uses its own, and the workers refer to a
-checkpoint by a random token.
+checkpoint by a random token, its mark. A file's stamp is its size and time (`stamp_of`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class CheckpointId(NamedTuple):
     """How a worker tells the others which checkpoint it means.
 
     Attributes:
-        mark: its token; "" if the workers have not saved it together, as one of an earlier run.
+        mark: the random token that the workers gave it when they saved it together. It is "" for any other file.
         path: the worker's path for it; "" between sites.
     """
 

@@ -37,9 +37,8 @@ from lightning_decgan.utils.temporary import changed
 class Checkpoints:
     """Saves and removes the checkpoints of a run.
 
-    A new checkpoint may still be in the operating system's cache when training continues. In a background thread, the
-    first worker of each machine waits until it is on disk, and only then removes older ones, so that a power cut cannot
-    destroy both.
+    A new checkpoint may still be in the operating system's cache when training continues. A background thread waits
+    until it is on disk, and only then removes older ones, so that a power cut cannot destroy both.
 
     Attributes:
         written: the host name and the path of the last checkpoint.

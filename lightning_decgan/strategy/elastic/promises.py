@@ -3,7 +3,7 @@
 That meeting divides the samples that some workers have left over, and mostly there are none. So a few steps earlier,
 each worker that is on schedule promises in its status to train all that is left of its share. The promises travel while
 those steps run. A worker that cannot promise calls the meeting, and the others come, as they lack its promise.
-If a worker is lost after its promise, the samples of its last few steps wait for the next epoch.
+If a worker is lost after its promise and nobody notices in time, its last few batches are left out of this epoch.
 """
 
 from __future__ import annotations
