@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from filelock import FileLock, Timeout
 
+_POLL_SECONDS = 0.05
+
 
 @contextmanager
-def try_lock(file: Path, blocking: bool = False) -> Iterator[bool]:
-    """Hold a lock within the block and yield True. If another process holds it, yield False, or wait if `blocking`."""
+def try_lock(file: Path) -> Iterator[bool]:
+    """Hold a lock within the block and yield True, or yield False at once if another process holds it."""
     is_free = True
     with ExitStack() as stack:
         try:
-            stack.enter_context(FileLock(file).acquire(blocking=blocking))
+            stack.enter_context(FileLock(file, timeout=0))
         except Timeout:
             is_free = False
         except (OSError, NotImplementedError):
@@ -26,10 +29,13 @@ def try_lock(file: Path, blocking: bool = False) -> Iterator[bool]:
 @contextmanager
 def lock(file: Path, on_wait: Callable[[], None]) -> Iterator[None]:
     """Hold a lock within the block. If another process holds it, call `on_wait` once, and wait for that process."""
-    with try_lock(file) as is_free:
-        if is_free:
-            yield
-            return
-    on_wait()
-    with try_lock(file, blocking=True):
-        yield
+    has_waited = False
+    while True:
+        with try_lock(file) as is_free:
+            if is_free:
+                yield
+                return
+        if not has_waited:
+            has_waited = True
+            on_wait()
+        time.sleep(_POLL_SECONDS)
