@@ -135,7 +135,7 @@ def assert_sum_is_zero(sites):
 
 @simulated
 def test_sites_of_unequal_weight_and_pace_reach_the_pooled_optimum(lab):
-    sites = start(lab, Site(lab, 360), Site(lab, 360, weight=3), Site(lab, 360, weight=2, seconds=0.05))
+    sites = start(lab, Site(lab, 480), Site(lab, 480, weight=3), Site(lab, 480, weight=2, seconds=0.05))
     assert error(sites) < 1e-10
     assert [site.correction.numel() for site in sites] == [512] * 3, "one model in whole blocks, for all neighbours"
     assert_sum_is_zero(sites)
