@@ -28,7 +28,7 @@ _BRIEF_SECONDS = 1.0  # shorter work is never mentioned
 _TICK_SECONDS = 0.25
 _RATE_LINES = 4  # the time left follows from the bytes that were moved during this many of the last lines
 
-_nested: ContextVar[list[Activity]] = ContextVar("activities")  # those of the calling thread, outermost first
+_reporter: ContextVar[_Reporter | None] = ContextVar("reporter", default=None)  # that of the calling thread
 _last_line_time = -math.inf
 
 
@@ -44,20 +44,23 @@ class Activity:
 
     def __init__(self, what: str, total_bytes: int = 0, done_bytes: int = 0) -> None:
         self.what, self.total_bytes, self.done_bytes = what, total_bytes, done_bytes
-        self._began = time.perf_counter()
-        self._lines = deque([(self._began, done_bytes)], maxlen=_RATE_LINES)
+        self.began = time.perf_counter()
+        self._lines = deque([(self.began, done_bytes)], maxlen=_RATE_LINES)
 
     def __enter__(self) -> Activity:
-        if not (nested := _nested.get(None)):
-            _nested.set(nested := [])
-        nested.append(self)
-        if len(nested) == 1:
-            _log.addFilter(_note_line)
-            threading.Thread(target=_report, args=(nested,), name="activity", daemon=True).start()
+        if (reporter := _reporter.get()) is None:
+            _reporter.set(_Reporter(self))
+        else:
+            reporter.nested.append(self)
         return self
 
     def __exit__(self, *_: object) -> None:
-        _nested.get().remove(self)
+        reporter = _reporter.get()
+        assert reporter is not None
+        reporter.nested.remove(self)
+        if not reporter.nested:
+            _reporter.set(None)
+            reporter.stop()
 
     def show(self) -> None:
         """Log a line if one is due. Logging may block, so do not hold the mesh's lock."""
@@ -72,12 +75,13 @@ class Activity:
             _log.info("%s: %.1f of %.1f MB, %s", self.what, done_bytes / 1e6, self.total_bytes / 1e6, outlook)
         elif not self.total_bytes and now - _last_line_time >= _SILENT_SECONDS and is_open_run():
             _note_line()  # the logger may be turned off
-            _log.info("%s: %.0f s so far", self.what, now - self._began)
+            _log.info("%s: %.0f s so far", self.what, now - self.began)
 
 
 def current_transfer() -> Activity | None:
     """Return the transfer within whose block the calling thread is, if there is one."""
-    return next((each for each in reversed(_nested.get([])) if each.total_bytes), None)
+    reporter = _reporter.get()
+    return next((each for each in reversed(reporter.nested) if each.total_bytes), None) if reporter else None
 
 
 def count_bytes(size_bytes: int) -> None:
@@ -86,12 +90,26 @@ def count_bytes(size_bytes: int) -> None:
         transfer.done_bytes += size_bytes
 
 
-def _report(nested: list[Activity]) -> None:
-    """Show a thread's activities until it has left the outermost."""
-    while activities := [*nested]:
-        if long := [each for each in activities if time.perf_counter() - each._began >= _BRIEF_SECONDS]:
-            long[-1].show()
-        time.sleep(_TICK_SECONDS)
+class _Reporter:
+    """A thread that shows another thread's `nested` activities, of which the outermost comes first."""
+
+    def __init__(self, outermost: Activity) -> None:
+        self.nested, self._changed = [outermost], threading.Condition()
+        _log.addFilter(_note_line)
+        self._thread = threading.Thread(target=self._report, name="activity", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """End the thread, once `nested` is empty."""
+        with self._changed:
+            self._changed.notify_all()
+        self._thread.join()
+
+    def _report(self) -> None:
+        with self._changed:
+            while not self._changed.wait_for(lambda: not self.nested, _TICK_SECONDS):
+                if long := [each for each in [*self.nested] if time.perf_counter() - each.began >= _BRIEF_SECONDS]:
+                    long[-1].show()
 
 
 def _note_line(record: logging.LogRecord | None = None) -> bool:
