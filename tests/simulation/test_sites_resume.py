@@ -128,3 +128,17 @@ def test_a_node_that_joins_loads_its_own_buffers_but_not_its_old_weights(lab):
         return loaded
 
     assert [worker.result for worker in run(lab, program, joins=True)] == [(1, 1), (2, 1)]
+
+
+@simulated
+def test_a_site_that_had_joined_the_run_finds_its_own_checkpoint(lab):
+    def train(site, **settings):
+        Model.on_train_batch_start = lambda *_: time.sleep(0.5)  # so that the second site joins in time
+        return fit(site, None, data="own", **settings)
+
+    os.makedirs("site2/saved")  # a folder of an earlier run gives the files of a site that joins a suffix
+    run(lab, train, joins=True)
+    (file,) = (lab.folder / "site2/saved").glob("last-*")
+    assert file.stem.count("-") == 2
+    workers = run(lab, partial(fit, path="saved/last.ckpt", data="own"))
+    assert [worker.result for worker in workers] == [[1] * 4, [2] * 4]
