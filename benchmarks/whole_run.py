@@ -5,7 +5,7 @@
 An ordinary script with 11 MB of parameters and the strategy's defaults runs on four emulated machines, as under
 `decgan run`: one begins, and the others join. A step sleeps, as when a GPU computes. Each machine first trains alone,
 without validations and checkpoints: that is what it could. The run counts from `--settle` seconds after the last
-machine has joined. The setup `small` has 0.7 MB and starts as under torchrun.
+machine has joined. The setup `small` has 0.6 MB and starts as under torchrun.
 
 A pause is the longest time from one batch of the fastest machine to its next.
 
