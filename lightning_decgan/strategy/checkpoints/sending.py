@@ -40,6 +40,9 @@ class NotSent(PeerError):
     """Raised if a checkpoint stays where it is: it is larger than a worker wants, or its owner cannot send it."""
 
 
+_FAILURES = NotSent, WorkerLost, TooLarge, OSError  # of one transfer; the run goes on
+
+
 class _Holding(NamedTuple):
     """What a worker has under a checkpoint's name, and the size of the largest file that it wants instead.
 
@@ -102,7 +105,7 @@ def ensure_local(path: str, run: Run, most_bytes: float) -> int:
                 with replaced(Path(path)) as temporary:
                     shutil.copyfile(file, temporary)
                 return os.path.getsize(path)
-    except (NotSent, WorkerLost, TooLarge, OSError) as error:
+    except _FAILURES as error:
         _log.warning("%s does not open on this machine: %s", path or "a checkpoint", error)
     return 0
 
@@ -128,13 +131,13 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
     problem: Exception | None = None
     if offer is not None:
         offer.wait()
-    elif run.worker in takers and ticket is None:
-        problem = NotSent(f"{_name(path)} stays on the machine of worker {source.worker}: {refusal}")
     elif run.worker in takers:
         try:
+            if ticket is None:
+                raise NotSent(f"{_name(path)} stays on the machine of worker {source.worker}: {refusal}")
             with open(copy, "wb") as written:
                 download(mesh, Ticket(*ticket), Content(written), _name(path))
-        except (WorkerLost, TooLarge, OSError) as error:
+        except _FAILURES as error:
             problem = error
     # Any worker may relay the file, so all stay until it has arrived. Only the source knows when all takers are done,
     # so only its wait has a deadline.
