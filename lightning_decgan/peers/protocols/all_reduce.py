@@ -112,6 +112,7 @@ class _AllReduce:
         self._collectives, self._worker, self._spare_bytes = collectives, collectives.mesh.worker, spare_bytes
         self._squares = [0.0, 0.0]  # of the distance and the norm
         self._is_alone = False  # in the last attempt
+        self._divided: dict[tuple[int, int], list[list[_Part]]] = {}
         self._unread: list[tuple[list[_Part], Shares]] = []  # a piece that has arrived
         self._ahead: tuple[object, Shares] = None, {}  # a piece and its workers, with their `_outgoing` shares
 
@@ -129,6 +130,12 @@ class _AllReduce:
         squared_distance, squared_mean = self._squares
         return math.sqrt(squared_distance), math.sqrt(squared_mean)
 
+    def _shards(self, piece: list[_Part], workers: int) -> list[list[_Part]]:
+        """Return each worker's shard of a piece. The result is kept, as sending, averaging and reading all need it."""
+        if (key := (id(piece), workers)) not in self._divided:
+            self._divided[key] = _divide(piece, workers)
+        return self._divided[key]
+
     def _has_one_phase(self, piece: list[_Part], workers: int) -> bool:
         if workers == 1 or (workers == 2 and not all(part.encoder.is_exact for part in piece)):
             return True
@@ -142,7 +149,7 @@ class _AllReduce:
         attempt.meanwhile = partial(self._work_ahead, following, workers)
         if self._has_one_phase(piece, len(workers)):
             return outgoing[self._worker]
-        shard, squares = _divide(piece, len(workers))[workers.index(self._worker)], [0.0, 0.0]
+        shard, squares = self._shards(piece, len(workers))[workers.index(self._worker)], [0.0, 0.0]
         means = _means(shard, attempt.all_to_all(outgoing, 0), squares)
         body = _joined([part.encoder.encode(mean) for part, mean in means])
         return Share(squares, body)
@@ -158,7 +165,7 @@ class _AllReduce:
             if self._has_one_phase(piece, len(workers)):
                 shares = dict.fromkeys(workers, encoded(piece))
             else:
-                shares = dict(zip(workers, map(encoded, _divide(piece, len(workers))), strict=True))
+                shares = dict(zip(workers, map(encoded, self._shards(piece, len(workers))), strict=True))
             self._ahead = (piece, workers), shares
         return self._ahead[1]
 
@@ -173,7 +180,7 @@ class _AllReduce:
             for (encoder, numbers), mean in _means(piece, shares, self._squares):
                 encoder.write(numbers, mean)
             return
-        for shard, share in zip(_divide(piece, len(shares)), shares.values(), strict=True):
+        for shard, share in zip(self._shards(piece, len(shares)), shares.values(), strict=True):
             self._squares = [total + its for total, its in zip(self._squares, share.value, strict=True)]
             for part, content in zip(shard, share.body.split([part.size_bytes for part in shard]), strict=True):
                 part.encoder.write(part.numbers, part.encoder.decode(content, part.length))
