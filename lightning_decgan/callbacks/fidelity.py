@@ -111,7 +111,7 @@ class FidelityCallback(Callback):
                 f"found {self.samples}: draw more, or score smaller subsets"
             )
         self.history: list[dict[str, float]] = []
-        self._real_place = (0, 0)  # among how many workers the known real images were dealt, and this one's rank
+        self._real_place = (0, 0)  # among how many workers the known real images were split, and this one's rank
         self._needs_real = True
         self._scores_apart = False
         self._real_labels: list[Tensor] = []  # of the same images, for a conditional GAN
@@ -174,7 +174,7 @@ class FidelityCallback(Callback):
             self.fidelity.cpu()
 
     def on_validation_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Forgets the last measurement's images; the real ones too where they are dealt out to others than then."""
+        """Forgets the last measurement's images; the real ones too if they are split among other workers now."""
         self._count_real_images(trainer)
         self.fidelity.to(pl_module.device)
         self.fidelity.reset()

@@ -37,7 +37,7 @@ class ImageDataModule(LightningDataModule, ABC):
 
     ``partition`` says which images each worker trains on:
 
-    - ``"iid"``: all images are dealt out anew every epoch.
+    - ``"iid"``: all images are split anew every epoch.
     - ``"by_label"``: each worker keeps a part of the classes (:func:`~lightning_decgan.data.shards_by_label`).
     - ``"dirichlet"``: each worker keeps a random share of each class
       (:func:`~lightning_decgan.data.dirichlet_shards`).
@@ -213,7 +213,7 @@ class ImageDataModule(LightningDataModule, ABC):
         return digest.hexdigest()
 
     def partition_digest(self) -> int:
-        """A number of 53 bits that workers have in common if they deal out the same images in the same way."""
+        """A number of 53 bits that workers have in common if they split the same images in the same way."""
         parts = (self.split_digest(), self.partition, self.alpha, self.partition_seed)
         return int.from_bytes(hashlib.sha256(repr(parts).encode()).digest()[:8]) >> 11  # exact in floating point
 

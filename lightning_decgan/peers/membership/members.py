@@ -514,7 +514,7 @@ class Members:
         else:  # the evictor does not train now, but it may have finished the training without this worker
             has_finished = evictor.status.get("over") == own.trained.session
             prevails = not has_finished or self._goes_on_against(evictor, wins_tie=True)
-        # A joining worker has no training to lose, so in an open run it simply goes on joining.
+        # A joining worker has no training to lose, so in an elastic run it simply goes on joining.
         overrules = self.is_open if own.state is State.JOINING else prevails
         if overrules:
             self.update(incarnation=own.incarnation + 1)

@@ -156,7 +156,7 @@ def begin(mesh: Mesh) -> Peers:
 
     def describe_missing(purpose: str, is_done: Callable[[int], bool]) -> str:
         names = [name for name in founders if name != members.own.name and not is_done(name)]
-        if not members.is_open:  # an open run begins without the founders that were lost
+        if not members.is_open:  # an elastic run begins without the founders that were lost
             for name in members.lost.keys() & names:
                 raise WorkerLost(f"worker {founders.index(name)} was lost at the start: {members.lost[name].reason}")
         missing = [founders.index(name) for name in names if name not in members.lost]

@@ -40,7 +40,7 @@ _T = TypeVar("_T")
 NEWS_SECONDS = 10.0
 """How long a worker waits before it logs what it is waiting for."""
 
-_OPEN_NEWS_SECONDS = 4.0  # the same in an open run, where each machine has a terminal and somebody who watches it
+_OPEN_NEWS_SECONDS = 4.0  # the same in an elastic run, where each machine has a terminal and somebody who watches it
 _MEASURE_SECONDS = 10.0  # interval between two measurements of a fast link
 _PROBE_SECONDS, _MOST_PROBE_BYTES = 0.02, 1 << 22  # limit how much a measurement delays other messages
 _FILLER = np.zeros(_MOST_PROBE_BYTES, np.uint8)  # all probes send a part of it, whatever size is asked for
@@ -121,7 +121,7 @@ class Mesh(Dispatcher):
                 self.dispatch(self.members.evict(self.members.view.rows[worker].name, reason))
 
     def join_again(self, reason: str) -> None:
-        """Make this worker join its open run again, as if the others had evicted it."""
+        """Make this worker join its elastic run again, as if the others had evicted it."""
         self.members.shared_steps = self.members.trained.steps
         self.update(state=State.JOINING, incarnation=self.members.own.incarnation + 1, reason=reason)
 

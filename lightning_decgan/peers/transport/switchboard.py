@@ -151,7 +151,7 @@ class Switchboard:
     def _why_closed(self, is_local: bool) -> str:
         """Return the reason to record for a closed connection or port.
 
-        Machines of an open run may connect through a tunnel, so there it does not prove that the process has ended.
+        Machines of an elastic run may connect through a tunnel, so there it does not prove that the process has ended.
         """
         return CLOSED if self._members.is_open and not is_local else ENDED
 
@@ -357,7 +357,7 @@ class Switchboard:
             if self.remove(link, reason):
                 row = self._members.rows[link.name]
                 # With no router in between, the worker's port was open to this machine, whoever has made the call. A
-                # firewall could refute that, but in an open run a worker that is evicted by mistake joins again.
+                # firewall could refute that, but in an elastic run a worker that is evicted by mistake joins again.
                 is_direct = self._members.is_open and address == row.endpoint.address
                 self.call(row, has_answered=link.is_caller or is_direct)
 
