@@ -35,7 +35,8 @@ from lightning_decgan import Node
 from lightning_decgan.gossip import EventLog, FlatVector
 from lightning_decgan.gossip.compression import Auto, auto
 from lightning_decgan.gossip.exchange.budget import Budget
-from lightning_decgan.gossip.tensors import device, fragments, memory
+from lightning_decgan.gossip.model import memory
+from lightning_decgan.gossip.tensors import device, fragments
 from lightning_decgan.peers.transport.speed import Speed
 from lightning_decgan.utils.temporary import changed
 

@@ -19,12 +19,12 @@ from lightning_decgan.gossip.exchange.own_pace import OwnPaceGossiper
 from lightning_decgan.gossip.exchange.rounds import uses_fragments
 from lightning_decgan.gossip.joining.training import Training
 from lightning_decgan.gossip.model.layout import Layout, caches
+from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, whole_model_bytes
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.run.freshness import Freshness
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.tensors.memory import check_fits, check_fits_device, whole_model_bytes
 from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.topology import PowerTopology, merges_well

@@ -14,8 +14,9 @@ from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.budget import Budget
+from lightning_decgan.gossip.model import memory
 from lightning_decgan.gossip.run.pace import Stopwatch
-from lightning_decgan.gossip.tensors import device, memory
+from lightning_decgan.gossip.tensors import device
 from lightning_decgan.gossip.tensors.fragments import Fragments
 from lightning_decgan.peers.transport.speed import Speed
 from tests import standin

@@ -7,7 +7,7 @@ import torch
 
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.averaging import consensus
-from lightning_decgan.gossip.tensors.memory import check_fits
+from lightning_decgan.gossip.model.memory import check_fits
 from lightning_decgan.peers.protocols import averages
 from lightning_decgan.peers.rendezvous import meeting
 

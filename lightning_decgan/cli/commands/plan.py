@@ -83,7 +83,7 @@ def main(argv: Sequence[str]) -> int:
 def report(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: float = math.inf) -> Iterator[str]:
     """What the command prints, line by line, for a model in float32 and the seconds of each worker's step."""
     from lightning_decgan.gossip.compression.line import Line, short
-    from lightning_decgan.gossip.tensors.memory import MEAN_MODELS, ORIGIN_MODELS, TRAINING_MODELS, public_models
+    from lightning_decgan.gossip.model.memory import MEAN_MODELS, ORIGIN_MODELS, TRAINING_MODELS, public_models
     from lightning_decgan.payoff.worth import WORTHWHILE
 
     workers, step = len(steps), min(steps)

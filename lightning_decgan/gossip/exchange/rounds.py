@@ -32,12 +32,12 @@ from lightning_decgan.gossip.exchange.forecast import Forecast
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
+from lightning_decgan.gossip.model.memory import most_fragment_bytes, most_points
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.outer import OuterNesterov, OuterState
 from lightning_decgan.gossip.tensors.device import has_streams
 from lightning_decgan.gossip.tensors.fragments import Buffer, Fragments
-from lightning_decgan.gossip.tensors.memory import most_fragment_bytes, most_points
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 
 if TYPE_CHECKING:

@@ -2,7 +2,6 @@
 
 vector.py, buffer.py    many tensors as one flat vector; fragments.py holds parts of it
 device.py, staging.py   timing and copies on a GPU; pinned.py has its buffers in main memory
-memory.py               how much memory all this takes
 views.py                samples a tensor's numbers, and says which tensors share their memory
 rounding.py             rounds tensors for a transfer that happens once
 codebooks.py            the codebooks of vector quantizers, which no optimizer trains
