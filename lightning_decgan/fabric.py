@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 from collections.abc import Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal
@@ -100,7 +100,7 @@ class DecentralizedGossipStrategy(Strategy):
         self.cluster_environment: Any = None
         self.parallel_devices: list[torch.device] = []
         self._num_nodes = 1
-        self._backward_sync_control: Any = SimpleNamespace(no_backward_sync=_nothing_to_skip)
+        self._backward_sync_control: Any = SimpleNamespace(no_backward_sync=self._accumulating)
         self._modules = ModuleList()
         self._loop = PlainLoop(self._modules, [], [])
         self._peers: Peers | None = None
@@ -281,6 +281,24 @@ class DecentralizedGossipStrategy(Strategy):
     # ---- training ----
 
     @override
+    def backward(self, *args: Any, **kwargs: Any) -> None:
+        super().backward(*args, **kwargs)
+        if self._driver is None and self._loop.optimizers() and self._may_have_group:
+            gradients = self._begin().engine.gradients  # the first step, too, must clip and unscale the mean
+            for optimizer in self._loop.optimizers():
+                gradients.complete(optimizer, is_step=False)
+
+    @property
+    def _may_have_group(self) -> bool:
+        workers_here = max(self.num_processes, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+        is_default = self.settings.group_devices is None and (self.settings.mode.is_open or self.num_nodes > 1)
+        return workers_here > 1 and (is_default or bool(self.settings.group_devices))
+
+    def _accumulating(self, module: Module, enabled: bool = True) -> AbstractContextManager[None]:
+        """Implement `fabric.no_backward_sync`, which spares a group the mean of a backward pass."""
+        return self._driver.engine.gradients.accumulating(enabled) if self._driver else nullcontext()
+
+    @override
     def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
         driver = self._begin()
         output = super().optimizer_step(optimizer, **kwargs)
@@ -416,8 +434,3 @@ class _Checkpoints(WholeFiles):
         filesystem, _ = fsspec.core.url_to_fs(str(path))
         with filesystem.open(str(path), "rb") as file:
             return torch.load(file, map_location, weights_only=weights_only)
-
-
-def _nothing_to_skip(module: Module, enabled: bool = True) -> nullcontext[None]:
-    """Do nothing for `fabric.no_backward_sync`, because no backward pass communicates with other workers."""
-    return nullcontext()

@@ -32,8 +32,8 @@ class Node:
         **settings: arguments of `DecentralizedGossipStrategy`: `pace`, `topology`, `compression`, `gossip_every`,
             `outer`, `rounds`, `overlap`, `max_delay`, `buffers`, `seed`, `timeout`, `world_timeout`, `on_failure`,
             `min_workers`, `max_mbit`, `lr_scale`, `data`, `site_weight`, `site_per_worker`, `site_correction`,
-            `shared_attributes`, `own_attributes`. A node does not see your data: with `data="own"` all sites have equal
-            weight, unless each passes its number of samples as `site_weight`.
+            `shared_attributes`, `own_attributes`, `group_devices`. A node does not see your data: with `data="own"` all
+            sites have equal weight, unless each passes its number of samples as `site_weight`.
 
     Raises:
         ValueError, TypeError: a setting is not valid.
@@ -115,7 +115,7 @@ class Node:
 
         The result holds only tensors and plain values. The tensors are not copied, so further training changes them.
         """
-        gossip = self.engine.gossiper.state_dict() if self.engine.settings.mode.has_rounds else None
+        gossip = self.engine.exchanges.state_dict() if self.engine.settings.mode.has_rounds else None
         return {
             **self._loop.state_dict(),
             "worker": self.engine.peers.mesh.worker,

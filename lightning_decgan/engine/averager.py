@@ -12,6 +12,7 @@ from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.tensors.codebooks import correct_means
+from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.activity import Activity
@@ -30,12 +31,13 @@ class Averager:
         settings: Settings,
         *,
         exchanges: Exchanges,
+        group: Group,
         roster: Roster,
         pacing: Pacing,
         freshness_watch: FreshnessWatch,
         drift: Drift,
     ) -> None:
-        self._consensus, self._peers, self._settings = consensus, peers, settings
+        self._consensus, self._peers, self._settings, self._group = consensus, peers, settings, group
         self._exchanges, self._gossiper, self._layout = exchanges, exchanges.gossiper, exchanges.layout
         self._roster, self._pacing, self._freshness_watch, self._drift = roster, pacing, freshness_watch, drift
 
@@ -69,7 +71,7 @@ class Averager:
         world, bytes_a_second = self._peers.world, self._roster.bandwidth_for(self._gossiper.vector.size_bytes)
         with Activity("averaging the models of all workers"):
             is_new = self._consensus.take(
-                self._peers.collectives, mass, lag, bytes_a_second, self._exchanges.references()
+                self._peers.collectives, mass, lag, bytes_a_second, self._exchanges.references(), self._group
             )
         if is_new:
             correct_means(self._layout.codebooks.values(), self._consensus.means, self._peers.collectives)

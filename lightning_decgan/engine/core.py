@@ -2,6 +2,7 @@
 
 A front end makes these calls:
 
+    form_group       find the workers of this machine that train as one with this  gossip/run/grouping.py
     begin            start the run, or join it                                       joiner.py
     between_batches  send the state to joining workers, and rejoin after an eviction
     begin_batch      update the list of workers, and weight them by their speed      gossip/run/roster.py
@@ -13,6 +14,9 @@ A front end makes these calls:
 
 The strategy makes these calls from Lightning's hooks. For hand-written loops, `driver.py` makes those up to
 `end_batch`. `average` also gives the model the result of `take_average`.
+
+In a group every member makes all these calls. They have the same gradients (`gradients.py`) and weights
+(`replicas.py`), and their leader gossips and decides for all. A worker that is alone leads a group of one.
 
 A run "has rounds" if all workers exchange parameters after the same batches. With `pace="own"`, `data="own"` or `decgan
 run` it is asynchronous instead: two neighbours exchange whenever both are ready (`gossip/run/mode.py`).
@@ -31,7 +35,9 @@ from torch.optim import Optimizer
 
 from lightning_decgan.engine.averager import Averager
 from lightning_decgan.engine.exchanges import Exchanges
+from lightning_decgan.engine.gradients import Gradients
 from lightning_decgan.engine.joiner import Joiner
+from lightning_decgan.engine.replicas import Replicas
 from lightning_decgan.gossip import EventLog
 from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.exchange.drift import Drift
@@ -44,6 +50,7 @@ from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.optimizers.weight_copies import moving_along
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock, Position
 from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
+from lightning_decgan.gossip.run.grouping import Grouping
 from lightning_decgan.gossip.run.mode import PacePolicy
 from lightning_decgan.gossip.run.pace import share_of
 from lightning_decgan.gossip.run.pacing import Pacing
@@ -54,6 +61,7 @@ from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.tensors.codebooks import start_together
 from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import WorkerLost
+from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import State
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.protocols.world import LAST
@@ -105,7 +113,8 @@ class Engine:
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
 
         # Who takes part, and how far each has come.
-        self.sites = Sites(peers, settings)
+        self.sites, self.group = Sites(peers, settings), Group(collectives, interrupt)
+        mesh.note(group=None)
         self.roster = Roster(mesh, self.events, self.sites.among)
         self.clock = Clock(mesh, is_shared=False)
         self.pacing = Pacing(peers, self.clock, self.roster)
@@ -120,9 +129,9 @@ class Engine:
         self.consensus = Consensus(training.modules, self.sharing.kept_buffers)
         scale = LearningRateScale(settings.lr_scale, should_log=lambda: world.is_first)
         self.optimizers = Optimizers(module, training.optimizers, scale, self._before_update)
-        fixed_sharing = self.sharing.between_sites(
-            settings.data == "own"
-        )  # the layout must not change when a site joins
+        self.gradients = Gradients(self.group, module, lambda: self.optimizers.is_training)
+        # The layout must not change when a site joins.
+        fixed_sharing = self.sharing.between_sites(settings.data == "own")
         self._layout = Layout(module, self.optimizers, settings.buffers, fixed_sharing)
         self._layout.trained.update(trained)
         try:
@@ -131,6 +140,7 @@ class Engine:
                 peers,
                 settings,
                 layout=self._layout,
+                group=self.group,
                 roster=self.roster,
                 freshness=self.freshness,
                 momentum=self.optimizers.momentum,
@@ -142,11 +152,13 @@ class Engine:
         except BaseException:
             self.optimizers.close()
             raise
+        self.replicas = Replicas(self.group, self.gradients, self.exchanges, self.optimizers, self.freshness)
         self.averager = Averager(
             self.consensus,
             peers,
             settings,
             exchanges=self.exchanges,
+            group=self.group,
             roster=self.roster,
             pacing=self.pacing,
             freshness_watch=self._freshness_watch,
@@ -174,6 +186,13 @@ class Engine:
     def steps(self) -> int:
         """The number of steps that the run has done, including those that this worker has skipped."""
         return self.gossiper.totals.steps
+
+    def form_group(self) -> None:
+        """Form this worker's group. Call this when it has described its data, and before it resumes or begins."""
+        Grouping(self.peers, self.settings, self.sites, self.gossiper.vector.device).form(self.group)
+        self.roster.follow_groups()
+        self.exchanges.follow_group()
+        self.gradients.follow_parameters()
 
     def begin(self, is_resumed: bool = False) -> None:
         """Start the training; a worker that arrives after the run has begun joins it here."""
@@ -206,21 +225,19 @@ class Engine:
         self.exchanges.assign_codebook_restarts()
         if self.policy.has_barrier:
             collectives.gather_values("the beginning of a batch", None)
+        factors = self.replicas.follow_leader("the beginning of a batch", self._factors())
+        self.replicas.compare()
+        self.gradients.follow_parameters()
         self.optimizers.is_training, self.optimizers.steps = True, self.steps
         self.optimizers.scale.steps = self.steps
-        if self._has_weights:
-            self.optimizers.pace_factor = self.roster.weight.factor
-            self.optimizers.scale.workers = self.roster.effective_workers
-        else:
-            self.optimizers.pace_factor = 1.0
-            self.optimizers.scale.workers = len(world.workers)
+        self.optimizers.pace_factor, self.optimizers.scale.workers = factors
         self.roster.stopwatch.start(self.gossiper.vector.device)
         self._steps_before_batch = self.steps
         self._collective_seconds_before_batch = collectives.seconds
 
     def correct_gradients(self, optimizer: Optimizer, scaler: Any = None) -> None:
         """Correct the gradients for this site's data now, and not in the step. See `Node.correct_gradients`."""
-        if self._is_correction_valid():
+        if self.gradients.complete(optimizer, is_step=False, value=self._is_correction_valid()):
             one = torch.ones((), device=self.gossiper.vector.device)
             self.correction.subtract(optimizer, None if scaler is None else scaler.scale(one))
 
@@ -229,19 +246,24 @@ class Engine:
         if self.same_start is not None:  # a scaler may have skipped the step, or the loop updates the weights itself
             self.same_start.tell(self._training.optimizers(), has_trained=True)
         self.optimizers.look_for_copies()
+        share = self.replicas.end_step(self._corrected_share)
         if self.exchanges.follow_layout():
             self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.tensors)}
         if not self.steps:
             start_together(self._layout.codebooks.values(), self.peers.collectives)
-        self.exchanges.follow_bandwidth()
-        self.correction.end_batch(self._corrected_share, self.peers.mesh.view.workers)
-        self.freshness.count_step(self.optimizers.pace_factor)
-        self.gossiper.step()
+        self.correction.end_batch(share, self.peers.mesh.view.workers)
+        if self.group.is_leader:
+            self.exchanges.follow_bandwidth()
+            self.freshness.count_step(self.optimizers.pace_factor)
+            self.gossiper.step()
+            self._isolation.see_batch(self.steps, self.gossiper.totals.swaps, self.group.size)
+        else:
+            self.gossiper.totals.steps += 1
+        self.replicas.follow_leader("the gossip after a step", None, with_buffers=True)
         if self.same_start is not None:
             self.same_start.check()
         self.optimizers.momentum.end_batch()
         self._freshness_watch.follow(self.steps)
-        self._isolation.see_batch(self.steps, self.gossiper.totals.swaps)
         # A failure of any worker must stop all, and a wait checks only the workers that it waits for.
         self.peers.mesh.check()
 
@@ -276,8 +298,10 @@ class Engine:
     def gossip_while_idle(self) -> None:
         """Keep this worker's weights near the others' while it has no data to train on."""
         steps = self.steps
-        self.gossiper.step()
+        if self.group.is_leader:
+            self.gossiper.step()
         self.gossiper.totals.steps = steps  # no batch was trained
+        self.replicas.follow_leader("the gossip without data", None)
 
     # ---- between batches ----
 
@@ -287,13 +311,13 @@ class Engine:
         Call this between two batches if workers can miss batches (`PacePolicy.pairs_by_moment`).
         """
         self._serve_and_pause()
-        if self.peers.mesh.members.own.state is State.JOINING:
-            self.same_start = None  # this worker takes the run's state
-            self.joiner.join()
         self.pacing.note_progress(self.steps)
 
     def wait(self, ready: Callable[[], object], missing: Callable[[], Iterable[int]], purpose: str) -> None:
-        """Wait between two batches, calling `between_batches` when needed; see `Mesh.wait` for the arguments."""
+        """Wait between two batches, calling `between_batches` when needed; see `Mesh.wait` for the arguments.
+
+        All members of a group must call this. Only the leader's arguments count.
+        """
         mesh = self.peers.mesh
 
         def has_work() -> bool:
@@ -302,15 +326,24 @@ class Engine:
             row = mesh.members.own
             return row.state is State.JOINING or (row.state is State.ACTIVE and bool(mesh.inbox["copy"]))
 
-        while mesh.wait(lambda: "ready" if ready() else has_work(), missing, purpose) != "ready":
+        def is_ready() -> bool:
+            return mesh.wait(lambda: "ready" if ready() else has_work(), missing, purpose) == "ready"
+
+        while not self.group.decide(f"a wait for others {purpose}", is_ready):
             self.between_batches()
 
     def wait_for_stragglers(self, or_until: Callable[[], bool] = lambda: False) -> None:
         """Wait until no worker that must train every step is too far behind this one, or until `or_until()` is true."""
         self.pacing.note_progress(self.steps)
-        if self.pacing.stragglers():
+        if self.group.decide("a look for stragglers", self.pacing.stragglers):
             self.clock.flush()
             self.wait(lambda: not self.pacing.stragglers() or or_until(), self.pacing.stragglers, "to catch up")
+
+    def choose_skipped(self, choose: Callable[[], list[BatchRecord]]) -> list[BatchRecord]:
+        """Return the records of the batches that this worker's group skips, which its leader chooses."""
+        records = [*map(BatchRecord._make, self.group.decide("the choice of the next batch", choose))]
+        self.pacing.has_skipped |= bool(records)
+        return records
 
     def follow_members(self) -> None:
         """Record which workers have joined or left; raises `WorkerLost` if the run cannot continue after a loss."""
@@ -341,7 +374,8 @@ class Engine:
 
     def take_average(self) -> None:
         """Compute the mean of all workers and store it in `consensus`; all workers must call this."""
-        self.averager.take(self.roster.weight.mass if self._has_weights else 1.0)
+        mass = 1.0 if self.settings.mode.has_rounds else self.group.size  # with rounds, `_factors` weights the groups
+        self.averager.take(self.roster.weight.mass if self._has_weights else mass)
         self.recorder.flush()
 
     def average(self) -> None:
@@ -373,6 +407,8 @@ class Engine:
     def release(self) -> None:
         """Stop gossiping, also after an error."""
         self.optimizers.close()
+        self.gradients.close()
+        self.group.close()
         self.pacing.let_others_go_ahead()
         self.clock.close()
         for codebook in self._layout.codebooks.values():
@@ -391,14 +427,24 @@ class Engine:
         """Whether workers are weighted by their speeds or their sites, rather than equally."""
         return self.policy.weights_by_speed or self.roster.has_sites
 
+    def _factors(self) -> tuple[float, float]:
+        """Return the factor on this worker's steps, and the number of workers N for the factor √N."""
+        if self._has_weights:
+            return self.roster.weight.factor, self.roster.effective_workers
+        sizes = self.roster.sizes(self.peers.world.workers)
+        workers = sizes.total()
+        # With rounds all leaders weigh the same in a swap, so a larger group takes larger steps.
+        factor = self.group.size * len(sizes) / workers if self.settings.mode.has_rounds else 1.0
+        return factor, workers / max(sizes.values())
+
     @property
     def _corrected_share(self) -> float:
         """This worker's share in the training if its gradients are corrected for its site's data, else 0."""
         mesh = self.peers.mesh
-        if len(mesh.view.workers) <= 1 or not self.settings.corrects(self.roster.has_sites):
+        if len(mesh.view.workers) <= self.group.size or not self.settings.corrects(self.roster.has_sites):
             return 0.0
         if self.settings.mode.has_rounds:
-            return 1 / len(mesh.view.workers)
+            return self.group.size / len(mesh.view.workers)
         return share_of(mesh.worker, self.roster.weighting.weights)
 
     def _before_update(self, optimizer: Optimizer) -> list[Callable[[], None]]:
@@ -408,12 +454,13 @@ class Engine:
         if self.same_start is not None:
             self.same_start.tell([*self._training.optimizers(), optimizer])
         self.gossiper.reloads.begin_update()
-        undo = self.correction.apply(optimizer) if self._is_correction_valid() else []
+        is_corrected = self.gradients.complete(optimizer, is_step=True, value=self._is_correction_valid())
+        undo = self.correction.apply(optimizer) if is_corrected else []
         return [*undo, self.gossiper.reloads.end_update]
 
     def _is_correction_valid(self) -> bool:
         """Whether gradients are corrected, and the program has not replaced the weights that this was learned from."""
-        return bool(self.correction.share) and not self.gossiper.has_seen_reload()
+        return self.group.is_leader and bool(self.correction.share) and not self.gossiper.has_seen_reload()
 
     def _before_collective(self) -> int:
         """Prepare for a collective, and return the number of the next exchange."""
@@ -423,29 +470,37 @@ class Engine:
 
     @waiting(Wait.JOINING)
     def _serve_and_pause(self) -> None:
-        """Send the training state to joining workers, and pause without a timeout while there are too few workers."""
+        """Send the training state to joining workers, rejoin, and pause without a timeout while workers are too few."""
         mesh = self.peers.mesh
         is_paused = False
         while True:
-            if mesh.members.own.state is State.ACTIVE:
+            if mesh.members.own.state is State.ACTIVE and self.group.is_leader:
                 self.joiner.serve()
-            has_enough_workers = len({*mesh.view.workers, mesh.worker}) >= self.settings.min_workers
-            if has_enough_workers or not self.settings.mode.is_open:
-                break
-            if self.peers.collectives.awaited or is_over(mesh):
-                break  # another worker is waiting in a collective or has finished, and needs this one to get there
-            self.peers.swaps.close()  # a neighbour may wait for an answer
-            if not is_paused:
-                self.gossiper.finish()
-                self.pacing.let_others_go_ahead()
-                is_paused = True
-                wanted = self.settings.min_workers
-                _log.warning("training pauses until there are %d workers; so far: %d", wanted, len(mesh.view.workers))
-            self.interrupt()
-            self.follow_members()
-            if mesh.members.own.state is State.JOINING:
+            own = mesh.members.own.state is State.JOINING, self._must_pause()
+            are_evicted, must_pause = zip(*self.group.gather("the end of a batch", own, is_patient=True), strict=True)
+            if must_pause[0]:
+                self.peers.swaps.close()  # a neighbour may wait for an answer
+                if not is_paused:
+                    self.gossiper.finish()
+                    self.pacing.let_others_go_ahead()
+                    is_paused = True
+                    text = "training pauses until there are %d workers; so far: %d"
+                    _log.warning(text, self.settings.min_workers, len(mesh.view.workers))
+                self.interrupt()
+                self.follow_members()
+            if any(are_evicted):
+                self.same_start = None  # this worker takes the run's state
                 self.joiner.join()
+            if not must_pause[0]:
+                break
             with mesh.changed:
-                mesh.changed.wait(_PAUSE_POLL_SECONDS)
+                mesh.changed.wait(_PAUSE_POLL_SECONDS * self.group.is_leader)
         if is_paused:
             self.peers.swaps.open(has_rounds=False)
+
+    def _must_pause(self) -> bool:
+        mesh = self.peers.mesh
+        if len({*mesh.view.workers, mesh.worker}) >= self.settings.min_workers or not self.settings.mode.is_open:
+            return False
+        # A worker that is waiting in a collective or has finished needs this one to get there.
+        return not self.peers.collectives.awaited and not is_over(mesh)

@@ -48,6 +48,7 @@ class LoopDriver:
         """Start the run or join it, and begin the first step."""
         if not has_described_data:
             self.engine.sites.publish(Data())
+        self.engine.form_group()
         self.engine.begin()
         self.begin_step()
 
@@ -57,7 +58,8 @@ class LoopDriver:
         engine.gossiper.totals.steps = loop.steps
         if engine.policy.pairs_by_moment:
             engine.between_batches()
-            if skipped_records := engine.pacing.choose((0, loop.steps)):  # the loop has a single epoch, number 0
+            # The loop has a single epoch, number 0.
+            if skipped_records := engine.choose_skipped(lambda: engine.pacing.choose((0, loop.steps))):
                 loop.move_to(skipped_records[-1])
                 engine.gossiper.totals.steps = loop.steps
             engine.wait_for_stragglers()

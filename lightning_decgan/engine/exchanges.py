@@ -26,6 +26,7 @@ from lightning_decgan.gossip.run.freshness import Freshness
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.payoff.recorder import Recorder
+from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.topology import PowerTopology, merges_well
 
@@ -52,6 +53,7 @@ class Exchanges:
         settings: Settings,
         *,
         layout: Layout,
+        group: Group,
         roster: Roster,
         freshness: Freshness,
         momentum: Momentum,
@@ -60,7 +62,7 @@ class Exchanges:
     ) -> None:
         self._training, self._peers, self._settings, self.layout = training, peers, settings, layout
         self._roster, self._freshness, self._momentum = roster, freshness, momentum
-        self._drift, self._recorder = drift, recorder
+        self._group, self._drift, self._recorder = group, drift, recorder
         mesh = peers.mesh
         self.origin, self.correction = Origin(), Correction(training.optimizers)
         self.topology = settings.make_topology(mesh.place.workers)
@@ -85,10 +87,28 @@ class Exchanges:
     @property
     def may_use_auto(self) -> bool:
         """Whether the compression is `Auto`, or may still be switched to it."""
-        return isinstance(self._compression, Auto) or self._bandwidth_check is not None
+        return self._group.is_leader and (isinstance(self._compression, Auto) or self._bandwidth_check is not None)
+
+    def follow_group(self) -> None:
+        """Adapt to the groups, which have just been formed. A follower's exchange is empty, as it never swaps."""
+        if not self._group.is_leader:
+            self._bandwidth_check = None
+            self.origin.tensors = {}
+            self.gossiper.forget()
+            self.gossiper.vector.free_device_memory()
+            self.renew()
+        self.gossiper.exchange.neighborhood.update()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this worker's gossip state for a checkpoint."""
+        return self.gossiper.state_dict() | ({"followers": self._followers} if self._followers else {})
+
+    @property
+    def _followers(self) -> list[int]:
+        return [worker for worker, leader in self._roster.leaders.items() if worker != leader]
 
     def resume(self, state: Mapping[str, Any], common: Mapping[str, Any] | None = None) -> None:
-        """Resume the gossip from the result of `gossiper.state_dict`; all workers must call this.
+        """Resume the gossip from the result of `state_dict`; all workers must call this.
 
         Args:
             state: this worker's saved gossip state.
@@ -106,7 +126,8 @@ class Exchanges:
             self.origin.take(self.gossiper.vector, common)
         if self._bandwidth_check is not None and state["exchange"].get("is_auto"):
             self._switch_to_auto()
-        mismatch = self.gossiper.load_state_dict(state)
+        has_other_groups = state.get("followers", []) != self._followers
+        mismatch = self.gossiper.load_state_dict(state, "other groups of devices" * has_other_groups)
         self.layout.with_codebooks = True
         # After this collective all workers continue with the same exchange number.
         mismatch = max(self._peers.collectives.gather_values("resuming", mismatch).values())
@@ -124,6 +145,7 @@ class Exchanges:
             return False
         self.gossiper.finish()  # the next outer step must start from the parameters with these increments applied
         self.gossiper.vector, self.gossiper.exchange = vector, self._make_exchange(vector)
+        self.gossiper.changed = [None]
         return True
 
     def follow_bandwidth(self) -> None:
@@ -142,9 +164,9 @@ class Exchanges:
         self.gossiper.exchange = self._make_exchange(self.gossiper.vector)
 
     def assign_codebook_restarts(self) -> None:
-        """Tell the codebooks whether this worker has rank 0, as only that worker restarts unused codes."""
+        """Tell the codebooks whether this worker gossips for rank 0, as only that worker restarts unused codes."""
         for codebook in self.layout.codebooks.values():
-            codebook.follow(self._peers.world.is_first)
+            codebook.follow(self._group.is_leader and self._group.has_first)
 
     def references(self) -> dict[str, dict[str, Tensor]] | None:
         """Return the weights that the others may know too, or None if the compression asks for an exact mean."""
@@ -185,6 +207,8 @@ class Exchanges:
             "count_swap": partial(self._recorder.count_swap, weights=weights),
             "momentum": self._momentum,
         }
+        if not self._group.is_leader:  # with fragments it has no buffers
+            arguments |= {"compression": Auto(), "rounds": 1, "outer": None}
         if settings.mode.has_rounds:
             return CorrectedRounds(self.correction, **arguments)
         fast = Neighborhood(worker, topology, roster.fast)

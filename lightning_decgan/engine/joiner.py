@@ -6,6 +6,8 @@
 3. It announces a batch that the run will reach shortly, and is a member from that batch on.
 4. Unless its weights are exact and fresh, they count for nothing until gossip has replaced them
 (`gossip/run/freshness.py`).
+
+The members of a group go through these steps together. Their leader downloads one copy, and passes it on.
 """
 
 from __future__ import annotations
@@ -16,11 +18,12 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from lightning_decgan.engine.exchanges import Exchanges
+from lightning_decgan.engine.replicas import Replicas
 from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
 from lightning_decgan.gossip.joining import entry
-from lightning_decgan.gossip.joining.fetching import Fetcher
+from lightning_decgan.gossip.joining.fetching import Copy, Fetcher
 from lightning_decgan.gossip.joining.server import Age, CopyServer
 from lightning_decgan.gossip.joining.training import Training
 from lightning_decgan.gossip.run.clock import Clock
@@ -32,6 +35,8 @@ from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import RunEnded
+from lightning_decgan.peers.group import Group
+from lightning_decgan.peers.membership.members import State
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
@@ -55,8 +60,10 @@ class EngineParts(Protocol):
     exchanges: Exchanges
     freshness: Freshness
     gossiper: Gossiper
+    group: Group
     pacing: Pacing
     recorder: Recorder
+    replicas: Replicas
     roster: Roster
     sites: Sites
     interrupt: Callable[[], None]
@@ -93,6 +100,8 @@ class Joiner:
         """Join the run. A new worker passes the description of what it trains, and an evicted one nothing."""
         worker, mesh, began = self._worker, self._mesh, time.perf_counter()
         worker.peers.swaps.close()  # a neighbour may wait for an answer before it trains on
+        if mesh.members.own.state is State.ACTIVE:
+            mesh.join_again("another worker of its group was evicted")
         try:
             if about is not None:
                 entry.check_consistency(mesh, about)
@@ -119,7 +128,9 @@ class Joiner:
     def announce_first_batch(self) -> None:
         """Tell the others from which batch on this worker takes part, and wait until the run is there."""
         worker = self._worker
-        entry.announce_first_batch(worker.peers, worker.clock, worker.roster.step_seconds, worker.interrupt)
+        entry.announce_first_batch(
+            worker.peers, worker.group, worker.clock, worker.roster.step_seconds, worker.interrupt
+        )
 
     def _enter(self, is_new: bool) -> None:
         """Take the run's state, become a member, and decide whether this worker's weights count."""
@@ -140,6 +151,8 @@ class Joiner:
         self.announce_first_batch()
         freshness.is_stale = age is None or age.is_stale or clock.furthest.steps > age.step + _FRESH_STEPS
         self._watch.compare(self._steps)
+        worker.replicas.begin_anew()
+        worker.replicas.follow_leader("the end of a join", None)
         if steps_apart > 0 and (age is not None or freshness.is_stale):
             detail = (
                 f"what this worker has trained while it was disconnected (steps: {steps_apart}) is discarded, as the"
@@ -149,6 +162,25 @@ class Joiner:
 
     def _copy(self, is_new: bool, steps_apart: int) -> Age | None:
         """Load as much of the run's state as this worker needs; returns the age of its new weights, if it has any."""
+        worker = self._worker
+        fetched = self._fetch(is_new, steps_apart) if worker.group.is_leader else None
+        plain = fetched and [fetched.state, [*fetched.age], fetched.form, self._mesh.members.own.run]
+        if not (plain := worker.group.share("a copy of the training", plain)):
+            return None
+        state, fields, form, run = plain
+        age = Age(*fields)
+        Copy(state, age, form).load(self._training, is_new)
+        del fetched, plain, state
+        if run != self._mesh.members.own.run:
+            self._mesh.update(run=run)
+        if form == "exact":
+            return age
+        release_freed_memory()
+        worker.pacing.has_skipped = True  # so its moving averages do not count in the next mean, which replaces them
+        return age._replace(is_stale=True) if form == "small" else None
+
+    def _fetch(self, is_new: bool, steps_apart: int) -> Copy | None:
+        """Download a copy, unless this worker was away so briefly that it needs none."""
         worker, members = self._worker, self._mesh.members
         own_step_seconds = worker.roster.stopwatch.work.seconds
         missed_seconds = abs(worker.clock.furthest.steps - self._steps) * worker.roster.step_seconds
@@ -157,14 +189,7 @@ class Joiner:
             return None
         is_recent = bool(members.own.run) and not is_new and away_seconds <= _RECENT_SECONDS
         fetcher = Fetcher(self._mesh, self._training, self._origin, worker.sharing, worker.interrupt, self._see_line)
-        if (taken := fetcher.take(is_new, is_recent)) is None:
-            return None
-        age, form = taken
-        if form == "exact":
-            return age
-        release_freed_memory()
-        worker.pacing.has_skipped = True  # so its moving averages do not count in the next mean, which replaces them
-        return age._replace(is_stale=True) if form == "small" else None
+        return fetcher.take(is_new, is_recent)
 
     def _see_line(self, bytes_a_second: float) -> None:
         """Let all machines judge this joining worker's line, unless its data is reason enough to take part."""

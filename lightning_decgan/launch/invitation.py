@@ -44,7 +44,7 @@ HOW_TO_CONNECT = (
 RUN_OPTIONS = ("pace", "max_mbit", "min_workers", "data", "lr_scale")
 """The settings of the strategy that `decgan run` has flags for, and that a machine takes over from the run."""
 
-MACHINE_OPTIONS = ("site_weight", "shared_attributes", "own_attributes")
+MACHINE_OPTIONS = ("group_devices", "site_weight", "shared_attributes", "own_attributes")
 """The settings that `decgan run` has flags for, and that a machine never takes from another."""
 
 

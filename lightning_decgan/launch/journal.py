@@ -22,6 +22,7 @@ class Note(enum.Enum):
         ABSENT: the worker of a local rank has failed for good, or is not needed. The others begin without it.
         STARTED_HERE: the worker of a name has `data="own"`. The note proves to the others that it is of this machine.
         FIXED: the script is one for torchrun, whose workers cannot be started again.
+        GROUP: the local ranks of the group in which the worker of a local rank trains; empty if it is alone.
         TRAINED: a worker has completed a batch.
         OVER: a worker has come to the end of the training.
         GIVEN_UP: the training cannot be resumed, so the command ends all its workers.
@@ -36,6 +37,7 @@ class Note(enum.Enum):
     ABSENT = enum.auto()
     STARTED_HERE = enum.auto()
     FIXED = enum.auto()
+    GROUP = enum.auto()
     TRAINED = enum.auto()
     OVER = enum.auto()
     GIVEN_UP = enum.auto()
@@ -98,6 +100,10 @@ class Journal:
         """Remove a note if it is there."""
         with suppress(OSError):
             self.file(note).unlink()
+
+    def group(self, local_rank: int) -> list[int]:
+        """Return the local ranks of the workers with which a worker has last trained as one, including itself."""
+        return [*map(int, self.text(Note.GROUP, local_rank).split())] or [local_rank]
 
     def training(self) -> Training | None:
         """Return the latest training, or None if the script has not begun one."""

@@ -3,6 +3,7 @@
 Each part imports only from those below it:
 
 backend.py   offers the collectives to torch.distributed
+group.py     lets the workers of one machine train as one
 stop.py      makes all workers stop at the same point
 rendezvous/  lets workers find each other
 protocols/   swaps, collectives and long transfers

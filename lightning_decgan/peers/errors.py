@@ -9,6 +9,10 @@ class WorkerLost(PeerError):
     """A worker that this worker needs is gone."""
 
 
+class GroupBroken(WorkerLost):
+    """Another worker of this one's group is gone, so this one leaves too. The other machines continue."""
+
+
 class GivenUp(PeerError):
     """This worker was evicted, and the other workers continue without it."""
 

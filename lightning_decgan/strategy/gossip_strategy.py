@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -140,6 +140,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             may contain `*`. A module, a layer or a callback can list its own in a class attribute of this name.
         own_attributes: names, in the same form, of what each worker keeps for itself in any run: it is not averaged,
             and not copied to a worker that joins or skips.
+        group_devices: whether the like devices of a machine train as one worker. They then average their gradients as
+            under DDP, and one of them gossips for all; topology, pace and `lr_scale` count such groups. `None` turns it
+            on with `num_nodes` above 1, and for GPUs under `decgan run`, unless `topology` is not the default,
+            `overlap` is false, or the data differs within the machine.
         accelerator, parallel_devices, cluster_environment, checkpoint_io, precision_plugin: as for `DDPStrategy`.
         world_timeout: how long to wait for a worker that still sends heartbeats, but has not reached the start of the
             run, an evaluation or a checkpoint. Then an error is raised, or with `decgan run` the others go on without
@@ -196,6 +200,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         shared_attributes: Sequence[str] = (),
         own_attributes: Sequence[str] = (),
         site_per_worker: bool = False,
+        group_devices: bool | None = None,
         accelerator: Accelerator | None = None,
         parallel_devices: list[torch.device] | None = None,
         cluster_environment: ClusterEnvironment | None = None,
@@ -227,6 +232,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             own_attributes=own_attributes,
             site_correction=site_correction,
             site_per_worker=site_per_worker,
+            group_devices=group_devices,
         )
         check_choice("evaluate", evaluate, ("consensus", "local"))
         check_choice("start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
@@ -446,6 +452,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self.files.agree()
         run.is_training = True
         self.checkpoints.loader.restored = None  # Free the shard, which is larger than the model.
+        if run.stage is Stage.TRAINING:
+            engine.form_group()
+            engine.replicas.scaler = getattr(self.precision_plugin, "scaler", None)
         if restored is not None:
             engine.exchanges.resume(restored["gossip"], restored["average"])
         # If a different number of workers saved the checkpoint, the gossip's step count was not restored.
@@ -482,6 +491,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if self.module.automatic_optimization:
             self._gossip()
         return output
+
+    @override
+    def block_backward_sync(self) -> Any:
+        return self.engine.gradients.accumulating() if self.engine else nullcontext()
 
     def _gossip(self) -> None:
         if self.engine is not None and self.steps is not None:

@@ -174,6 +174,11 @@ def fetcher(trainer: Trainer) -> Any:
     return trainer.fit_loop._data_fetcher
 
 
+def only_accumulates(trainer: Any) -> bool:
+    """Whether the optimizer will not step in this batch, because Lightning accumulates its gradients."""
+    return bool(trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
+
+
 def takes_batches_itself(trainer: Trainer) -> bool:
     """Whether the module has `training_step(dataloader_iter)`, and takes as many batches as it likes."""
     return hasattr(fetcher(trainer), "iterator_wrapper")

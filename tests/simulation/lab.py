@@ -37,11 +37,12 @@ from lightning_decgan.launch import invitation
 from lightning_decgan.peers import backend
 from lightning_decgan.peers.rendezvous import elastic, meeting
 from lightning_decgan.peers.transport import dial, mesh, place, security
+from lightning_decgan.peers.transport.local import LocalBackend
 from lightning_decgan.strategy import gossip_strategy  # noqa: F401  # loads what is changed
 from lightning_decgan.strategy import launchers as launcher  # loads what is changed
 from lightning_decgan.strategy.checkpoints import each_machine  # loads what is changed
 from lightning_decgan.strategy.startup import takeover
-from tests.simulation import kernel
+from tests.simulation import kernel, local
 from tests.simulation.network import Network
 
 PORT = 7117
@@ -201,12 +202,14 @@ class Lab:
         find_run = elastic.ElasticLauncher.of_this_process.__wrapped__
         run_of = functools.cache(lambda process: find_run(elastic.ElasticLauncher))
         elastic.ElasticLauncher.of_this_process = lambda: run_of(system.process)
+        local.call_back_after_backward()
         threads = SimpleNamespace(**vars(threading) | {"Thread": kernel.Thread, "Condition": kernel.Condition})
         imported = {
             id(threading): threads,
             id(futures.ThreadPoolExecutor): kernel.Executor,
             id(futures.wait): kernel.wait,
             id(place.machine_name): address,
+            id(LocalBackend): local.Backend,
             id(invitation.is_here): lambda host: host in ("127.0.0.1", address()),
             id(elastic.digest_script): str,
             id(consistency.digest_code): lambda module: {},  # its order, and so its compressed size, varies

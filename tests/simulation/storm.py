@@ -3,6 +3,7 @@
     python -m tests.simulation.storm 0 1000    # prints the seeds from 0 to 999 that fail
     python -m tests.simulation.storm 17        # prints the faults and all terminals of one seed
     python -m tests.simulation.storm 0 100 --devices 2 3    # machines have two and three workers in turn, on one uplink
+    python -m tests.simulation.storm 0 100 --devices 2 3 --groups    # and the workers of a machine train as one
 
 Two to four machines of different speeds train with a plain loop, or for every fourth seed with a Trainer. Meanwhile
 machines sleep, freeze, join, fail, die, leave, stop the run and change their speed, and the network splits. Then:
@@ -13,6 +14,7 @@ machines sleep, freeze, join, fail, die, leave, stop the run and change their sp
 4. The final weights hold as much training as the best ones before the last mean, and as the run has steps, or a
    terminal has said why not.
 5. Workers that end together have the same weights and steps, and those that could find each other again have done so.
+6. The members of a group have the same weights in each batch. If one ends early, so do the others, and nobody else.
 """
 
 import argparse
@@ -27,6 +29,7 @@ import torch
 
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
 from lightning_decgan.peers import RunEnded
+from lightning_decgan.peers.errors import GroupBroken
 from tests.simulation.climbers import Climber
 from tests.simulation.runners import play
 
@@ -40,14 +43,15 @@ LAG_STEPS = 6  # by how many steps two workers' weights may differ without a fau
 
 
 class Storm:
-    def __init__(self, lab, has_trainer, devices):
+    def __init__(self, lab, has_trainer, devices, has_groups):
         self.lab, self.draw = lab, lab.random
-        self._devices = itertools.cycle(devices)
+        self._devices, self._has_groups = itertools.cycle(devices), has_groups
         is_large = self.draw.random() < 0.15  # messages then carry rounded numbers, and a copy takes seconds
         self._program = {"size": 16_384 if is_large else 8, "epoch_samples": has_trainer * self.draw.choice([30, 1000])}
         self._mbit = 0.5 if is_large else 20.0
         self.climbers, self.calm_until, self.calm_from = [], math.inf, 0.0
         self._halves = defaultdict(list)
+        self._struck = set()  # the machines on which a fault has ended or frozen a process
         self._watch_swaps()
 
     def run(self):
@@ -65,7 +69,7 @@ class Storm:
         seconds = STEP_SECONDS * self.draw.choice(SLOWER)
         is_behind_router = first is not None and self.draw.random() < 0.3
         machine = self.lab.network.add(mbit=self._mbit, is_behind_router=is_behind_router)
-        program = self._program | {"settings": {"timeout": TIMEOUT}}
+        program = self._program | {"settings": {"timeout": TIMEOUT, "group_devices": self._has_groups}}
         climbers = [Climber(self.lab, STEPS, seconds, **program) for _ in range(next(self._devices))]
         workers = self.lab.run_several([each.train for each in climbers], machine, first and first.machine)
         for climber, worker in zip(climbers, workers, strict=True):
@@ -85,6 +89,7 @@ class Storm:
         lab.note(f"** {what}: {[each.worker.name for each in side]}, {seconds:.1f} s")
         self.calm_until = min(self.calm_until, lab.kernel.now)
         self.calm_from = max(self.calm_from, lab.kernel.now + seconds)
+        self._struck |= {climber.machine} if what in ("freeze", "kill", "fail", "leave") else set()
         match what:
             case "sleep":
                 asleep = seconds * draw.uniform(0.5, 1.0)
@@ -133,10 +138,18 @@ class Storm:
         for climber in self.climbers:
             error = climber.worker.error
             could_not_join = not climber.batches and isinstance(error, SystemExit | TimeoutError)
-            assert error in (None, climber.error) or isinstance(error, RunEnded) or could_not_join, repr(error)
+            is_expected = error in (None, climber.error) or isinstance(error, RunEnded) or could_not_join
+            assert is_expected or (isinstance(error, GroupBroken) and climber.machine in self._struck), repr(error)
             self._check_progress(climber)
+        self._check_groups()
         self._check_swaps()
         self._check_end([climber for climber in self.climbers if climber.worker.has_succeeded])
+
+    def _check_groups(self):
+        for one, other in itertools.combinations(self.climbers if self._has_groups else (), 2):
+            if one.machine is other.machine:
+                for own, theirs in zip(one.batches, other.batches, strict=False):
+                    assert (own.step, own.height) == (theirs.step, theirs.height), f"{own} is not {theirs}"
 
     def _check_swaps(self):
         for halves in self._halves.values():
@@ -175,9 +188,9 @@ class Storm:
                 assert one.node.engine.steps == other.node.engine.steps, f"{names} end at different steps"
 
 
-def storm(lab, seed, devices=(1,)):
+def storm(lab, seed, devices=(1,), has_groups=False):
     """Run and check one storm, and return all that the workers have recorded."""
-    run = Storm(lab, has_trainer=seed % 4 == 3, devices=devices)
+    run = Storm(lab, has_trainer=seed % 4 == 3, devices=devices, has_groups=has_groups)
     run.run()
     run.check()
     return lab.story, [climber.batches for climber in run.climbers]
@@ -188,11 +201,12 @@ def main():
     parser.add_argument("first", type=int, help="the first seed")
     parser.add_argument("end", type=int, nargs="?", help="the seed after the last")
     parser.add_argument("--devices", type=int, nargs="+", default=[1], help="the workers of each machine, in turn")
-    first, end, devices = vars(parser.parse_args()).values()
+    parser.add_argument("--groups", action="store_true", help="whether the workers of a machine train as one")
+    first, end, devices, has_groups = vars(parser.parse_args()).values()
     torch.set_num_threads(1)
     seeds, failures = range(first, end or first + 1), 0
     for seed in seeds:
-        _, error, story = play(storm, seed, devices, seed=seed)
+        _, error, story = play(storm, seed, devices, has_groups, seed=seed)
         failures += bool(error)
         if end is None:
             print(story, error, sep="\n")

@@ -26,6 +26,11 @@ def test_machines_with_several_devices_outlive_a_storm(seed, devices):
     simulate(storm, seed, devices, seed=seed)
 
 
+@pytest.mark.parametrize(("seed", "devices"), [(0, [2]), (3, [2, 1])], ids=str)
+def test_groups_outlive_a_storm(seed, devices):
+    simulate(storm, seed, devices, True, seed=seed)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", HAVE_FOUND_FAULTS)
 def test_a_run_outlives_a_hard_storm(seed):

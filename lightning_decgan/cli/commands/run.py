@@ -76,6 +76,11 @@ def main(argv: Sequence[str]) -> int:
         metavar="X",
         help="the factor on learning rates, or auto (default: the root of the number of workers, where it is needed)",
     )
+    parser.add_argument(
+        "--group-devices",
+        action=argparse.BooleanOptionalAction,
+        help="whether this machine's workers average their gradients and gossip as one (default: on like GPUs)",
+    )
     for kind, text in (("shared", "that may leave this site"), ("own", "that each worker keeps for itself")):
         parser.add_argument(
             f"--{kind}-attribute",
@@ -85,8 +90,8 @@ def main(argv: Sequence[str]) -> int:
             help=f"a buffer or attribute {text}; may be repeated",
         )
     parser.epilog = (
-        "--pace, --max-mbit, --min-workers, --data, --lr-scale and --site-weight override the script. A machine that"
-        " joins takes all but the last from the run, and never gives up --data own."
+        "--pace, --max-mbit, --min-workers, --data, --lr-scale, --site-weight and --group-devices override the script."
+        " A machine that joins takes all but the last two from the run, and never gives up --data own."
     )
     parser.add_argument("-m", "--module", action="store_true", help="SCRIPT is a module, as for python -m")
     parser.add_argument("script", metavar="SCRIPT", help="a Python file, a command, or train: what decgan train does")
@@ -118,7 +123,8 @@ def main(argv: Sequence[str]) -> int:
             text += f"\n{advice}"
     print(text, flush=True)
     os.environ.setdefault("OMP_NUM_THREADS", str(max(usable_cores() // workers, 1)))
-    options = {name: value for name in (*RUN_OPTIONS, *MACHINE_OPTIONS) if (value := getattr(arguments, name))}
+    names = *RUN_OPTIONS, *MACHINE_OPTIONS
+    options = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     variables = {} if "MASTER_ADDR" in os.environ else {"MASTER_ADDR": run.address, "MASTER_PORT": str(run.port)}
     # A sweep of `decgan train` may find all its runs done.
     must_connect = arguments.script != "train" and not {"-h", "--help"} & {*arguments.arguments}

@@ -1,4 +1,4 @@
-"""Starts the workers of one `decgan run`, restarts those that die, and passes signals on to them."""
+"""Starts the workers of one `decgan run`, restarts those that die with their groups, and passes signals on."""
 
 from __future__ import annotations
 
@@ -66,6 +66,7 @@ class Supervisor:
         self._restarts, self._workers = restarts, workers
         self._processes: dict[int, subprocess.Popen] = {}
         self._deaths: list[float] = []  # of the last day, after which a worker was started again
+        self._failed: dict[int, tuple[int, float]] = {}  # the exit code and time of those that wait for their group
         self._journal = launch.journal
         self._signals: list[int] = []  # those that ask this command to end
         self._kill_at = math.inf  # finite once the workers were asked to leave
@@ -118,14 +119,14 @@ class Supervisor:
     def wait(self, must_connect: bool = True) -> int:
         """Wait until all have ended; returns the exit code. A worker that has never looked for the run is an error."""
         code, has_ended_well = 0, False
-        while self._processes:
+        while self._processes or self._failed:
             time.sleep(_LOOK_SECONDS)
             self._follow_signals()
             self.watch_address()
             if self._rendezvous is not None and not self._journal.has(Note.STARTING):
                 self._rendezvous.close()
             for place, process in list(self._processes.items()):
-                if time.perf_counter() > self._kill_at:
+                if time.perf_counter() > min(self._kill_at, self._end_of_grace(place)):
                     process.kill()
                 if process.poll() is None:
                     continue
@@ -142,16 +143,39 @@ class Supervisor:
                     say(f"worker {place} of this machine {_NEVER_CONNECTED}")
                     process.returncode = BAD_INPUT
                 has_ended_well |= process.returncode in (0, WORKERS_LOST)
-                if process.returncode and not self._signals and not self._restart(place, process.returncode):
-                    code = code or (process.returncode if process.returncode > 0 else 128 - process.returncode)
+                if process.returncode and not self._signals:
+                    self._failed[place] = process.returncode, time.perf_counter()
+            for failure in self._restart_failed():
+                code = code or (failure if failure > 0 else 128 - failure)
         if self._rendezvous is not None:
             self._rendezvous.close()
         if self._signals:
             return 128 + self._signals[0]
         return WORKERS_LOST if code and has_ended_well and self._journal.has(Note.OVER) else code
 
-    def _restart(self, place: int, code: int) -> bool:
-        """Start a worker that has failed again, or tell the others not to wait for it. Return whether it runs again."""
+    def _end_of_grace(self, place: int) -> float:
+        """Return when to kill a worker that does not end by itself after another of its group has failed."""
+        failures = (self._failed[other] for other in self._journal.group(place) if other in self._failed)
+        return min((failed_at for _, failed_at in failures), default=math.inf) + _GRACE_SECONDS
+
+    def _restart_failed(self) -> list[int]:
+        """Deal with each group that has a failure and no worker left. Return the exit codes of those that stay out."""
+        codes = []
+        for place in [*self._failed]:
+            group = self._journal.group(place)
+            if place in self._failed and self._processes.keys().isdisjoint(group):
+                failures = {other: self._failed.pop(other)[0] for other in [*self._failed] if other in group}
+                # The others end because of the one that was killed, or else of the first.
+                cause = min(failures, key=lambda other: failures[other] > 0)
+                if self._kill_at < math.inf or not self._restart(group, cause, failures[cause]):
+                    codes.append(failures[cause])
+        return codes
+
+    def _restart(self, group: list[int], place: int, code: int) -> bool:
+        """Start the group of a worker that has failed again, or tell the others not to wait for it.
+
+        Returns whether it runs again.
+        """
         journal, now = self._journal, time.perf_counter()
         how = f"worker {place} of this machine ended with exit code {code}"
         is_final = code in (BAD_INPUT, WORKERS_LOST) or journal.has(Note.OVER) or journal.has(Note.FIXED)
@@ -161,14 +185,15 @@ class Supervisor:
         self._deaths = [died for died in self._deaths if now - died < _DAY_SECONDS]
         if is_final or (counts and len(self._deaths) >= self._restarts):
             say(how)
-            journal.add(Note.ABSENT, place)
-            if not place and not journal.has(Note.CONTACTS):  # the others would look for its run for long
+            for member in group:
+                journal.add(Note.ABSENT, member)
+            if 0 in group and not journal.has(Note.CONTACTS):  # the others would look for its run for long
                 journal.add(Note.OVER)
             return False
         self._deaths += [now] * counts
-        say(f"{how}; it is started again")
-        # If all have died, only one of them begins the run anew.
-        self.start(place, RETURN_SECONDS, may_begin=place <= min(self._processes, default=place))
+        say(f"{how}; it is started again" + f", with the {len(group) - 1} others of its group" * (len(group) > 1))
+        for member in group:  # if all have died, only one of them begins the run anew
+            self.start(member, RETURN_SECONDS, may_begin=member <= min(self._processes, default=member))
         return True
 
     def _note_signal(self, number: int, _: object) -> None:

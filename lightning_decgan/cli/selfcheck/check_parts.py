@@ -173,6 +173,30 @@ def resume(device: torch.device, file: Path) -> str:
     return text if error else "the same as the uninterrupted run, bit for bit"
 
 
+def group(device: torch.device) -> str:
+    """Train the two workers as one group, whose steps must be those of one model on both batches."""
+    (model, _), (whole, _) = _make_model(device, width=64), _make_model(device, width=64)
+    optimizer, whole_optimizer = (torch.optim.SGD(each.parameters(), lr=1.0) for each in (model, whole))
+    before = _flat(whole.parameters())
+    with Node(model, [optimizer], group_devices=True, on_failure="raise") as node:
+        members, library = node.engine.group.size, node.engine.group.library
+        _require(members == node.world_size, "the two devices are not alike, so each would gossip by itself")
+        while node.progress < _LAST_STEP:
+            batches = torch.randn(members, 16, 64, generator=torch.Generator().manual_seed(node.progress)).to(device)
+            _step(model, optimizer, batches[node.rank])
+            _step(whole, whole_optimizer, batches)
+            node.step()
+        found, expected = _flat(model.parameters()), _flat(whole.parameters())
+        _require(_distance(found) == 0, "the members of the group have different weights")
+        marks = torch.full((3,), float(node.rank), device=device)
+        node.engine.group.broadcast([marks])
+        _require(not marks.any(), "a broadcast has not reached the follower")
+    error = float((found - expected).norm() / (expected - before).norm())
+    text = f"over {library}; differs from one model on both batches by {error:.1g} of the change"
+    _require(error <= _ROUNDED_TOLERANCE, text)
+    return text
+
+
 def _train(device: torch.device, file: Path, is_resumed: bool) -> tuple[int, Tensor]:
     """The step at which the training began, and the weights at its end."""
     model, optimizer = _make_model(device, width=64, seed=is_resumed)

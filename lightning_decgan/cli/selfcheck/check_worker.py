@@ -23,7 +23,8 @@ WIDTHS = {"1 bit": 1, "2 bits": 2, "4 bits": 4, "8 bits": 8, "exact": 32}
 """The bits for each number in the messages of `compression="auto"`."""
 
 _EXCHANGES = {f"exchange, {name}": bits for name, bits in WIDTHS.items()}
-PARTS = ("device", *_EXCHANGES, "gossip, equal pace", "gossip, own pace", "time of a step", "checkpoint and resume")
+_GOSSIP = "gossip, equal pace", "gossip, own pace", "time of a step", "checkpoint and resume"
+PARTS = ("device", *_EXCHANGES, *_GOSSIP, "group of devices")
 """The names of the parts, in their order."""
 
 
@@ -89,6 +90,7 @@ def _parts(job: Job, rank: int) -> Iterator[Callable[[], str]]:
     yield partial(check_parts.gossip, device, pace="own", compression="auto")
     yield partial(check_parts.time_steps, device)
     yield partial(check_parts.resume, device, Path(job.folder, f"checkpoint-{rank}"))
+    yield partial(check_parts.group, device)
 
 
 def _import(module: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import logging
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -17,6 +17,7 @@ from lightning_decgan.gossip.averaging.stored_mean import StoredMean
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.model.inventory import Inventory, is_mask_or_spectral_vector
 from lightning_decgan.malloc import release_freed_memory
+from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.protocols.all_reduce import Weights, squared_norm
 from lightning_decgan.peers.protocols.averages import average
 from lightning_decgan.peers.protocols.checksum import checksum
@@ -54,6 +55,7 @@ class _Report(NamedTuple):
         updated: those of them that it has `Inventory.updated`.
         last_mean: a checksum of its last mean, or None if its model has changed since then.
         is_finite: whether all its trained parameters are finite. Others, such as masks, need not be.
+        group: the workers of its group, with the leader first.
     """
 
     summaries: dict[str, list[Any]]
@@ -65,6 +67,7 @@ class _Report(NamedTuple):
     bytes_a_second: float = math.inf
     may_round: bool = False
     is_finite: bool = True
+    group: Sequence[int] = ()
 
 
 class Consensus(StoredMean):
@@ -77,6 +80,8 @@ class Consensus(StoredMean):
     does not gossip, such as a moving average, comes from the workers that have updated it with the least `Lag`, and the
     others keep that result. So does a buffer, except that workers count without having updated it, unless only the
     first has. A worker whose trained parameters are not finite is left out.
+
+    Of a group only the leader counts and sends, and it passes the result on. So a mean crosses each line once.
 
     Args:
         modules: returns the model, followed by the moving averages of it that callbacks swap in.
@@ -107,6 +112,7 @@ class Consensus(StoredMean):
         lag: Lag = Lag.NONE,
         bytes_a_second: float = math.inf,
         references: References | None = None,
+        group: Group | None = None,
     ) -> bool:
         """Compute the average without applying it. All workers must call this, and then `settle`.
 
@@ -116,6 +122,7 @@ class Consensus(StoredMean):
             lag: how many steps this worker has missed.
             bytes_a_second: the bandwidth of its line.
             references: allows a rounded mean if any worker's line is slow; see `quantized.py`.
+            group: this worker's group, if it has one.
 
         Returns:
             Whether the average is new. If no worker's model has changed since the last one, that is kept.
@@ -125,12 +132,48 @@ class Consensus(StoredMean):
         own_report = _Report(
             {}, mass, lag, bytes_a_second=bytes_a_second, may_round=references is not None, is_finite=is_finite
         )
+        group = group or Group(collectives)
+        if group.size > 1 and not collectives.is_alone:
+            own_report = own_report._replace(group=group.workers)
         left_out, reports = self._compare(tensors, collectives, own_report)
         last_means = {report.last_mean for report in reports.values()}
         if len(last_means) == 1 and None not in last_means and self._left_out is not None:
             return False
         self.forget()  # free the last average first, or two more copies of the model would be in memory
         live = {name: tensor for name, tensor in tensors.items() if name not in left_out}
+        # If a member of a group has been evicted, each of the others stands for itself.
+        whole = {
+            worker: each.group for worker, each in reports.items() if each.group and reports.keys() >= {*each.group}
+        }
+        reports = {worker: each for worker, each in reports.items() if whole.get(worker, [worker])[0] == worker}
+        group = group if collectives.mesh.worker in whole else Group(collectives)
+        # One machine may relay the numbers of all others, and their heartbeats then wait in its queue.
+        relayed_bytes = sum(tensor.nbytes for tensor in live.values()) * max(len(reports) - 1, 1)
+        needs_grace = relayed_bytes > _LONG_SECONDS * min(report.bytes_a_second for report in reports.values())
+        own: dict[str, Tensor] = {}
+        result = None
+        with changed(collectives.mesh.members, grace_seconds=_GRACE_SECONDS if needs_grace else 0.0):
+            if group.is_leader:
+                with changed(collectives, everybody=[*reports] if whole else "all"):
+                    own, means, replaced = self._lead(collectives, tensors, live, reports, references)
+                result = means, replaced, len(own) < len(live), self.distance, self.relative_distance
+            means, replaced, is_rounded, self.distance, self.relative_distance = group.share("a mean", result)
+        self._replaces_own = self.is_for_good and is_rounded
+        for name in replaced:
+            live[name].copy_(means[name])
+            own.pop(name, None)
+        self._store(live, own, means, left_out)
+        return True
+
+    def _lead(
+        self,
+        collectives: Collectives,
+        tensors: dict[str, Tensor],
+        live: dict[str, Tensor],
+        reports: Mapping[int, _Report],
+        references: References | None,
+    ) -> tuple[dict[str, Tensor], dict[str, Tensor], list[str]]:
+        """Return what `_average` does, and the names of the tensors in whose mean this worker does not count."""
         # A worker that has missed steps may not know yet that a tensor has begun to gossip.
         gossiped = {name for name in live if any(name not in report.not_gossiped for report in reports.values())}
         masses = {worker: report.mass for worker, report in reports.items()}
@@ -140,13 +183,7 @@ class Consensus(StoredMean):
             for name in live
         }
         own, means = self._average(collectives, live, gossiped, used, reports, references)
-        self._replaces_own = self.is_for_good and len(own) < len(live)
-        for name, tensor in live.items():
-            if weights[name].get(collectives.mesh.worker) == 0:
-                tensor.copy_(means[name])
-                own.pop(name, None)
-        self._store(live, own, means, left_out)
-        return True
+        return own, means, [name for name in live if weights[name].get(collectives.mesh.worker) == 0]
 
     def _average(
         self,
@@ -165,28 +202,24 @@ class Consensus(StoredMean):
             release_freed_memory()  # a worker's memory is at its peak during a mean
         quantized = QuantizedAverage(collectives, live, weights, gossiped)
         may_round = all(report.may_round and report.is_finite for report in reports.values())
-        # One machine may relay the numbers of all others, and their heartbeats then wait in its queue.
-        relayed_bytes = exact_bytes * (len(collectives.mesh.view.workers) - 1)
-        needs_grace = is_slow or relayed_bytes > _LONG_SECONDS * bytes_a_second
-        with changed(collectives.mesh.members, grace_seconds=_GRACE_SECONDS if needs_grace else 0.0):
-            if is_slow and may_round and references is not None:
-                quantized.plan(references)
-            # The distance is measured on the parameters in which all workers have a weight. They must come first.
-            rest = [name for name in live if name not in quantized.means]
-            counted = {name for name in rest if isinstance(live[name], Parameter) and _all_count(weights[name])}
-            rest.sort(key=lambda name: name not in counted)
-            total_bytes = sum(live[name].nbytes for name in rest) + quantized.size_bytes
-            what = "averaging the models of all workers"
-            is_long = is_slow and total_bytes > _LONG_SECONDS * bytes_a_second
-            if is_long:
-                _log.info("%s: %.1f MB, about %.0f s", what, total_bytes / 1e6, total_bytes / bytes_a_second)
-            with Activity(what, total_bytes):
-                quantized.send(bytes_a_second)
-                tensors, their_weights = [live[name] for name in rest], [weights[name] for name in rest]
-                exact = average(collectives, tensors, len(counted), their_weights, bytes_a_second)
-            if is_long:
-                collectives.gather_values("the end of a mean", None)  # the last piece may still be on its way to some
-                _log.info("%s: done", what)
+        if is_slow and may_round and references is not None:
+            quantized.plan(references)
+        # The distance is measured on the parameters in which all workers have a weight. They must come first.
+        rest = [name for name in live if name not in quantized.means]
+        counted = {name for name in rest if isinstance(live[name], Parameter) and _all_count(weights[name])}
+        rest.sort(key=lambda name: name not in counted)
+        total_bytes = sum(live[name].nbytes for name in rest) + quantized.size_bytes
+        what = "averaging the models of all workers"
+        is_long = is_slow and total_bytes > _LONG_SECONDS * bytes_a_second
+        if is_long:
+            _log.info("%s: %.1f MB, about %.0f s", what, total_bytes / 1e6, total_bytes / bytes_a_second)
+        with Activity(what, total_bytes):
+            quantized.send(bytes_a_second)
+            tensors, their_weights = [live[name] for name in rest], [weights[name] for name in rest]
+            exact = average(collectives, tensors, len(counted), their_weights, bytes_a_second)
+        if is_long:
+            collectives.gather_values("the end of a mean", None)  # the last piece may still be on its way to some
+            _log.info("%s: done", what)
         rounded_norms = (math.sqrt(squared_norm(mean)) for name, mean in quantized.means.items() if name in gossiped)
         distance, norm = math.hypot(quantized.distance, exact.distance), math.hypot(*rounded_norms, exact.norm)
         self.distance, self.relative_distance = distance, distance / norm if norm else 0.0

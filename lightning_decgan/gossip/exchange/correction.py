@@ -134,6 +134,7 @@ class Correction:
             response.has_gradient = None
         self.ledger.start_again()
         self._follow_ledger()
+        self.values, self._views = None, {}  # a follower's ledger does not know of its values
 
     def _follow_ledger(self) -> None:
         if self._generation != self.ledger.generation:
@@ -323,17 +324,19 @@ class Correction:
         self._answers = []
 
     def _add(self, span: Span, values: Tensor, factors: Tensor) -> None:
-        device = self._vector.device
-        if self.values is None:
-            with torch.inference_mode(False):  # an exchange may be finished for a validation
-                self.values = torch.zeros(self._blocks.count, BLOCK, dtype=self._blocks.dtype, device=device)
-                self._make_views()
-        values, factors = values.to(device), factors.to(device)
-        before_wrap, after_wrap = self._parts(self.values, span)
+        values, factors = values.to(self._vector.device), factors.to(self._vector.device)
+        before_wrap, after_wrap = self._parts(self._made_values(), span)
         count = len(before_wrap)
         before_wrap.addcmul_(values[:count], factors[:count])
         if len(after_wrap):
             after_wrap.addcmul_(values[count:], factors[count:])
+
+    @torch.inference_mode(False)  # an exchange may be finished for a validation
+    def _made_values(self) -> Tensor:
+        if self.values is None:
+            self.values = torch.zeros(self._blocks.count, BLOCK, dtype=self._blocks.dtype, device=self._vector.device)
+            self._make_views()
+        return self.values
 
     def _make_views(self) -> None:
         self._views = {}
@@ -342,6 +345,25 @@ class Correction:
                 tensor, part = self._tensors[index], flat[elements]
                 part = torch.view_as_complex(part.view(-1, 2)) if tensor.is_complex() else part
                 self._views[tensor] = part.view(tensor.shape)
+
+    # ---- in a group, whose followers get the values from their leader ----
+
+    @property
+    def generation(self) -> int | None:
+        """The generation of the values, or None while they are zero."""
+        return None if self.values is None else self._generation
+
+    def follow_leader(self, generation: int | None) -> None:
+        """Start from zero if the leader, whose `generation` is given, has done so."""
+        if generation != self.generation:
+            self.values, self._views = None, {}
+        if generation is not None:
+            self.ledger.generation = self._generation = generation
+            self._made_values()
+
+    def in_spans(self, spans: Iterable[Span]) -> list[Tensor]:
+        """Return views of the values in these spans."""
+        return [] if self.values is None else [part for span in spans for part in self._parts(self.values, span)]
 
     # ---- checkpoints ----
 

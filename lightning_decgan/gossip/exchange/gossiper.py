@@ -27,6 +27,7 @@ import torch
 from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport, Tamper
 from lightning_decgan.gossip.model.reloads import Reloads
 from lightning_decgan.gossip.tensors.device import BatchTimer, has_streams
+from lightning_decgan.gossip.tensors.fragments import Fragments, Span
 from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.transport.waits import Wait, add_wait, waiting
@@ -103,6 +104,7 @@ class Gossiper:
         self.totals = GossipTotals()
         self.last_report: GossipReport | None = None
         self.tamper: Tamper | None = None
+        self.changed: list[Span | None] = []  # where increments were added; None is all. The caller clears it
         self.reloads = Reloads(lambda: self.vector.tensors)
         self.step_offset = 0  # the steps that other workers have counted and this one has not
         self._judged_step = 0  # the step of the last `Reloads.end_step`, with that offset
@@ -255,6 +257,8 @@ class Gossiper:
                 self._take_reload()
             if self._is_outdated or self.reloads.is_reloaded_now():
                 self.exchange.has_increments = False
+            increments = self.exchange.increments
+            self.changed += [span for span, _ in increments.parts] if isinstance(increments, Fragments) else [None]
             self.exchange.add_increments()
         late_steps = max(0, self.totals.steps - report.step - 1)
         # Waiting has cost nothing if the device is still busy with the batch.
@@ -292,8 +296,10 @@ class Gossiper:
             "codebooks": {name: codebook.state_dict() for name, codebook in self.vector.codebooks.items()},
         }
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> str:
+    def load_state_dict(self, state: Mapping[str, Any], mismatch: str = "") -> str:
         """Restore `state_dict`. The increments that were in flight are added at the next step.
+
+        If the caller knows of a `mismatch` that all workers have, only the counters are restored.
 
         Returns:
             "" if the whole state fits; otherwise the mismatch, such as "another topology", whose part starts afresh.
@@ -301,8 +307,8 @@ class Gossiper:
         self.forget()
         self.totals = GossipTotals(**state["totals"])
         self._is_due, self.number = state["is_due"], state["number"]
-        if state["tag"] != self.exchange.tag:  # all workers drop their increments, whose sum is zero
-            return "another set of exchanged tensors"
+        if mismatch or state["tag"] != self.exchange.tag:  # all workers drop their increments, whose sum is zero
+            return mismatch or "another set of exchanged tensors"
         mismatch = self.exchange.load_state_dict(state["exchange"])
         if "reloads" in state:
             self.reloads.load_state_dict(state["reloads"], self.vector.device)

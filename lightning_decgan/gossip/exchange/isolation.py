@@ -27,9 +27,9 @@ class Isolation:
         self._since = time.perf_counter()  # when the first of those batches ended
         self._patience_seconds = _FIRST_SECONDS
 
-    def see_batch(self, step: int, swaps: int) -> None:
+    def see_batch(self, step: int, swaps: int, group_size: int = 1) -> None:
         """Warn if there has been no swap for long. Call this after each batch, with the number of swaps so far."""
-        if swaps != self._swaps or len(self._peers.world.workers) == 1:
+        if swaps != self._swaps or len(self._peers.world.workers) <= group_size:
             self._swaps, self._batches = swaps, 0
             return
         if not self._batches:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from lightning_decgan.gossip.model.consistency import explain_differences, explain_other_code
 from lightning_decgan.gossip.run.clock import Clock
+from lightning_decgan.gossip.run.grouping import leaders_of
+from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import TICK_SECONDS, State
 from lightning_decgan.peers.protocols.transfer import BREAK_TIMEOUTS, check_not_over
 from lightning_decgan.peers.rendezvous.elastic import refuse, report_refusal
@@ -50,8 +53,13 @@ def wait_for_own_side(mesh: Mesh) -> None:
         mesh.changed.wait_for(lambda: not mesh.members.is_disputed, mesh.members.timeout)
 
 
-def announce_first_batch(peers: Peers, clock: Clock, step_seconds: float, check: Callable[[], None]) -> None:
-    """Become an active member from an upcoming batch on, and wait until the run has reached that batch."""
+def announce_first_batch(
+    peers: Peers, group: Group, clock: Clock, step_seconds: float, check: Callable[[], None]
+) -> None:
+    """Become an active member from an upcoming batch on, and wait until the run has reached that batch.
+
+    All members of a group must call this, and take part from the same batch on.
+    """
     mesh = peers.mesh
 
     def is_running(position: tuple[int, ...]) -> bool:
@@ -59,35 +67,40 @@ def announce_first_batch(peers: Peers, clock: Clock, step_seconds: float, check:
         view = mesh.view
         return any(view.rows[worker].since <= (mesh.session, *position) for worker in sources(mesh))
 
-    with mesh.changed:
-        check_not_over(mesh)
-        epoch, batch = clock.furthest.position
-        if is_running((epoch, batch + 1)):
-            batch = clock.ahead(step_seconds)
-            if math.isfinite(clock.furthest.length):
-                further_epochs, batch = divmod(batch, int(clock.furthest.length))
-                epoch += further_epochs
-        # A seat is a place in the topology; this worker takes the first free one.
-        taken_seats = {mesh.view.rows[worker].seat for worker in sources(mesh)}
-        seat = next(seat for seat in itertools.count() if seat not in taken_seats)
-        since = mesh.session, epoch, batch + 1
-        status = {**mesh.members.own.status, "is_waiting": True}
-        mesh.update(state=State.ACTIVE, since=since, seat=seat, reason="", status=status)
-
-        def is_reached() -> bool:
-            check()
+    def choose() -> tuple[int, int, int, str]:
+        """Return the epoch, the batches of it that this worker leaves out, its seat in the topology, and the run."""
+        with mesh.changed:
             check_not_over(mesh)
-            furthest = clock.furthest
-            run_epoch, run_batch = (furthest.epoch + 1, 0) if furthest.is_last else furthest.position
-            if (run_epoch, run_batch) < (epoch, batch) and not is_running((run_epoch, run_batch + 1)):
-                # No worker is training, so the run would never reach that batch.
-                mesh.update(since=(mesh.session, *furthest.position))
-                return True
-            # If a hook has ended the epoch before that batch, no record shows it, but the others wait in a collective.
-            return (run_epoch, run_batch) >= (epoch, batch) or bool(peers.collectives.awaited)
+            epoch, batch = clock.furthest.position
+            if is_running((epoch, batch + 1)):
+                batch = clock.ahead(step_seconds)
+                if math.isfinite(clock.furthest.length):
+                    further_epochs, batch = divmod(batch, int(clock.furthest.length))
+                    epoch += further_epochs
+            taken_seats = {mesh.view.rows[worker].seat for worker in sources(mesh)}
+            seat = next(seat for seat in itertools.count() if seat not in taken_seats)
+            return epoch, batch, seat, mesh.members.own.run
 
-        mesh.wait(is_reached, _no_workers, "to train on", math.inf)
-        mesh.tell(is_waiting=False)
+    def find_first_batch() -> tuple[int, ...] | None:
+        """Return this worker's `since` once the run is there."""
+        check()
+        check_not_over(mesh)
+        furthest = clock.furthest
+        run_epoch, run_batch = (furthest.epoch + 1, 0) if furthest.is_last else furthest.position
+        if (run_epoch, run_batch) < (epoch, batch) and not is_running((run_epoch, run_batch + 1)):
+            return mesh.session, *furthest.position  # no worker is training, so the run would never reach that batch
+        # If a hook has ended the epoch before that batch, no record shows it, but the others wait in a collective.
+        return since if (run_epoch, run_batch) >= (epoch, batch) or peers.collectives.awaited else None
+
+    epoch, batch, seat, run = group.decide("the choice of a first batch", choose)
+    since = mesh.session, epoch, batch + 1
+    with mesh.changed:
+        status = {**mesh.members.own.status, "is_waiting": True}
+        mesh.update(state=State.ACTIVE, run=run, since=since, seat=seat, reason="", status=status)
+    wait = partial(mesh.wait, find_first_batch, _no_workers, "to train on", math.inf)
+    first_batch = tuple(group.decide("the wait for a first batch", wait) or ())
+    with mesh.changed:
+        mesh.update(since=first_batch, status={**mesh.members.own.status, "is_waiting": False})
 
 
 def _no_workers() -> tuple[int, ...]:
@@ -96,13 +109,16 @@ def _no_workers() -> tuple[int, ...]:
 
 
 def sources(mesh: Mesh) -> list[int]:
-    """Return the other active workers, with the best one to copy from first: responsive, fresh, fast and nearby.
+    """Return the other active leaders, with the best one to copy from first: responsive, fresh, fast and nearby.
 
     Ties are broken by this worker's number, so that joining workers spread over equally good sources.
     """
     with mesh.changed:
         view, own_row = mesh.view, mesh.members.own
-        statuses = mesh.statuses(worker for worker in view.workers if worker != own_row.number)
+        leaders = {*leaders_of(mesh, view.workers).values()}
+        own_group = own_row.status.get("group") or [own_row.name]
+        others = (worker for worker in view.workers if view.rows[worker].name not in own_group)
+        statuses = mesh.statuses(worker for worker in others if worker in leaders)
         trained = {worker: mesh.members.rows[view.rows[worker].name].trained for worker in statuses}
     tie_breaks = {worker: (index - own_row.number) % len(statuses) for index, worker in enumerate(statuses)}
 

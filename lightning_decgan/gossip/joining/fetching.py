@@ -8,7 +8,7 @@ import secrets
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -44,12 +44,27 @@ _RETURN_SECONDS = 4.0  # how long to wait for a lost source while there are othe
 _TRIAL_SECONDS, _MUCH_FASTER, _IN_TRANSIT_BYTES = 3.0, 4.0, 1 << 17
 
 
+class Copy(NamedTuple):
+    """The state of another worker as `Training.copy` has returned it there, but for what its `form` leaves out."""
+
+    state: dict[str, Any]
+    age: Age
+    form: packing.Form
+
+    def load(self, training: Training, is_new: bool) -> None:
+        """Give a front end this state. Without weights, the optimizers that the package knows keep their moments."""
+        if self.form == "without weights":
+            for optimizer, saved in zip(training.optimizers(), optimizer_states(self.state), strict=True):
+                saved.update(optimizer.state_dict() | (saved if is_known(optimizer) else {}))
+        training.take_over(self.state, is_new)
+
+
 class Fetcher:
     """Gets one copy for this worker, whose tensors must not change meanwhile.
 
     Args:
         mesh: this worker's mesh.
-        training: the front end that loads the copy.
+        training: the front end that the copy is for.
         origin: this worker's initial weights, which the run's replace.
         sharing: tells which buffers stay with this worker. Not even their fingerprints are sent.
         interrupt: called during long waits; may raise.
@@ -78,8 +93,8 @@ class Fetcher:
                 mesh.measure(worker)  # the probes travel meanwhile
             self._fingerprints[name] = packing.fingerprint(tensor)
 
-    def take(self, is_new: bool, is_recent: bool) -> tuple[Age, packing.Form] | None:
-        """Load a fast worker's training state, and return its age and form; None if there is no such worker.
+    def take(self, is_new: bool, is_recent: bool) -> Copy | None:
+        """Return a fast worker's training state; None if there is no such worker.
 
         Args:
             is_new: whether this worker has no state of its own to continue from.
@@ -101,9 +116,9 @@ class Fetcher:
                 continue
             # On a slow link newer batch records queue behind the copy. Once a ping is answered, they have arrived.
             mesh.ask(source.number, "ping", None, mesh.members.timeout)
-            age = self._load(content, answer["form"], source, is_new)
+            copy = self._read(content, answer["form"], source)
             mesh.update(run=source.run)
-            return age, answer["form"]
+            return copy
 
     def _check(self) -> None:
         self._interrupt()
@@ -211,7 +226,7 @@ class Fetcher:
         if ticket.sender in mesh.members.rows:
             download(mesh, ticket, content, COPY, check_chain)
 
-    def _load(self, content: Content, form: packing.Form, source: Row, is_new: bool) -> Age:
+    def _read(self, content: Content, form: packing.Form, source: Row) -> Copy:
         training, origin, total_bytes = self._training, self._origin, 0
 
         def reserve(size_bytes: int) -> None:
@@ -228,12 +243,7 @@ class Fetcher:
         if "origin" in copy:  # missing tensors are filled in from the current weights
             origin.tensors = packing.restore(copy["origin"], own, {}, reserve)
         self._use_in_place(copy["training"]["state_dict"])
-        state = packing.restore(copy.pop("training"), own, origin.tensors, reserve)
-        if form == "without weights":
-            for optimizer, saved in zip(training.optimizers(), optimizer_states(state), strict=True):
-                saved.update(optimizer.state_dict() | (saved if is_known(optimizer) else {}))
-        training.take_over(state, is_new)
-        return Age(*copy["age"])
+        return Copy(packing.restore(copy.pop("training"), own, origin.tensors, reserve), Age(*copy["age"]), form)
 
     def _use_in_place(self, weights: dict[str, Any]) -> None:
         """Put in this worker's own tensors where they stay as they are. A frozen network then needs no more memory."""

@@ -3,6 +3,7 @@
 settings.py, mode.py      the user's settings, and the mode of the run that follows from them
 connection.py             connects a worker to the others, for all front ends
 roster.py, pace.py        the workers, their speeds and their weights; sites.py groups them by their data
+grouping.py               which workers of a machine train as one
 site_metrics.py           computes at each site the metrics whose states may hold samples
 clock.py                  the progress of the run, as a record of each completed batch
 pacing.py, lag_limit.py   which worker skips steps, and which waits

@@ -114,7 +114,9 @@ class FreshnessWatch:
         return not own.is_stale and not any(lags)
 
     def _others(self) -> list[Row]:
-        return [row for row in self._mesh.members.living if row.state is State.ACTIVE and self._is_comparable(row)]
+        own_group = self._mesh.members.own.status.get("group") or ()
+        others = (row for row in self._mesh.members.living if row.name not in own_group)
+        return [row for row in others if row.state is State.ACTIVE and self._is_comparable(row)]
 
     def _is_comparable(self, row: Row) -> bool:
         return (row.run, row.trained.session) == (self._mesh.members.own.run, self._mesh.session)

@@ -52,6 +52,7 @@ class Pacing:
         self._was_away = roster.may_skip and not has_caught_up and (self._was_away or is_away)
         self._is_held_up &= not has_caught_up
         limit.is_needed = not self._world.is_outside and (self._is_held_up or roster.most_lag > 0 or not self.skips)
+        limit.is_needed &= not roster.is_follower  # it is never behind its leader
         limit.follow()
 
     def let_others_go_ahead(self) -> None:
@@ -70,7 +71,6 @@ class Pacing:
             records = [*itertools.takewhile(may_skip, self._clock.after(position))]
         else:
             records = self._clock.choose(position, may_skip, is_in_a_hurry)
-        self.has_skipped |= bool(records)
         # Even a worker that may skip every step lags: by the steps that any two workers may differ, by up to `CHOICES`
         # steps because it skips to a random recent batch, and by two of its own steps. If it lags by more and does not
         # gain, steps that it may not skip are holding it up, and the others must wait.

@@ -5,10 +5,12 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Literal, NamedTuple
 
 from lightning_decgan.gossip.events import EventLog
+from lightning_decgan.gossip.run.grouping import leaders_of
 from lightning_decgan.gossip.run.pace import (
     Stopwatch,
     Weight,
@@ -52,6 +54,8 @@ class Roster:
     speed, and skips steps. A "slow" worker has less than about 30 %, and also leaves the topology to swap with one fast
     partner.
 
+    A group of workers (`grouping.py`) counts as its leader, with the samples of all its members.
+
     Args:
         mesh: the connections to the other workers.
         events: the log for joins, losses and waits.
@@ -59,7 +63,7 @@ class Roster:
 
     Attributes:
         stopwatch: times this worker's steps.
-        weighting: the averaging weights of all workers, and which of them are slow.
+        weighting: the averaging weights of all leaders, and which of them are slow.
         works: the duration and the samples of each worker's step.
         lost: the workers that have left without finishing, and have not come back.
         is_slower: whether this worker is clearly slower than the fastest.
@@ -87,12 +91,38 @@ class Roster:
         self._reports_as_slower = 0
         self._view = mesh.view  # the members at the last call of `note_changes`
         self._last_report_time = -math.inf
+        self._leaders: tuple[View, int, dict[int, int]] = View(), 0, {}  # cached for a view, and this worker's number
         self._orders = _Orders(View(), frozenset(), (), ())
 
     @property
     def weight(self) -> Weight:
         """This worker's pace, mass and learning rate factor."""
-        return self.weighting.weights.get(self._mesh.worker, Weight())
+        return self.weighting.weights.get(self._leader_of(self._mesh.worker), Weight())
+
+    @property
+    def leaders(self) -> dict[int, int]:
+        """The leader of each worker that takes part. A worker that has no group leads itself."""
+        view, me = self._mesh.view, self._mesh.worker
+        if view is not self._leaders[0] or me != self._leaders[1]:
+            self._leaders = view, me, leaders_of(self._mesh, sorted({*view.workers, me}))
+        return self._leaders[2]
+
+    def follow_groups(self) -> None:
+        """Read the workers' groups, which have just been formed."""
+        self._leaders, self._orders = (View(), 0, {}), _Orders(View(), frozenset(), (), ())
+
+    def sizes(self, workers: Iterable[int]) -> Counter[int]:
+        """Return how many of these workers each leader stands for."""
+        return Counter(map(self._leader_of, workers))
+
+    def _leader_of(self, worker: int) -> int:
+        return self.leaders.get(worker, worker)
+
+    @property
+    def is_follower(self) -> bool:
+        """Whether another worker gossips and decides for this one."""
+        own = self._mesh.members.own
+        return (own.status.get("group") or [own.name])[0] != own.name
 
     @property
     def skips(self) -> bool:
@@ -106,8 +136,8 @@ class Roster:
 
     def pace_of(self, worker: int) -> float:
         """Return the fraction of the run's steps that a worker is expected to train; 1 unless it is `slower`."""
-        is_slower = worker in self.slower and worker in self.weighting.weights
-        return min(self.weighting.weights[worker].pace, _NEARLY_ALL) if is_slower else 1.0
+        weight = self.weighting.weights.get(self._leader_of(worker))
+        return min(weight.pace, _NEARLY_ALL) if weight and worker in self.slower else 1.0
 
     @property
     def step_seconds(self) -> float:
@@ -125,19 +155,20 @@ class Roster:
         self._last_report_time = -math.inf  # makes a report due
 
     def everybody(self) -> Sequence[int]:
-        """Return all workers, in the order of the topology."""
+        """Return all leaders, in the order of the topology."""
         return self._current_orders().everybody
 
     def fast(self) -> Sequence[int]:
-        """Return the workers that are not slow, in the order of the topology; all workers if all are slow."""
+        """Return the leaders that are not slow, in the order of the topology; all leaders if all are slow."""
         return self._current_orders().fast
 
     def _current_orders(self) -> _Orders:
         self._mesh.check(())
         view, slow = self._mesh.view, self.weighting.slow
         if view is not self._orders.view or slow != self._orders.slow:
-            everybody: Sequence[int] = view.workers
-            fast: Sequence[int] = [worker for worker in view.workers if worker not in slow] or view.workers
+            leaders = self.leaders
+            everybody: Sequence[int] = [worker for worker in view.workers if leaders.get(worker) == worker]
+            fast: Sequence[int] = [worker for worker in everybody if worker not in slow] or everybody
             # With a fixed number of workers the user may give a graph whose nodes are worker numbers, so only an open
             # run orders its workers by their seats.
             if self._mesh.members.is_open:
@@ -196,7 +227,7 @@ class Roster:
 
         published = {worker: Work(*status["speed"]) for worker, status in statuses.items() if status.get("speed")}
         published[me] = own_work
-        works = {worker: published.get(worker, Work(0.0, 0.0)) for worker in {*view.workers, me}}
+        works = {worker: published.get(worker, Work(0.0, 0.0)) for worker in {*view.workers, me, self._leader_of(me)}}
         # A worker that has not trained yet is assumed to have this worker's samples per step.
         default_samples = own_work.samples or 1.0
         self.works = {worker: Work(work.seconds, work.samples or default_samples) for worker, work in works.items()}
@@ -204,13 +235,19 @@ class Roster:
 
         shares = {worker: status.get("share", 0.0) for worker, status in statuses.items()}
         shares[me] = self.stopwatch.share
+        leader, samples = self._leader_of(me), defaultdict[int, float](float)
+        for worker in self.works.keys() & {*self.leaders, me}:
+            samples[self._leader_of(worker)] += self.works[worker].samples
         # Until the first worker has timed a step, all count as timed.
         timed = {worker for worker, work in self.works.items() if work.seconds or not self.step_seconds}
-        actual_works = {worker: self._actual_work(worker, shares.get(worker, 0.0)) for worker in timed | {me}}
+        actual_works = {
+            worker: Work(self._actual_seconds(worker, shares.get(worker, 0.0)), samples[worker])
+            for worker in samples.keys() & (timed | {leader})
+        }
         weights = self._weigh(actual_works, step)
 
         slow = {worker for worker, status in statuses.items() if status.get("slow") and worker != me}
-        if is_slow(weights[me].pace, was_slow=me in self.weighting.slow):
+        if leader == me and is_slow(weights[me].pace, was_slow=me in self.weighting.slow):
             slow.add(me)
         fast_partner = self._choose_fast_partner(weights, slow) if me in slow else None
         self.weighting = Weighting(weights, frozenset(slow), fast_partner, is_untimed=me not in timed)
@@ -240,7 +277,7 @@ class Roster:
                     " its machine with a --site-weight below 1"
                 )
                 self._events.add_once("waits_for_site", step, fastest, detail)
-            if me in site.workers:
+            if self._leader_of(me) in site.workers:
                 self._mesh.note(site=[site.workers[0], site.samples, site.share])
         weights = weigh_sites(works, [(site.workers, site.share) for site in sites])
         self.effective_workers = effective_workers(works, weights)
@@ -253,7 +290,9 @@ class Roster:
         self._reports_as_slower = self._reports_as_slower + 1 if self.is_slower else 0
         self.is_new &= not seconds and len(self.works) > 1
         own_reason: Literal["", "slower", "new"] = ""
-        if self.may_skip and (self.is_slower or self.is_new):
+        if self.is_follower:
+            own_reason = statuses.get(self._leader_of(me), {}).get("skips", "") if self._leader_of(me) != me else ""
+        elif self.may_skip and (self.is_slower or self.is_new):
             own_reason = "slower" if self.is_slower else "new"
         if own_reason != self._mesh.members.own.status.get("skips", ""):
             self.stopwatch.count_anew()
@@ -262,18 +301,17 @@ class Roster:
         self.skipping = frozenset(worker for worker, reason in reasons.items() if reason)
         self.slower = frozenset(worker for worker, reason in reasons.items() if reason == "slower")
 
-    def _actual_work(self, worker: int, share: float) -> Work:
-        """Return the effective duration of a worker's step, and the samples in it.
+    def _actual_seconds(self, worker: int, share: float) -> float:
+        """Return the effective duration of a worker's step.
 
         A worker that does not skip steps counts as being as fast as the fastest, because the others wait for it. For
         one that skips, `share` is the fraction of the run's recent steps that it has trained, or 0 if that is unknown.
         """
-        seconds, samples = self.works[worker]
+        seconds = self.works[worker].seconds
         if worker not in self.skipping:
-            return Work(self.step_seconds if seconds else 0.0, samples)
-        if share:  # the fraction of the run's steps that the worker trains shows its real pace
-            seconds = min(seconds, self.step_seconds / share)
-        return Work(seconds, samples)
+            return self.step_seconds if seconds else 0.0
+        # The fraction of the run's steps that the worker trains shows its real pace.
+        return min(seconds, self.step_seconds / share) if share else seconds
 
     def _choose_fast_partner(self, weights: dict[int, Weight], slow: set[int]) -> int | None:
         """Choose the fast partner of this slow worker; slow workers are spread evenly over the fastest ones."""
@@ -286,9 +324,10 @@ class Roster:
         return fastest[index_among_slow % len(fastest)]
 
     def line_speed(self) -> Speed | None:
-        """Return the speed of the link from the next worker, or None until it is measured."""
-        ring = sorted(self._mesh.view.workers, key=lambda worker: (worker <= self._mesh.worker, worker))
-        next_worker = next((worker for worker in ring if worker != self._mesh.worker), None)
+        """Return the speed of the link from the next leader, or None until it is measured. A follower needs none."""
+        me = self._mesh.worker
+        others = set() if self.is_follower else {*self.leaders.values()} - {me}
+        next_worker = min(others, key=lambda worker: (worker < me, worker), default=None)
         return Speed(math.inf, 0.0) if next_worker is None else self._mesh.measure(next_worker)
 
     def bandwidth_for(self, size_bytes: int) -> float:

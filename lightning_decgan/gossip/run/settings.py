@@ -18,6 +18,8 @@ from lightning_decgan.launch.invitation import RUN_OPTIONS, check_workers, is_op
 from lightning_decgan.topology import Topology, build_topology
 from lightning_decgan.utils.checks import check_choice, check_integer, check_number
 
+DEFAULT_TOPOLOGY = "one_peer_exponential"
+
 
 @dataclass
 class Settings:
@@ -26,7 +28,7 @@ class Settings:
     A setting that is `None` and whose default depends on the launcher is filled in.
     """
 
-    topology: Any = "one_peer_exponential"
+    topology: Any = DEFAULT_TOPOLOGY
     rounds: int = 1
     overlap: bool = True
     max_delay: int | None = 0
@@ -48,6 +50,7 @@ class Settings:
     own_attributes: Sequence[str] = ()
     site_correction: bool | None = None
     site_per_worker: bool = False
+    group_devices: bool | None = None
 
     def __post_init__(self) -> None:
         options = Launch.read().options
@@ -63,6 +66,15 @@ class Settings:
             if self.data == "shared":
                 raise ValueError("data must be 'own' or None with site_per_worker=True, found 'shared'")
             self.data = "own"
+        self.group_devices = options.get("group_devices", self.group_devices)
+        check_choice("group_devices", self.group_devices, (None, True, False))
+        if self.group_devices and self.site_per_worker:
+            raise ValueError("group_devices must be False or None with site_per_worker=True, found True")
+        if self.group_devices and not isinstance(self.topology, str) and not callable(self.topology):
+            raise ValueError(
+                "topology must be a name or a function of the number of groups with group_devices=True, found"
+                f" {type(self.topology).__name__}"
+            )
         self.is_partitioned = False  # whether a sampler gives each worker another kind of data
         self.resumes_sites = False  # whether a checkpoint of sites is loaded, and the data has yet to be compared
         self._is_open = is_open_run()
@@ -172,7 +184,7 @@ class Settings:
 
     def describe(self) -> list[str]:
         """Return one line for each setting that must be the same on all workers, except for the topology."""
-        may_differ = "topology|timeout|min_workers|max_mbit|site_weight|site_per_worker|_attributes"
+        may_differ = "topology|timeout|min_workers|max_mbit|site_weight|site_per_worker|group_devices|_attributes"
         if self.mode.is_open:  # each machine publishes this with the description of its data
             may_differ += "|data"
         names = [field.name for field in fields(self) if not re.search(may_differ, field.name)]

@@ -83,6 +83,14 @@ class Status(TypedDict, total=False):
     #: The session and the epoch in which it has run out of data, at equal pace.
     idle: Sequence[int]
 
+    # ---- its group: gossip/run/grouping.py, peers/group.py ----
+    #: The session, and the fields of the `Offer` by which the workers of a machine choose their groups.
+    offer: Sequence[Any]
+    #: The last session for which it has published its `group`.
+    formed: int
+    #: The last session in which it has left its group.
+    ungrouped: int
+
     # ---- the end: stop.py, engine/core.py, mesh.py ----
     #: Which request to stop it answers, and the first moment of the program at which it can stop.
     stop: Sequence[Any]

@@ -6,5 +6,4 @@ all_reduce.py             takes the mean of many numbers with them; averages.py 
 transfer.py, objects.py   send a large file so that it outlives a break, and serialise objects
 checksum.py               lets workers compare tensors without sending them
 results.py                keeps the results of finished trainings for workers that join a later one
-meter.py, busy.py         log the progress of a long transfer, and other work that takes seconds
 """

@@ -103,6 +103,8 @@ class Collectives:
         advice: is appended to the error that workers have made different calls.
         meetings: the number of this session's collectives in which all workers have waited for each other.
         prepare: a callback that runs before each collective of all workers.
+        arrive: a callback that runs after that, and waits for the other workers of this one's group.
+        everybody: the group of calls that name none. Within a mean it is the workers that lead a group.
         before: a callback that runs before a collective of any group. It returns the number of the next gossip
             exchange.
         after: a callback that runs after a collective of all workers. It gets the highest number that `before` returned
@@ -120,6 +122,8 @@ class Collectives:
         self.advice, self.meetings = "", 0
         self.forget_gossip()
         self.prepare: Callable[[], object] = lambda: None
+        self.arrive: Callable[[], None] = lambda: None
+        self.everybody: Sequence[int] | str = "all"
         self.on_wait: Callable[[], None] = lambda: None
         self.last: tuple[str, tuple[int, ...]] = "", ()
         self.seconds = 0.0
@@ -194,6 +198,7 @@ class Collectives:
             RuntimeError: another worker has made a different call.
             TimeoutError: a worker is alive but has not made the call in time.
         """
+        group = self.everybody if group == "all" else group
         shares = self._gather(what, share, group)
         self.meetings += group == "all"
         return shares
@@ -206,6 +211,7 @@ class Collectives:
             return dict.fromkeys(workers if isinstance(group, str) else group, own_share)
         if series == "all":
             self.prepare()
+            self.arrive()
         round, began = self.before(), time.perf_counter()
         with mesh.changed:
             self._counts[series] += 1

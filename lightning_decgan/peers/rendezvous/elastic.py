@@ -174,8 +174,9 @@ class ElasticLauncher(Launcher):
 
     def _gather(self, mesh: Mesh, founders: int, is_late: bool) -> str:
         """Start the run with the other workers of this machine, or return a description of what is still missing."""
-        # Only the workers of a new run are started together.
-        local_ranks = range(_planned("LOCAL_WORLD_SIZE") if self._is_new else 1)
+        # Only the workers of a new run, and those of a group, are started together.
+        group = self.journal.group(int(os.environ.get("LOCAL_RANK", "0")))
+        local_ranks = range(_planned("LOCAL_WORLD_SIZE")) if self._is_new else group
         expected = sum(not self.journal.has(Note.ABSENT, local_rank) for local_rank in local_ranks)
         siblings = [row for row in mesh.members.living if _command_id(row) == self._command_id]
         if len(siblings) + 1 < expected and not is_late:

@@ -6,5 +6,6 @@ tcp.py, stripes.py             keep a connection fast on a line with long queues
 switchboard.py, mesh.py        keep connections to all workers, send messages and wait for them
 dispatcher.py, limits.py       hand arriving messages to their handlers, and decide how large one may be
 router.py, tunnel.py           relay messages between workers that have no link
+local.py                       makes torch's own process groups among the workers of one machine
 speed.py, waits.py             measure bandwidth and latency, and how long the training waits
 """

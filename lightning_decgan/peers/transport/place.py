@@ -55,9 +55,7 @@ class Place:
 
         `run` must be unique among the runs that are active on this machine at the same time.
         """
-        user = os.getuid() if hasattr(os, "getuid") else ""
-        folder = private_folder(Path(tempfile.gettempdir(), f"decgan-{user}"))
-        return cls(worker, workers, file=folder / hashlib.sha256(run.encode()).hexdigest()[:32])
+        return cls(worker, workers, file=folder_of_user() / hashlib.sha256(run.encode()).hexdigest()[:32])
 
     @classmethod
     def on_machines(cls, worker: int, workers: int, first: Address, local_rank: int, needs_key: bool) -> Place:
@@ -106,6 +104,12 @@ class Place:
             with suppress(FileNotFoundError):
                 port, self.keys[Key.LOCAL] = self.file.read_text().split()
                 self.contacts = [("127.0.0.1", int(port))]
+
+
+def folder_of_user() -> Path:
+    """Return the temporary folder in which this user's workers on this machine find each other."""
+    user = os.getuid() if hasattr(os, "getuid") else ""
+    return private_folder(Path(tempfile.gettempdir(), f"decgan-{user}"))
 
 
 def _find_keys(is_needed: bool) -> dict[Key, str]:

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
-from lightning_decgan.peers import RunEnded
+from lightning_decgan.peers.errors import GroupBroken, RunEnded
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy import internals
@@ -79,7 +79,7 @@ class OwnModel:
         """Save this worker's model if it leaves in good order. After an error its state cannot be trusted."""
         engine = self._run.engine
         is_signal = isinstance(error, SystemExit) and self._run.trainer.received_sigterm
-        is_leaving = is_signal or isinstance(error, KeyboardInterrupt | RunEnded)
+        is_leaving = is_signal or isinstance(error, KeyboardInterrupt | RunEnded | GroupBroken)
         if not self._is_needed or engine is None or not (is_leaving and self.has_trained):
             return
         if self._before_validation:

@@ -18,7 +18,9 @@ and an epoch lasts until every site has been through its data once.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 from lightning_decgan.engine.core import Engine
@@ -125,7 +127,8 @@ class Epochs:
         self.plan = Plan()
         self.reason = ""
         self.batches_trained = 0
-        self._promises = Promises(engine)
+        self._group, self._promises = engine.group, Promises(engine)
+        self._has_rest = True  # whether a member of this worker's group has samples left
         self._saved_rest: Share | None = None  # the samples left in the epoch that a checkpoint resumes
         self._said_passes = 1.0  # the passes through the data per epoch that the user was last told of
 
@@ -139,17 +142,24 @@ class Epochs:
         plan = self.plan
         is_meeting_point = self._is_meeting_point(batches)
         may_meet = is_meeting_point and plan.met_after < batches
-        is_called = self.is_called
         if plan.epoch != self._trainer.current_epoch:
-            self._begin_epoch(batches, is_called)
+            self._begin_epoch(batches)
         elif plan.is_exact and plan.met_after < self._before_last_step <= batches:
             self._meet_before_last_step(batches)
-        elif self._follows_changes and may_meet and (is_called or self._is_outdated()):
+        elif self._follows_changes and may_meet and self._wants_meeting(self._is_outdated):
             self._shard_rest(self._meet("any"), batches, only_if_needed=False)
         if is_meeting_point and not plan.shares:
             self._say_passes()
-        if self._is_on_schedule(batches):
-            self._promises.make(plan.id)
+        if plan.is_exact:
+            own = bool(self._loaders.rest), self._is_on_schedule(batches)
+            have_rest, are_on_schedule = zip(*self._group.gather("a count of samples", own), strict=True)
+            self._has_rest = any(have_rest)
+            if all(are_on_schedule):
+                self._promises.make(plan.id)
+
+    def _wants_meeting(self, is_due: Callable[[], bool]) -> bool:
+        """Whether this worker's group meets the others now, because they call it or because that `is_due`."""
+        return self._group.decide("a look for a meeting", lambda: self.is_called or is_due())
 
     def _is_on_schedule(self, batches: int) -> bool:
         """Whether the last step of an epoch at equal paces is near, and this worker will have no samples left over."""
@@ -162,11 +172,12 @@ class Epochs:
     def _meet_before_last_step(self, batches: int) -> None:
         """Divide the samples that workers have left over, unless all have promised that they have none."""
         plan, collectives = self.plan, self._engine.peers.collectives
-        reports = {}
-        if not self._promises.wait_for_all(plan.id, plan.shares, lambda: _MEETING in collectives.awaited.values()):
-            reports = self._meet("all")
+        wait = partial(
+            self._promises.wait_for_all, plan.id, plan.shares, lambda: _MEETING in collectives.awaited.values()
+        )
+        reports = {} if self._group.decide("the wait for promises", wait) else self._meet("all")
         # A worker may have gone on with all promises, before it heard of the loss for which the others meet.
-        have_all_come = reports.keys() >= {*self._world.present()}
+        have_all_come = self._group.decide("the end of a meeting", lambda: reports.keys() >= {*self._world.present()})
         self._shard_rest(reports if have_all_come else {}, batches, only_if_needed=True)
 
     @property
@@ -191,11 +202,11 @@ class Epochs:
         """Whether this worker has samples left after `batches` batches that no meeting will pass on to others."""
         plan = self.plan
         is_bound = plan.is_exact and (batches >= self._before_last_step or self._promises.is_made(plan.id))
-        return is_bound and bool(self._loaders.rest)
+        return is_bound and self._has_rest
 
     def workers_with_samples(self, batches: int) -> list[int]:
-        """If this worker has used up its share, return the workers that have samples for batch `batches + 1`."""
-        if not self.plan.is_exact or self._mesh.worker not in self.plan.shares or self._loaders.rest:
+        """If this worker's group has used up its shares, return the workers that have samples for the next batch."""
+        if not self.plan.is_exact or self._mesh.worker not in self.plan.shares or self._has_rest:
             return []
         return [worker for worker in self._world.present() if self.plan.last_batches.get(worker, 0) > batches]
 
@@ -231,7 +242,7 @@ class Epochs:
             length=self._trainer.fit_loop.max_batches if self._run.accesses.length_read_at else loaders.length,
             size=len(loaders.samplers[0].dataset) if loaders.samplers else 0,
             batch_size=loaders.batch_size,
-            pace=roster.pace_of(this_worker),
+            pace=self._group.decide("the start of a meeting", lambda: roster.pace_of(this_worker)),
             seconds=roster.stopwatch.work.seconds,
             has_trained=self.batches_trained > 0,
             trained=roster.stopwatch.trained,
@@ -241,7 +252,9 @@ class Epochs:
             drawn=self.batches_trained * loaders.batch_size,
         )
         gathered = self._engine.peers.collectives.gather_values(_MEETING, report, group)
-        reports = {worker: _Report(*fields) for worker, fields in gathered.items()}
+        # A member that has just been evicted has met nobody, and must still plan what its group does.
+        pairs = self._group.decide("the result of a meeting", lambda: [*gathered.items()])
+        reports = {worker: _Report(*fields) for worker, fields in pairs}
         self._run.follow_members()
         have_all_come = group == "all" or all(theirs.present == [*reports] for theirs in reports.values())
         return reports if have_all_come else {}
@@ -278,7 +291,7 @@ class Epochs:
 
     # ---- plans ----
 
-    def _begin_epoch(self, batches: int, is_called: bool) -> None:
+    def _begin_epoch(self, batches: int) -> None:
         """Start an epoch, with a new plan if the workers meet, and otherwise with the last epoch's."""
         plan, trainer = self.plan, self._trainer
         self._loaders.follow_ranks()
@@ -287,7 +300,7 @@ class Epochs:
         may_change = not plan.reason and math.isfinite(plan.length)
         if plan.epoch < 0 or self._follows_changes or internals.loaded_in(trainer) == trainer.current_epoch:
             reports = self._meet("all")
-        elif is_called or (may_change and (plan.first or self._is_outdated())):
+        elif self._wants_meeting(lambda: may_change and (bool(plan.first) or self._is_outdated())):
             reports = self._meet("any")
         plan.epoch, plan.met_after = trainer.current_epoch, batches
         if reports:

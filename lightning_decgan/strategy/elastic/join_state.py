@@ -7,6 +7,8 @@ first join state that arrives.
 
 The others may learn of that batch too late, when they are already in a collective. There they wait for the worker, and
 cannot send the state. The worker then announces a later first batch, which lets them go on.
+
+Of a group only the leader sends or gets a join state, and it passes it on.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.transport.dispatcher import Message
 
+_WHAT = "the wait for a join state"
 _ASK_SECONDS = 2.0  # after this long, a joining worker asks again, as a broken link may have lost its join state
 
 
@@ -53,9 +56,9 @@ class JoinStates:
         newcomers = [worker for worker, since in members.items() if self._known.get(worker) != since]
         self._known = members
         self._sent = {worker: join_state for worker, join_state in self._sent.items() if worker in members}
-        if self._world.is_outside:
+        if self._world.is_outside or not self._engine.group.is_leader:
             return
-        for worker in newcomers:
+        for worker in {*newcomers} & {*self._engine.roster.leaders.values()}:
             if worker != self._mesh.worker and members[worker] > self._since:
                 self._sent[worker] = [*members[worker]], pack(self._describe())
                 self._mesh.send(worker, "join state", *self._sent[worker])
@@ -66,7 +69,7 @@ class JoinStates:
         Raises:
             RunEnded: the training has ended before this worker's first batch.
         """
-        mesh = self._mesh
+        mesh, group = self._mesh, self._engine.group
         inbox = mesh.inbox["join state"]
         asked = time.perf_counter()
 
@@ -92,16 +95,16 @@ class JoinStates:
             return any(worker in self._engine.peers.collectives.awaited for worker in earlier_workers())
 
         self._engine.between_batches()  # this pauses while there are too few workers
-        while not is_done_waiting():
+        while not group.decide(_WHAT, is_done_waiting):
             purpose = "to come to this worker's first batch"
             self._engine.wait(lambda: is_done_waiting() or is_in_vain(), earlier_workers, purpose)
-            if not is_done_waiting():
+            if not group.decide(_WHAT, is_done_waiting):
                 self._engine.joiner.announce_first_batch()
-        if not inbox and is_over(mesh):
+        if group.decide(_WHAT, lambda: not inbox and is_over(mesh)):
             self._engine.end()
             raise RunEnded("the training has ended before this worker could take part")
         self._since = mesh.members.own.since
-        return unpack(inbox.popleft().body) if inbox else None
+        return group.share(_WHAT, unpack(inbox.popleft().body) if inbox else None)
 
     def forget(self) -> None:
         """Stop expecting a join state, after this worker has itself changed the batch from which it takes part."""

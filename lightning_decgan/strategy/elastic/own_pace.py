@@ -4,6 +4,9 @@ Every worker runs every hook of every epoch and validation. Only a worker that i
 (`gossip/run/pacing.py`), and it skips only training batches. To skip, it moves its counters forward to another worker's
 batch record, which holds the counters after a batch (`gossip/run/clock.py`). It also adopts the shared values that
 have changed in those batches (`introspection/step_changes.py`), and then trains the next batch.
+
+The members of a group must train the same batches. So wherever the next step depends on what has been heard of other
+workers, their leader decides (`peers/group.py`).
 """
 
 from __future__ import annotations
@@ -119,7 +122,7 @@ class OwnSteps(Steps):
                 self._run.follow_members()
                 self._join_states.send_to_newcomers()
             self._leave_if_epoch_has_ended()
-            if self._has_other_epochs():
+            if self._group.decide("a comparison of epochs", self._has_other_epochs):
                 self._mesh.join_again("it has trained apart from the others, in epochs of another length")
                 continue
             self._epochs.meet_if_due(batches)
@@ -128,6 +131,7 @@ class OwnSteps(Steps):
                 self._skip(records)
                 raise NotTrained
             if not self._wait_for_others(was_furthest) and not self._join_states.is_due:
+                self._rates.follow_leader()
                 self._skipping.begin_batch()
                 return
 
@@ -137,7 +141,7 @@ class OwnSteps(Steps):
         That can happen when `training_step` fetches batches itself, for example.
         """
         epoch, batches = self._position
-        end = self._engine.clock.end
+        end = BatchRecord._make(self._group.decide("a look at the epoch's end", lambda: self._engine.clock.end))
         if end.epoch == epoch and end.batch <= batches and self._epochs.plan.epoch == epoch:
             self._adapter.move_to(end)
             raise NotTrained
@@ -163,11 +167,13 @@ class OwnSteps(Steps):
             is_awaited = is_in_batch or self._epochs.is_called or self._early_ends.is_told(epoch)
             return is_awaited or engine.clock.furthest.position > position or self._join_states.is_due
 
-        if not (was_furthest and self._workers_to_follow()):
+        if not self._group.decide("a look for data", lambda: was_furthest and bool(self._workers_to_follow())):
             engine.wait_for_stragglers(or_until=self._has_other_epochs)
             return False
         engine.wait(lambda: has_news() or not self._workers_to_follow(), self._workers_to_follow, "to train on")
-        return engine.clock.furthest.position > position or self._epochs.is_called
+        return self._group.decide(
+            "a look for news", lambda: engine.clock.furthest.position > position or self._epochs.is_called
+        )
 
     def _workers_to_follow(self) -> list[int]:
         """Return the workers whose record of the next batch this worker must wait for.
@@ -175,7 +181,7 @@ class OwnSteps(Steps):
         It needs that record if it has no data left, or if it must learn whether the batch is a stream's last.
         """
         if math.isinf(self._epochs.plan.length) and self._engine.roster.skips:
-            return self._workers_that_do_not_skip()
+            return [*{*self._workers_that_do_not_skip()} - {*self._group.workers}]
         if self._skipping.is_within_step:
             return []
         _, batches = self._position
@@ -188,7 +194,8 @@ class OwnSteps(Steps):
         batch = self._batches.current.ready + 1
         if math.isfinite(length):
             return fetched, batch >= length
-        return fetched, self._is_end_of_streams(batch, has_run_out)
+        is_last = self._is_end_of_streams(batch, has_run_out)
+        return fetched, self._group.decide("the end of a stream", lambda: is_last)
 
     def _is_end_of_streams(self, batch: int, has_run_out: bool) -> bool:
         """Whether `batch` ends an epoch of streams: all workers that do not skip have reached the end of theirs."""
@@ -218,6 +225,8 @@ class OwnSteps(Steps):
         def is_done_waiting() -> bool:
             return bool(engine.clock.at(position) or engine.peers.collectives.awaited or not others())
 
+        if self._does_group_step(False):
+            engine.gossip()
         self._mesh.wait(is_done_waiting, others, "to train on")
         self._skip([engine.clock.at(position) or self._adapter.batch_record()])
 
@@ -286,7 +295,7 @@ class OwnSteps(Steps):
         if (join_state := self._join_states.wait()) is not None:
             return join_state
         own_record = self._adapter.batch_record()
-        furthest = self._engine.clock.furthest
+        furthest = BatchRecord._make(self._group.decide("a look at the run", lambda: self._engine.clock.furthest))
         record = furthest if furthest.position > own_record.position else own_record
         if record.is_last:
             record = record._replace(epoch=record.epoch + 1, batch=0, is_last=False)

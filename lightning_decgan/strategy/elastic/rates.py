@@ -37,6 +37,11 @@ class RunsRates:
         self._mesh.note(rates=[self._mesh.session, *record.position, record.rates])
         return record
 
+    def follow_leader(self) -> None:
+        """Use the same rates as the leader of this worker's group. All members must call this before a batch."""
+        if self.has_joined:
+            self._followed = self._engine.group.decide("a comparison of learning rates", lambda: self._followed)
+
     def apply(self) -> None:
         """Overwrite the rates that the script has set, if they have been found to differ."""
         set_rates(self._engine.optimizers.given, self._followed)

@@ -64,21 +64,24 @@ class Skipping:
 
     def choose(self) -> list[BatchRecord]:
         """Return the records of the batches that this worker should skip next; empty if it should not skip."""
-        engine, position = self._engine, self._position
-        _, batches = position
-        if self._accumulated or self._epochs.must_train(batches):
-            return []
+        engine, (_, batches) = self._engine, self._position
         is_idle = bool(self._epochs.workers_with_samples(batches))  # this worker has no samples left, but others have
-        if self._has_just_skipped and not is_idle and not engine.peers.collectives.awaited:
-            return []
-        records = engine.pacing.choose(position, self._may_skip, is_idle)
+        records = engine.choose_skipped(lambda: self._choose(is_idle))
         self._waiting.note_skipped(sum(not record.is_within_step for record in records))
         self._has_just_skipped |= bool(records)
-        if records and is_idle:
+        if records and engine.group.decide("a look for data", lambda: is_idle):
             engine.gossip_while_idle()
         if records and not self._has_said_skipping and engine.roster.is_slower:
             self._say_skipping()
         return records
+
+    def _choose(self, is_idle: bool) -> list[BatchRecord]:
+        _, batches = position = self._position
+        if self._accumulated or self._epochs.must_train(batches):
+            return []
+        if self._has_just_skipped and not is_idle and not self._engine.peers.collectives.awaited:
+            return []
+        return self._engine.pacing.choose(position, self._may_skip, is_idle)
 
     @property
     def is_within_step(self) -> bool:
@@ -105,7 +108,7 @@ class Skipping:
             return False
         if record.is_last and not self._epochs.batches_trained and self._has_epoch_results():
             return False
-        return not record.is_for_all and not (record.is_for_first and self._world.is_first)
+        return not record.is_for_all and not (record.is_for_first and self._engine.group.has_first)
 
     def _has_epoch_results(self) -> bool:
         """Whether the hooks at the end of an epoch may depend on results that the epoch's batches have collected."""

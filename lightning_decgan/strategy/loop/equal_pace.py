@@ -98,7 +98,8 @@ class EqualSteps(Steps):
     @override
     def _follow_others(self, batch: int) -> None:
         trainer, engine = self._trainer, self._engine
-        if not trainer.lightning_module.automatic_optimization or batch % trainer.accumulate_grad_batches == 0:
+        is_step = not trainer.lightning_module.automatic_optimization or batch % trainer.accumulate_grad_batches == 0
+        if self._does_group_step(is_step):
             engine.gossip()  # this comes first: with overlap=False the others cannot finish the batch without it
         # When each worker was first seen waiting in a collective. Its batch record may still be on its way then.
         waiting_since: dict[int, float] = {}
@@ -120,7 +121,7 @@ class EqualSteps(Steps):
         if record is None:  # The workers that had more data are lost.
             self._batches.is_last_batch = True
             return
-        if record.steps > engine.steps:
+        if record.steps > engine.steps:  # then no member of this group has trained the batch
             engine.gossip()
         self._adapter.move_to(record)
         for callback in internals.stop_and_save_callbacks(trainer):  # checkpoint callbacks may save by steps or by time

@@ -60,10 +60,10 @@ class Steps:
         self._run, self._engine, self._adapter = run, engine, adapter
         self._trainer = run.trainer
         self._logs, self._evaluations, self._checkpoints = logs, evaluations, checkpoints
-        self._mesh, self._world = engine.peers.mesh, engine.peers.world
+        self._mesh, self._world, self._group = engine.peers.mesh, engine.peers.world, engine.group
         self._batches = self._trainer.fit_loop.epoch_loop.batch_progress
         self._stop = Stop(engine.peers)
-        self._is_stop_agreed = False
+        self._is_stop_agreed = self._has_met_group = False
         self._time_limits = TimeLimits(self._trainer)
         # For streams, which are loaders without a length.
         self._stream_ends = Ends("fetched", engine.peers, engine.clock)
@@ -173,6 +173,7 @@ class Steps:
         self._before_batch()
         self._engine.begin_batch((self._trainer.current_epoch, self._batches.current.ready + 1))
         self._run.follow_members()
+        self._has_met_group = False
         fetched = self._fetch()
         if not self._batches.total.ready:  # latent diffusion models set their scale in the first `on_train_batch_start`
             self.edits.open()
@@ -199,6 +200,16 @@ class Steps:
             self.edits.close()
             self._notices.exchange()
             self.own_model.has_trained = True
+            if not self._has_met_group:  # an optimizer such as L-BFGS calls `training_step` several times
+                self._does_group_step(not internals.only_accumulates(self._trainer))
+
+    def _does_group_step(self, steps: bool) -> bool:
+        """Return whether any member of this worker's group ends a step in this batch; `steps` says if this one does.
+
+        A member that trains nothing in the batch must then gossip with the others.
+        """
+        self._has_met_group = True
+        return self._group.any("the start of a training step", steps)
 
     def clip_gradients(
         self, original: Callable[..., None], optimizer: Any, clip_val: float = 0.0, *args: Any, **kwargs: Any

@@ -17,13 +17,14 @@ class Monitoring:
 
     @property
     def topology(self) -> Topology:
-        """The topology of this run's workers."""
+        """The topology of this run's workers. Of a group only the leader is in it."""
         topology, peers = self.run.topology, self.run.connection
         if topology is None:
             raise RuntimeError("the topology depends on the number of workers: give the strategy to a Trainer first")
-        if peers is None or peers.world.workers == tuple(topology.members):
-            return topology
-        return rebuild(topology, peers.world.workers)
+        workers = topology.members if peers is None else peers.world.workers
+        if self.run.engine is not None:
+            workers = [*self.run.engine.roster.sizes(workers)]
+        return topology if [*workers] == [*topology.members] else rebuild(topology, workers)
 
     @property
     def events(self) -> list[GossipEvent]:

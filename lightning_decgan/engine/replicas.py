@@ -1,0 +1,138 @@
+"""Keeps the members of a group (`peers/group.py`) at the same weights.
+
+They have the same gradients (`gradients.py`), so their optimizers take the same steps. Only the leader gossips. It then
+broadcasts the parts that gossip has changed, of the weights, of the optimizers' copies of them, and of the correction.
+What gossips without an optimizer, such as a codebook, is the leader's, as under DDP it is that of rank 0.
+
+A program can still part the members: by a step that only some take, by noise in its optimizer, or by resuming each from
+its own state. So they compare a sample of their weights now and then, and take their mean if it differs.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+from torch.nn import Parameter
+
+from lightning_decgan.engine.exchanges import Exchanges
+from lightning_decgan.engine.gradients import Gradients
+from lightning_decgan.gossip.optimizers.optimizer_state import load_state
+from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.run.freshness import Freshness
+from lightning_decgan.gossip.tensors.fragments import Blocks, Span
+from lightning_decgan.gossip.tensors.views import as_real, sample
+from lightning_decgan.peers.group import Group
+from lightning_decgan.peers.protocols.checksum import checksum
+
+_log = logging.getLogger("lightning_decgan")
+_T = TypeVar("_T")
+
+_COMPARED_STEPS = 16  # the weights are compared after this many steps, because reading them waits for a GPU
+_SAMPLED = 32  # about this many numbers of each tensor are compared
+_USUAL_REPAIRS = 8  # after this many, the log says that the program keeps parting the members
+
+
+class Replicas:
+    """One member's part in keeping its group's weights equal. All members must make the same calls.
+
+    Attributes:
+        scaler: the program's gradient scaler, if it is known. A member that has missed a step gets its state too.
+    """
+
+    def __init__(
+        self, group: Group, gradients: Gradients, exchanges: Exchanges, optimizers: Optimizers, freshness: Freshness
+    ) -> None:
+        self._group, self._gradients, self._optimizers, self._freshness = group, gradients, optimizers, freshness
+        self._gossiper, self._correction = exchanges.gossiper, exchanges.correction
+        self.scaler: Any = None
+        self._steps = self._repairs = 0
+        self._were_apart = False
+
+    def begin_anew(self) -> None:
+        """Compare the members before the next batch, as they may have loaded different states."""
+        self._steps = 0
+
+    def compare(self) -> None:
+        """Compare the members' weights if that is due, and make them equal. Call this after `follow_leader`."""
+        if self._group.size > 1 and (self._were_apart or self._steps % _COMPARED_STEPS == 0):
+            self._were_apart = len({*self._group.gather("a comparison of weights", self._digest())}) > 1
+            if self._were_apart:
+                self._repair([True] * self._group.size, with_optimizers=not self._steps)
+
+    def end_step(self, value: _T) -> _T:
+        """Wait until all members have stepped, mend those that have missed a step, and return the leader's `value`."""
+        self._steps += 1
+        reports = self._group.gather("the end of a step", lambda: (self._gradients.missed_steps, value))
+        missed, self._gradients.missed_steps = [steps for steps, _ in reports], 0
+        if any(missed):
+            self._repair([steps == min(missed) for steps in missed], with_optimizers=True)
+        return reports[0][1]
+
+    def follow_leader(self, what: str, value: _T, with_buffers: bool = False) -> _T:
+        """Give the followers what the leader's gossip has changed, and return the leader's `value`."""
+        group, gossiper, correction = self._group, self._gossiper, self._correction
+        changed, gossiper.changed = gossiper.changed, []
+        if group.size == 1:
+            return value
+        own = value, changed, correction.generation, vars(self._freshness)
+        value, changed, generation, freshness = group.decide(what, lambda: own)
+        if not group.is_leader:
+            vars(self._freshness).update(freshness)
+            correction.follow_leader(generation)
+        tensors = self._untrained() if with_buffers else []
+        if changed:
+            blocks = Blocks(gossiper.vector)
+            spans = [Span(0, blocks.count)] if None in changed else [Span(*span) for span in changed if span]
+            tensors += [*self._elements(blocks, spans), *correction.in_spans(spans)]
+        group.broadcast(tensors)
+        return value
+
+    def _elements(self, blocks: Blocks, spans: Iterable[Span]) -> Iterator[Tensor]:
+        """Yield views of the parameters, and of their copies, that cover these spans."""
+        vector = self._gossiper.vector
+        for span in spans:
+            for index, elements, _ in blocks.pieces(span, torch.empty(span.blocks, 0, device="cpu")):
+                if isinstance(parameter := vector.tensors[index], Parameter):
+                    for tensor in (parameter, *(copies[parameter] for copies in vector.copies if parameter in copies)):
+                        yield as_real(tensor.data).view(-1)[elements] if tensor.is_contiguous() else tensor
+
+    def _untrained(self) -> list[Tensor]:
+        vector = self._gossiper.vector
+        pairs = zip(vector.names, vector.tensors, strict=True)
+        buffers = [
+            tensor for name, tensor in pairs if not isinstance(tensor, Parameter) and name not in vector.codebooks
+        ]
+        return [*buffers, *(tensor for codebook in vector.codebooks.values() for tensor in codebook.tensors)]
+
+    def _trained(self) -> list[Tensor]:
+        return [
+            tensor.data for tensor in self._gossiper.vector.tensors if isinstance(tensor, Parameter) and tensor.numel()
+        ]
+
+    def _digest(self) -> str:
+        samples = [sample(tensor, _SAMPLED).contiguous().view(torch.uint8) for tensor in self._trained()]
+        return checksum(torch.cat(samples)) if samples else ""
+
+    def _repair(self, count: list[bool], with_optimizers: bool) -> None:
+        """Give all members the mean weights of those that `count`, and perhaps the optimizers' state of the first."""
+        group, source = self._group, count.index(True)
+        copies = [copy for copies in self._gossiper.vector.copies for copy in copies.values()]
+        with self._gossiper.reloads.updating():
+            group.average([*self._trained(), *copies], count[group.rank], sum(count))
+        if with_optimizers:
+            owners = [*self._optimizers.given, *self._optimizers.found, *filter(None, [self.scaler])]
+            own = [owner.state_dict() for owner in owners] if group.rank == source else None
+            states = group.share("a copy of the optimizers", own, source)
+            for owner, state in zip(owners, states, strict=False) if group.rank != source else ():
+                owner.load_state_dict(state) if owner is self.scaler else load_state(owner, state)
+        self._repairs += 1
+        if self._repairs == _USUAL_REPAIRS and group.is_leader:
+            _log.warning(
+                "the workers of this machine keep getting different weights, as when they have unequal numbers of"
+                " batches or their optimizer draws random numbers. They are made equal again each time, which slows the"
+                " steps. With group_devices=False (--no-group-devices) each gossips by itself"
+            )

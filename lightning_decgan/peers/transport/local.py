@@ -1,0 +1,120 @@
+"""torch's own process groups among some workers of one machine: gloo, and NCCL for GPUs.
+
+They are made directly, because torch's default group belongs to the whole run (`peers/backend.py`). Their store is a
+file in a private folder, and their sockets are on the loopback, so nothing listens beyond the machine.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+_CONNECT = timedelta(seconds=60)
+_POLL = timedelta(seconds=0.25)
+_GLOO_TIMEOUT = timedelta(days=20)  # the caller keeps the deadlines
+_NCCL_TIMEOUT = timedelta(minutes=5)  # members meet on the CPU first, so they wait only for each other's queued kernels
+_DRAIN_SECONDS = 10.0
+
+_last_closed: list[Any] = []  # closing gloo's sockets at once could cut off a member that still reads the last message
+
+
+class LocalBackend:
+    """The collectives of one member. Each raises a RuntimeError if another member has exited.
+
+    Args:
+        file: the store, which must not exist before the first member comes.
+        rank, size: this member's place, and the number of members.
+        gpu: this member's GPU, if every member has another one and NCCL should be used.
+    """
+
+    def __init__(self, file: Path, rank: int, size: int, gpu: torch.device | None = None) -> None:
+        _last_closed.clear()
+        store = dist.FileStore(str(file), size)
+        store.set_timeout(_CONNECT)
+        options: Any = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
+        options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
+        options._timeout = _CONNECT
+        self._gloo: Any = dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, size, options)
+        self._size, self._gpu = size, gpu
+        self._nccl: Any = None
+        self._last_on_gpu: Any = None
+        if gpu is not None:
+            os.environ.update(NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1")  # scripts often name their real interface
+            options = dist.ProcessGroupNCCL.Options()
+            options._timeout = _NCCL_TIMEOUT
+            self._nccl = dist.ProcessGroupNCCL(dist.PrefixStore("nccl", store), rank, size, options)
+
+    @property
+    def name(self) -> str:
+        """The library that carries the model's tensors."""
+        return "gloo" if self._nccl is None else "NCCL"
+
+    def device_for(self, tensor: Tensor) -> torch.device:
+        """Return the device on which a tensor must be for `sum` and `broadcast`."""
+        return tensor.device if tensor.device == self._gpu else torch.device("cpu")
+
+    def all_gather(self, own: Tensor, check: Callable[[], None]) -> list[Tensor]:
+        """Return every member's tensor, which is on the CPU. `check` is called during a long wait, and may raise."""
+        gathered = [torch.empty_like(own) for _ in range(self._size)]
+        self._run("allgather", dist.distributed_c10d.AllgatherOptions(), check, [gathered], [own])
+        return gathered
+
+    def sum(self, flat: Tensor, check: Callable[[], None]) -> None:
+        """Replace a tensor with the sum of all members' tensors."""
+        self._run("allreduce", dist.AllreduceOptions(), check, [flat])
+
+    def broadcast(self, flat: Tensor, source: int, check: Callable[[], None]) -> None:
+        """Replace a tensor with that of the member `source`."""
+        options = dist.BroadcastOptions()
+        options.rootRank = source
+        self._run("broadcast", options, check, [flat])
+
+    def _run(self, name: str, options: Any, check: Callable[[], None], *tensors: Any) -> None:
+        if not tensors[-1][0].is_cpu:
+            self._last_on_gpu = getattr(self._nccl, name)(*tensors, options)
+            self._last_on_gpu.wait()  # the current stream waits, and the host goes on
+            return
+        options.timeout = _GLOO_TIMEOUT
+        work = getattr(self._gloo, name)(*tensors, options)
+        try:
+            while not _has_ended(work):
+                check()
+        except BaseException:
+            # gloo's destructor would wait for this call, and so keep the process from exiting.
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._gloo))
+            raise
+        work.wait()
+
+    def abort(self) -> None:
+        """End the kernels that wait for a member that is gone. Any thread may call this."""
+        nccl, self._nccl = self._nccl, None
+        if nccl is not None:
+            nccl.abort()
+
+    def close(self) -> None:
+        """Let the GPU finish its last collective, and free NCCL's memory. No other member has to take part."""
+        deadline = time.perf_counter() + _DRAIN_SECONDS
+        while self._nccl and self._last_on_gpu and time.perf_counter() < deadline:
+            if self._last_on_gpu.is_completed():
+                break
+            time.sleep(0.01)
+        self.abort()
+        _last_closed.append(self._gloo)
+
+
+def _has_ended(work: Any) -> bool:
+    """Wait a little for a call of gloo, and return whether it has succeeded or failed."""
+    try:
+        work.wait(_POLL)
+    except RuntimeError:  # a wait that times out leaves the call running
+        return bool(work.is_completed())
+    return True
