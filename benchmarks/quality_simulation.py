@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
@@ -113,6 +114,7 @@ class Line:
 
     Encoding a tiny message costs more than training these models. So if `is_bundled`, the messages of several steps
     go as one, which holds about half of the model. Each weight is still swapped as often, and as late.
+    The `sharing` workers of one machine divide the `bits`, and swap whole models with each other.
     """
 
     def __init__(
@@ -122,24 +124,29 @@ class Line:
         bits: float,
         is_bundled: bool = True,
         momentum: Momentum | None = None,
+        sharing: int = 1,
     ) -> None:
         boxes = defaultdict(deque)
         self._sites = [
             Site(worker, len(modules), module, optimizers, boxes, momentum or Momentum())
             for worker, module in enumerate(modules)
         ]
-        self._every = max(round(_MESSAGE_BITS / bits), 1) if is_bundled else 1
-        room_bytes = self._every * bits * sum(map(Tensor.numel, modules[0].parameters())) / 8
+        self._every, self._sharing = max(round(_MESSAGE_BITS / bits), 1) if is_bundled and sharing == 1 else 1, sharing
+        room_bytes = self._every * bits / sharing * sum(map(Tensor.numel, modules[0].parameters())) / 8
         self.size = Size(int(room_bytes / Size(blocks=1, bits=1).bytes), bits=1)
+
+    def _choose(self, room_bytes: float, blocks: int, exact_bits: int) -> Size:
+        return Size(blocks, exact_bits) if math.isinf(room_bytes) and self._sharing > 1 else self.size
 
     @torch.no_grad()
     def end_step(self, step: int) -> None:
         """Add the answers to the last step's messages, and send those that are due."""
-        with changed(auto, choose=lambda *_, **__: self.size):
+        with changed(auto, choose=self._choose):
             for is_sending, sent_at in ((False, step - 1), (True, step)):
                 if sent_at % self._every == 0:
-                    for site in self._sites:
+                    for worker, site in enumerate(self._sites):
                         site.exchange(is_sending)
+                        site.free_links_to(range(first := worker - worker % self._sharing, first + self._sharing))
 
 
 def train(
@@ -153,14 +160,19 @@ def train(
     lr_scale: float | None = None,
     is_bundled: bool = True,
     has_forecast: bool = True,
+    devices: int = 1,
+    is_grouped: bool = True,
 ) -> list[tuple[int, float]]:
     """Return pairs of a run's length in steps and the score of the workers' mean, the whole run's last.
 
-    DDP is one model with all workers' batches. A GAN's rate is constant, so its run contains the shorter runs too.
+    Each machine has `devices` of the workers. A group is one model with its members' batches, which is the package's
+    arithmetic to 1e-10 (tests/distributed/test_groups.py). DDP is one model with all workers' batches.
+    A GAN's rate is constant, so its run contains the shorter runs too.
     Its score at a length is the mean of its averaged generator's scores at 80, 90 and 100 % of that length.
     """
     torch.manual_seed(seed)
-    script, models = TASKS[task], workers if form == GOSSIP else 1
+    script, members = TASKS[task], devices if is_grouped else 1
+    models = workers // members if form == GOSSIP else 1
     initial = script.initial_weights()
     # To save time, the package sees each network as one flat parameter, and one optimizer steps all its copies.
     rows = [nn.utils.parameters_to_vector(tensors).repeat(models, 1) for tensors in initial]
@@ -175,7 +187,7 @@ def train(
     average = rows[-1][:1].clone()
     with closing(Optimizers(modules, optimizers.copy, LearningRateScale(lr_scale))) as hooks:
         momentum = hooks.momentum if has_forecast else None
-        line = Line(modules, optimizers, bits, is_bundled, momentum) if form == GOSSIP else None
+        line = Line(modules, optimizers, bits, is_bundled, momentum, devices // members) if form == GOSSIP else None
         hooks.is_training, hooks.scale.workers = form == GOSSIP, models
         for step in range(1, steps + 1):
             hooks.scale.steps = step - 1

@@ -1,99 +1,81 @@
-"""How long do steps take on home lines, if each machine has several devices that share its uplink?
+"""What do several machines with several devices each learn, beside one of them and DDP? A simulation.
 
-    sudo .venv/bin/python benchmarks/several_devices.py
+    python benchmarks/several_devices.py
 
-A Trainer with `strategy="decentralized_gossip"` and no other setting trains 16 M weights in emulated homes: 20 Mbit/s
-up, and 25 ms from one to another. A step sleeps for 0.4 s, as when a GPU computes. The time counts from the first batch
-to the last, so it includes the probes of the line, and leaves out the last mean. For comparison, the same processes
-train without a network: they never gossip.
+The models, their best rates and the 3,000 steps are those of `quality.py`, and so is the method: the package's own
+exchange, codec and factor on learning rates, over an imitated line of 0.15 bit for each machine, weight and step.
+"Separately" is `group_devices=False`: the devices of a machine divide its line, and swap whole models with each other.
+The gain is the part of the way from one machine's score to DDP's that the groups go. Lower scores are better.
 """
 
 from __future__ import annotations
 
-import time
+import multiprocessing
+import statistics
 from collections.abc import Sequence
-from typing import Any
+from concurrent.futures import ProcessPoolExecutor
 
-import torch
-from harness import Result, make_parser, make_trainer, markdown_table, measure_all, run_workers, write_report
-from lightning.pytorch import LightningModule
-from shaped_network import HOME
-from torch.utils.data import DataLoader
+from harness import Result, make_parser, markdown_table, measure_all, write_report
+from quality import HOME_BITS, measure
+from quality_simulation import DDP, GOSSIP, TASKS
+from quality_tasks import STEPS
 
-from lightning_decgan import DecentralizedGossipStrategy
-
-WEIGHTS, STEP_SECONDS = 16_000_000, 0.4
+ROWS = [*(("transformer", *shape) for shape in [(2, 4), (2, 8), (4, 4), (8, 8)]), ("DCGAN", 2, 4)]
+"""The task, the machines, and the devices of each."""
 
 
-class Measured(BaseException):
-    """Ends the training before its last mean."""
-
-
-class Sleeper(LightningModule):
-    """Trains one number beside many weights that only gossip, so that two cores can stand in for eight GPUs."""
-
-    def __init__(self, steps: int) -> None:
-        super().__init__()
-        self.trained, self.weights = torch.nn.Parameter(torch.ones(())), torch.nn.Parameter(torch.randn(WEIGHTS))
-        self.steps, self.times = steps, list[float]()
-
-    def training_step(self, batch: Any, index: int) -> torch.Tensor:
-        self.times.append(time.perf_counter())
-        if index == self.steps:
-            self.trainer.strategy.barrier()
-            raise Measured
-        time.sleep(STEP_SECONDS)
-        return self.trained.square()
-
-    def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.SGD(self.parameters(), lr=0.01)
-
-
-def train(steps: int, gossips: bool) -> tuple[float, int]:
-    """Return the seconds that one worker's steps take, and the number of its swaps."""
-    torch.manual_seed(0)
-    module = Sleeper(steps)
-    trainer = make_trainer("decentralized_gossip" if gossips else DecentralizedGossipStrategy(gossip_every=steps + 1))
-    try:
-        trainer.fit(module, DataLoader(range(100 * steps)))
-    except Measured:
-        return module.times[-1] - module.times[0], trainer.strategy.totals.swaps
-    raise RuntimeError("the training has ended too early")
-
-
-def measure(case: Result, steps: int) -> Result:
-    """Return the slowest worker's seconds with and without a network."""
-    machines, devices = map(int, case["shape"].split("x"))
-    alone = run_workers(machines * devices, train, steps, False).values()
-    at_home = run_workers(machines * devices, train, steps, True, network=HOME, devices=devices).values()
-    seconds, swaps = max(at_home)
-    return {"alone": max(alone)[0], "seconds": seconds, "swaps": swaps}
+def cases(task: str, machines: int, devices: int) -> list[Result]:
+    """Return the runs of one row, in the order of its columns."""
+    common = {"task": task, "rate": TASKS[task].rates["best"], "steps": STEPS}
+    gossip = common | {"form": GOSSIP, "workers": machines * devices, "bits": HOME_BITS, "devices": devices}
+    one, all_with_ddp = (common | {"form": DDP, "workers": each, "bits": 0} for each in (devices, machines * devices))
+    return [one, gossip | {"is_grouped": False}, gossip | {"is_grouped": True}, all_with_ddp]
 
 
 def table(results: Sequence[Result]) -> str:
-    """Return a row for each number of machines and devices."""
-    heading = ["machines x devices", "without a network (s)", "on home lines (s)", "ratio", "swaps of a worker"]
-    rows = [
-        [
-            it["shape"],
-            f"{it['alone']:.1f}",
-            f"{it['seconds']:.1f}",
-            f"{it['seconds'] / it['alone']:.2f}",
-            str(it["swaps"]),
-        ]
-        for it in results
+    """Return a row for each task and shape, with the mean of the seeds and their range."""
+    rows = []
+    for task, machines, devices in ROWS:
+        runs = ([it for it in results if case.items() <= it.items()] for case in cases(task, machines, devices))
+        columns = [[run["scores"][-1][1] for run in seeds] for seeds in runs]
+        one, _, grouped, ddp = (statistics.fmean(scores or [float("nan")]) for scores in columns)
+        cells = (_describe(scores, digits=3 if task == "transformer" else 2) for scores in columns)
+        rows.append([task, f"{machines} x {devices}", *cells, f"{(one - grouped) / (one - ddp):.2f}"])
+    heading = [
+        "task",
+        "machines x devices",
+        "one machine, DDP",
+        "all, separately",
+        "all, in groups",
+        "all, DDP",
+        "gain",
     ]
     return markdown_table(heading, rows)
 
 
+def _describe(scores: Sequence[float], digits: int) -> str:
+    if not scores:
+        return "not measured"
+    return f"{statistics.fmean(scores):.{digits}f} ({min(scores):.{digits}f} to {max(scores):.{digits}f})"
+
+
 def main() -> None:
-    """Measure the shapes."""
+    """Measure, and write the table."""
     parser = make_parser(__doc__, "several_devices")
-    parser.add_argument("--shapes", nargs="+", default=["2x1", "2x2", "2x4", "3x2"], help="machines x devices")
-    parser.add_argument("--steps", type=int, default=60)
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--most-separate", type=int, default=16, help="workers that gossip separately; 64 take long")
+    parser.add_argument("--together", type=int, default=2, help="runs at a time")
     options = parser.parse_args()
-    cases = [{"shape": shape} for shape in options.shapes]
-    write_report(table(measure_all(cases, lambda case: measure(case, options.steps), options, "steps")), options)
+    runs = [case | {"seed": seed} for row in ROWS for case in cases(*row) for seed in range(options.seeds)]
+    runs = [
+        *{
+            repr(run): run for run in runs if run.get("is_grouped", True) or run["workers"] <= options.most_separate
+        }.values()
+    ]
+    runs.sort(key=lambda run: not run.get("is_grouped", True))
+    with ProcessPoolExecutor(options.together, multiprocessing.get_context("forkserver")) as pool:
+        results = measure_all(runs, lambda run: pool.submit(measure, run).result(), options, together=options.together)
+    write_report(table(results), options)
 
 
 if __name__ == "__main__":

@@ -22,6 +22,7 @@ class Machine:
     latency_seconds: float = 0.012  # a packet takes the sum of its two machines' latencies
     is_behind_router: bool = False
     busy_until: float = 0.0  # when the uplink will have sent what is queued
+    sent_bytes: int = 0  # to other machines
 
 
 class Network:
@@ -122,6 +123,7 @@ class Socket:
     def write(self, content):
         machine, leaves = self.machine, self._kernel.now
         if machine is not self.peer.machine:
+            machine.sent_bytes += len(content)
             leaves = machine.busy_until = max(machine.busy_until, leaves) + len(content) * 8e-6 / machine.mbit
         self._packets.append((leaves + latency(machine, self.peer.machine), bytes(content)))
         if len(self._packets) == 1:

@@ -1,0 +1,336 @@
+"""Machines whose workers train as one. tests/distributed/test_groups.py has their arithmetic, over real gloo."""
+
+import os
+import time
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+from lightning.pytorch import LightningModule
+from torch import nn
+from torch.utils.data import DataLoader
+
+from lightning_decgan import DecentralizedGossipStrategy, Node
+from lightning_decgan.ddp import hooks, worker
+from lightning_decgan.ddp.wrapper import DistributedDataParallel
+from lightning_decgan.peers.errors import GroupBroken
+from tests.distributed.models import make_trainer
+from tests.simulation.climbers import Climber
+from tests.simulation.runners import simulated
+
+GROUPED = {"group_devices": True}
+
+
+def on_machines(lab, program, devices=(2, 2)):
+    """Run a program as torchrun does on machines with these numbers of devices, and return its results by rank."""
+    machines = [machine for count in devices for machine in [lab.network.add()] * count]
+    workers = lab.torchrun(program, machines)
+    lab.finish()
+    assert all(each.has_succeeded for each in workers)
+    return [each.result for each in workers]
+
+
+def start_machine(lab, devices, join=None, line=None, **program):
+    """Start the workers of one `decgan run --group-devices`."""
+    machine = lab.network.add(**line or {})
+    program["settings"] = GROUPED | program.get("settings", {})
+    climbers = [Climber(lab, **program) for _ in range(devices)]
+    workers = lab.run_several([each.train for each in climbers], machine, join and join[0].machine)
+    for climber, its_worker in zip(climbers, workers, strict=True):
+        climber.machine, climber.worker = machine, its_worker
+    return climbers
+
+
+def loop(step, steps=20, make_model=lambda: nn.Linear(2, 2), make_optimizer=torch.optim.Adam, **settings):
+    """Call `step(model, optimizer, number, rank)` in a Node. Return the weights before and after the last mean."""
+    model = make_model().double()
+    optimizer = make_optimizer(model.parameters(), lr=0.1)
+    with Node(model, [optimizer], **settings) as node:
+        for number in range(steps):
+            optimizer.zero_grad()
+            step(model, optimizer, number, node.rank)
+            node.step()
+        own = nn.utils.parameters_to_vector(model.parameters()).tolist()
+    return own, nn.utils.parameters_to_vector(model.parameters()).tolist()
+
+
+def usual_step(model, optimizer, number, rank):
+    model(torch.randn(4, 2, dtype=torch.float64)).square().mean().backward()
+    optimizer.step()
+
+
+def assert_grouped(results):
+    (first, end), (second, _), (third, _), (fourth, _) = results
+    assert first == second != third == fourth
+    assert all(its_end == end for _, its_end in results)
+
+
+# ---- who is grouped ----
+
+
+@pytest.mark.parametrize(
+    ("devices", "settings", "leaders", "said"),
+    [
+        ((2, 3), {}, [0, 0, 2, 2, 2], "the 2 workers of this machine train as one"),
+        ((1, 2), {"pace": "own"}, [0, 1, 1], None),
+        ((3,), {}, [0, 1, 2], None),
+        ((3,), GROUPED, [0, 0, 0], "train as one"),
+        ((2, 2), {"topology": "ring"}, [0, 1, 2, 3], "because the topology is named"),
+        ((2, 2), {"topology": "ring", **GROUPED}, [0, 0, 2, 2], "train as one"),
+        ((2, 2), {"overlap": False}, [0, 1, 2, 3], "because overlap is False"),
+        ((2, 2), {"site_per_worker": True}, [0, 1, 2, 3], "because their data differs"),
+        ((2, 2), {"group_devices": False}, [0, 1, 2, 3], None),
+    ],
+    ids=str,
+)
+@simulated
+def test_which_workers_train_as_one(lab, devices, settings, leaders, said):
+    def program():
+        model = nn.Linear(1, 1)
+        with Node(model, [torch.optim.SGD(model.parameters())], **settings) as node:
+            return node.rank, node.world_size, [*node.engine.roster.leaders.values()]
+
+    assert on_machines(lab, program, devices) == [(rank, len(leaders), leaders) for rank in range(len(leaders))]
+    assert lab.workers[0].said(said) if said else not lab.workers[0].said("group_devices")
+
+
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [
+        ({"group_devices": "yes"}, "group_devices must be"),
+        ({"site_per_worker": True, **GROUPED}, "group_devices must be False or None with site_per_worker"),
+        ({"topology": torch.eye(2), **GROUPED}, "topology must be a name or a function"),
+    ],
+)
+def test_settings_that_contradict_groups_are_refused(settings, words):
+    with pytest.raises((ValueError, TypeError), match=words):
+        DecentralizedGossipStrategy(**settings)
+
+
+@pytest.mark.parametrize("pace", ["equal", "own"])
+@simulated
+def test_each_device_counts_the_same_on_machines_of_unequal_size(lab, pace):
+    def step(model, optimizer, number, rank):
+        time.sleep(0.1)
+        (model.weight - 4.0 * (rank == 0)).square().sum().mul(0.2).backward()
+        optimizer.step()
+
+    make_model = partial(nn.Linear, 1, 1, bias=False)
+    results = on_machines(lab, partial(loop, step, 120, make_model, torch.optim.SGD, pace=pace), (1, 3))
+    assert results[0][1] == pytest.approx([1.0], abs=0.1)  # it would be 2 if each machine counted the same
+
+
+# ---- programs whose workers do different things ----
+
+
+def uses_other_parameters(model, optimizer, number, rank):
+    [model.weight, model.bias][(number + rank) % 2].add(rank).square().sum().backward()
+    optimizer.step()
+
+
+def sets_its_gradients(model, optimizer, number, rank):
+    for parameter in model.parameters():
+        parameter.grad = torch.randn_like(parameter)
+    optimizer.step()
+
+
+def has_more_backward_passes(model, optimizer, number, rank):
+    for _ in range(rank % 2):
+        model.weight.sum().backward()
+    usual_step(model, optimizer, number, rank)
+
+
+def leaves_out_steps(model, optimizer, number, rank):
+    if (number + rank) % 3:
+        usual_step(model, optimizer, number, rank)
+
+
+def evaluates_with_gradients_on_rank_0(model, optimizer, number, rank):
+    usual_step(model, optimizer, number, rank)
+    if rank == 0:
+        model.weight.sum().backward()
+    dist.barrier()
+
+
+def adds_noise_to_its_weights(model, optimizer, number, rank):
+    usual_step(model, optimizer, number, rank)
+    model.weight.data.add_(1e-3 * torch.randn(2, 2))
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        uses_other_parameters,
+        sets_its_gradients,
+        has_more_backward_passes,
+        leaves_out_steps,
+        evaluates_with_gradients_on_rank_0,
+    ],
+)
+@simulated
+def test_members_keep_the_same_weights(lab, step):
+    assert_grouped(on_machines(lab, partial(loop, step, 7)))
+    assert not any(each.said("keep getting different") for each in lab.workers)
+
+
+@simulated
+def test_members_that_keep_parting_are_mended_and_told_of(lab):
+    # Nothing gossips, so the leader's broadcasts cannot hide the difference.
+    assert_grouped(on_machines(lab, partial(loop, adds_noise_to_its_weights, 30, gossip_every=99)))
+    assert lab.workers[0].said("keep getting different weights")
+
+
+@simulated
+def test_sparse_gradients_stay_sparse(lab):
+    def step(model, optimizer, number, rank):
+        model(torch.tensor([rank])).sum().backward()
+        assert model.weight.grad.coalesce().indices().tolist() == [[rank // 2 * 2, rank // 2 * 2 + 1]]
+        optimizer.step()
+
+    assert_grouped(
+        on_machines(lab, partial(loop, step, 3, partial(nn.Embedding, 5, 2, sparse=True), torch.optim.SparseAdam))
+    )
+
+
+@simulated
+def test_a_collective_that_one_member_lacks_is_an_error_and_no_hang(lab):
+    def step(model, optimizer, number, rank):
+        if rank == 1:
+            dist.barrier()
+
+    first, second = lab.torchrun(partial(loop, step, **GROUPED), [lab.network.add()] * 2)
+    lab.finish(60)
+    assert "worker 1 has called barrier" in str(first.error)
+    assert second.error
+
+
+class Regression(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net, self.seen = nn.Sequential(nn.Linear(1, 2), nn.BatchNorm1d(2)), []
+
+    def training_step(self, batch, number):
+        self.seen += batch.flatten().tolist()
+        time.sleep(0.05)
+        return (self.net(batch) - batch).square().mean() + self.global_rank * self.net[1].bias.sum()
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), 0.01)
+
+    def on_train_epoch_end(self):
+        self.weights = nn.utils.parameters_to_vector(self.parameters()).tolist()
+
+
+def fit(strategy="decentralized_gossip", samples=32, ckpt_path=None, **arguments):
+    torch.manual_seed(0)
+    module, trainer = Regression(), make_trainer(strategy, 2, num_nodes=2, **arguments)
+    trainer.fit(module, DataLoader(torch.arange(float(samples))[:, None], 2), ckpt_path=ckpt_path)
+    return module, trainer
+
+
+def weights_of(module):
+    return module.weights, [tensor.tolist() for tensor in module.state_dict().values() if tensor.is_floating_point()]
+
+
+@pytest.mark.parametrize("lengths", [(10, 4, 4, 4), (4, 10, 6, 10)], ids=str)
+@simulated
+def test_a_member_without_data_follows_the_others_of_its_group(lab, lengths):
+    def program():
+        options = {"use_distributed_sampler": False, "accumulate_grad_batches": 2, "max_epochs": 2}
+        return weights_of(fit(samples=lengths[int(os.environ["RANK"])], **options)[0])
+
+    assert_grouped(on_machines(lab, program))
+
+
+@pytest.mark.parametrize("pace", ["equal", "own"])
+@simulated
+def test_samplers_are_those_of_ddp(lab, pace):
+    seen = on_machines(lab, lambda: fit(DecentralizedGossipStrategy(pace=pace), max_epochs=1)[0].seen)
+    assert sorted(sample for its in seen for sample in its) == [*range(32)]
+    assert {len(its) for its in seen} == {8}
+
+
+# ---- checkpoints ----
+
+
+@pytest.mark.parametrize(("saved", "resumed"), [(None, None), (False, None), (None, False)], ids=str)
+@simulated
+def test_a_checkpoint_resumes_with_the_same_groups_and_with_others(lab, saved, resumed):
+    def program():
+        make = partial(DecentralizedGossipStrategy, compression="exact")
+        whole, _ = fit(make(group_devices=saved), max_epochs=4, enable_checkpointing=False)
+        _, trainer = fit(make(group_devices=saved), max_epochs=2)
+        trainer.save_checkpoint("half.ckpt")
+        module, _ = fit(make(group_devices=resumed), max_epochs=4, ckpt_path="half.ckpt")
+        assert len(module.seen) == 16
+        return weights_of(module), weights_of(whole)
+
+    results = on_machines(lab, program)
+    (_, found), (_, expected) = results[0]
+    assert bool(lab.workers[0].said("other groups of devices")) == (saved != resumed)
+    assert found == expected if saved == resumed else found[0][0] == pytest.approx(expected[0][0], abs=0.05)
+    if resumed is None:
+        assert_grouped([its for its, _ in results])
+
+
+# ---- decgan run ----
+
+
+@simulated
+def test_a_script_for_torchrun_averages_its_gradients_within_each_machine(lab):
+    def script(rank):
+        os.environ.update(RANK=str(rank), WORLD_SIZE="4", DECGAN_OPTIONS='{"min_workers": 4, "group_devices": true}')
+        hooks.install()
+        dist.init_process_group("nccl")
+        network = DistributedDataParallel(nn.Linear(1, 1, bias=False))
+        optimizer, gradients = torch.optim.SGD(network.parameters(), 0.1), set()
+        for _ in range(20):
+            optimizer.zero_grad()
+            network(torch.tensor([float(rank)])).backward()
+            gradients.add(network.module.weight.grad.item())
+            time.sleep(0.05)
+            optimizer.step()
+        worker.current.end()
+        return gradients, network.module.weight.item()
+
+    first, _ = lab.run_several([partial(script, 0), partial(script, 1)])
+    lab.run_several([partial(script, 2), partial(script, 3)], join=first.machine)
+    lab.finish(120)
+    gradients, weights = zip(*(each.result for each in lab.workers), strict=True)
+    assert gradients == ({0.5}, {0.5}, {2.5}, {2.5})
+    assert weights[0] == weights[1] == pytest.approx(weights[2], abs=0.6)
+
+
+@pytest.mark.parametrize("epoch_samples", [0, 40], ids=["plain loop", "Trainer"])
+@simulated
+def test_a_slower_machine_joins_with_one_copy_and_skips_as_a_whole(lab, epoch_samples):
+    program = {"steps": 60, "size": 100_000, "epoch_samples": epoch_samples, "line": {"mbit": 8.0}}
+    first = start_machine(lab, 2, **program)
+    lab.until(lambda: len(first[0].batches) > 4)
+    second = start_machine(lab, 3, first, **program, seconds=0.6)
+    lab.until(lambda: second[0].batches)
+    assert first[0].machine.sent_bytes < 1.3 * 8 * 100_000
+    lab.finish()
+    assert all(climber.worker.has_succeeded for climber in first + second)
+    trained = [[(batch.step, batch.height) for batch in climber.batches] for climber in second]
+    assert trained[0] == trained[1] == trained[2]
+    assert 5 < len(trained[0]) < 0.7 * (60 - trained[0][0][0])
+    assert {climber.height for climber in first + second} == {first[0].height}
+    assert first[0].height == pytest.approx(60, abs=8)
+
+
+@pytest.mark.parametrize("member", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+@simulated
+def test_if_a_member_is_lost_its_group_leaves_and_the_other_machine_goes_on(lab, fault, member):
+    first = start_machine(lab, 2, steps=60, epoch_samples=1000)
+    lab.until(lambda: first[0].batches)
+    second = start_machine(lab, 2, first, steps=60, epoch_samples=1000)
+    lab.until(lambda: len(second[0].batches) > 4)
+    second[member].worker.kill() if fault == "kill" else second[member].worker.freeze(1e4)
+    lab.until(lambda: not second[1 - member].worker.is_alive, 5 if fault == "kill" else 15)
+    assert isinstance(second[1 - member].worker.error, GroupBroken)
+    assert f"worker {second[member].node.worker} is gone" in str(second[1 - member].worker.error)
+    lab.until(lambda: all(climber.worker.has_succeeded for climber in first), 30)
+    assert first[0].height == first[1].height == pytest.approx(60, abs=8)
