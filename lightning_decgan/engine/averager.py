@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 
 from lightning_decgan.engine.exchanges import Exchanges
-from lightning_decgan.gossip.averaging.consensus import Consensus, Lag
+from lightning_decgan.gossip.averaging.consensus import Consensus
+from lightning_decgan.gossip.averaging.weighing import Lag
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.run.freshness import STALE_MASS, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing

@@ -111,7 +111,7 @@ class Gradients:
     @torch.compiler.disable
     def _see_gradient(self, parameter: Tensor) -> None:
         self._reached.add(parameter)
-        if (number := torch._C._current_graph_task_id()) != self._pass:  # type: ignore[attr-defined]
+        if (number := torch._C._current_graph_task_id()) != self._pass:
             self._pass = number
             if self._is_training() and not self._is_accumulating:
                 after_backward(self._end_backward)
@@ -160,7 +160,7 @@ class Gradients:
         for (parameter, is_sparse), gradient in zip(are_sparse.items(), gradients, strict=True) if counts else ():
             if gradient is not parameter.grad:
                 parameter.grad = gradient.to_sparse(1) if is_sparse else gradient
-            self._averaged[parameter] = weakref.ref(parameter.grad)  # type: ignore[arg-type]
+            self._averaged[parameter] = weakref.ref(parameter.grad)
             self._reached.discard(parameter)
 
 

@@ -164,7 +164,7 @@ class Joiner:
         """Load as much of the run's state as this worker needs; returns the age of its new weights, if it has any."""
         worker = self._worker
         fetched = self._fetch(is_new, steps_apart) if worker.group.is_leader else None
-        plain = fetched and [fetched.state, [*fetched.age], fetched.form, self._mesh.members.own.run]
+        plain: Any = fetched and [fetched.state, [*fetched.age], fetched.form, self._mesh.members.own.run]
         if not (plain := worker.group.share("a copy of the training", plain)):
             return None
         state, fields, form, run = plain

@@ -66,7 +66,9 @@ class Replicas:
     def end_step(self, value: _T) -> _T:
         """Wait until all members have stepped, mend those that have missed a step, and return the leader's `value`."""
         self._steps += 1
-        reports = self._group.gather("the end of a step", lambda: (self._gradients.missed_steps, value))
+        reports: list[tuple[int, _T]] = self._group.gather(
+            "the end of a step", lambda: (self._gradients.missed_steps, value)
+        )
         missed, self._gradients.missed_steps = [steps for steps, _ in reports], 0
         if any(missed):
             self._repair([steps == min(missed) for steps in missed], with_optimizers=True)

@@ -251,6 +251,18 @@ def test_samplers_are_those_of_ddp(lab, pace):
     assert {len(its) for its in seen} == {8}
 
 
+@simulated
+def test_the_mean_has_the_buffers_of_all_devices(lab):
+    def program():
+        model = nn.BatchNorm1d(1, momentum=1.0)
+        with Node(model, [torch.optim.SGD(model.parameters())]) as node:
+            model(torch.full((2, 1), float(node.rank**2)))
+            node.step()
+        return model.running_mean.item()
+
+    assert on_machines(lab, program, (2, 3)) == pytest.approx([6.0] * 5)
+
+
 # ---- checkpoints ----
 
 

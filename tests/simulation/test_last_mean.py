@@ -13,7 +13,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
-from lightning_decgan.gossip.averaging.consensus import Consensus, Lag
+from lightning_decgan.gossip.averaging.consensus import Consensus
+from lightning_decgan.gossip.averaging.weighing import Lag
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.utils.temporary import changed
 from tests.distributed.models import make_trainer

@@ -4,7 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from lightning_decgan.gossip.averaging.consensus import Consensus, Lag
+from lightning_decgan.gossip.averaging.consensus import Consensus
+from lightning_decgan.gossip.averaging.weighing import Lag
 from lightning_decgan.gossip.tensors.views import as_real
 from tests.simulation.runners import run_peers
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import enum
 import logging
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,6 +13,7 @@ from torch.nn import Module, Parameter
 
 from lightning_decgan.gossip.averaging.quantized import QuantizedAverage, References
 from lightning_decgan.gossip.averaging.stored_mean import StoredMean
+from lightning_decgan.gossip.averaging.weighing import Lag, Report, Weighing
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.model.inventory import Inventory, is_mask_or_spectral_vector
 from lightning_decgan.malloc import release_freed_memory
@@ -35,41 +35,6 @@ _LONG_SECONDS = 2.5  # a line is slow if the exact numbers of one worker take lo
 _GRACE_SECONDS = 60.0  # the longest break of such a line that a mean survives
 
 
-class Lag(enum.IntEnum):
-    """How many updates a worker's tensors that do not gossip, such as a moving average, have missed."""
-
-    NONE = 0
-    #: It has skipped steps since the last mean, but trains every step now.
-    PAST = 1
-    #: It skips steps all the time.
-    STEADY = 2
-    STALE = 3
-
-
-class _Report(NamedTuple):
-    """What a worker tells the others before a mean.
-
-    Attributes:
-        summaries: the shape, dtype and checksum of each untrained tensor that it may send.
-        not_gossiped: the names of the tensors that it may send and that do not gossip.
-        updated: those of them that it has `Inventory.updated`.
-        last_mean: a checksum of its last mean, or None if its model has changed since then.
-        is_finite: whether all its trained parameters are finite. Others, such as masks, need not be.
-        group: the workers of its group, with the leader first.
-    """
-
-    summaries: dict[str, list[Any]]
-    mass: float = 1.0
-    lag: int = Lag.NONE
-    not_gossiped: Collection[str] = ()
-    updated: Collection[str] = ()
-    last_mean: str | None = None
-    bytes_a_second: float = math.inf
-    may_round: bool = False
-    is_finite: bool = True
-    group: Sequence[int] = ()
-
-
 class Consensus(StoredMean):
     """Computes the average of the workers' parameters and floating-point buffers.
 
@@ -81,7 +46,8 @@ class Consensus(StoredMean):
     others keep that result. So does a buffer, except that workers count without having updated it, unless only the
     first has. A worker whose trained parameters are not finite is left out.
 
-    Of a group only the leader counts and sends, and it passes the result on. So a mean crosses each line once.
+    A group first averages what differs between its members. Its leader then sends for all, and passes the result on.
+    So a mean crosses each line once.
 
     Args:
         modules: returns the model, followed by the moving averages of it that callbacks swap in.
@@ -129,7 +95,7 @@ class Consensus(StoredMean):
         """
         tensors = self.inventory.tensors()
         is_finite = all(map(_is_finite, filter(self.inventory.is_trained, tensors.values())))
-        own_report = _Report(
+        own_report = Report(
             {}, mass, lag, bytes_a_second=bytes_a_second, may_round=references is not None, is_finite=is_finite
         )
         group = group or Group(collectives)
@@ -141,60 +107,34 @@ class Consensus(StoredMean):
             return False
         self.forget()  # free the last average first, or two more copies of the model would be in memory
         live = {name: tensor for name, tensor in tensors.items() if name not in left_out}
-        # If a member of a group has been evicted, each of the others stands for itself.
-        whole = {
-            worker: each.group for worker, each in reports.items() if each.group and reports.keys() >= {*each.group}
-        }
-        reports = {worker: each for worker, each in reports.items() if whole.get(worker, [worker])[0] == worker}
-        group = group if collectives.mesh.worker in whole else Group(collectives)
-        # One machine may relay the numbers of all others, and their heartbeats then wait in its queue.
-        relayed_bytes = sum(tensor.nbytes for tensor in live.values()) * max(len(reports) - 1, 1)
-        needs_grace = relayed_bytes > _LONG_SECONDS * min(report.bytes_a_second for report in reports.values())
+        weighing = Weighing(reports, live, {name for name in live if is_mask_or_spectral_vector(name, tensors)})
+        if group.workers not in weighing.groups.values():
+            group = Group(collectives)
+        of_group = weighing.means_within(group)
         own: dict[str, Tensor] = {}
         result = None
-        with changed(collectives.mesh.members, grace_seconds=_GRACE_SECONDS if needs_grace else 0.0):
+        with changed(collectives.mesh.members, grace_seconds=_grace_seconds(live, weighing.leaders)):
             if group.is_leader:
-                with changed(collectives, everybody=[*reports] if whole else "all"):
-                    own, means, replaced = self._lead(collectives, tensors, live, reports, references)
-                result = means, replaced, len(own) < len(live), self.distance, self.relative_distance
-            means, replaced, is_rounded, self.distance, self.relative_distance = group.share("a mean", result)
+                has_followers = len(weighing.leaders) < len(reports)
+                with changed(collectives, everybody=[*weighing.leaders] if has_followers else "all"):
+                    own, means = self._average(collectives, live | of_group, weighing, references)
+                result = means, len(own) < len(live), self.distance, self.relative_distance
+            means, is_rounded, self.distance, self.relative_distance = group.share("a mean", result)
         self._replaces_own = self.is_for_good and is_rounded
-        for name in replaced:
-            live[name].copy_(means[name])
+        for name in of_group:
             own.pop(name, None)
+        for name, weights in weighing.local.items():
+            if weights.get(collectives.mesh.worker) == 0:
+                live[name].copy_(means[name])
+                own.pop(name, None)
         self._store(live, own, means, left_out)
         return True
 
-    def _lead(
-        self,
-        collectives: Collectives,
-        tensors: dict[str, Tensor],
-        live: dict[str, Tensor],
-        reports: Mapping[int, _Report],
-        references: References | None,
-    ) -> tuple[dict[str, Tensor], dict[str, Tensor], list[str]]:
-        """Return what `_average` does, and the names of the tensors in whose mean this worker does not count."""
-        # A worker that has missed steps may not know yet that a tensor has begun to gossip.
-        gossiped = {name for name in live if any(name not in report.not_gossiped for report in reports.values())}
-        masses = {worker: report.mass for worker, report in reports.items()}
-        weights = {name: masses if name in gossiped else _weigh_local(name, live[name], reports) for name in live}
-        used = {  # with None, all get the first worker's tensor
-            name: None if is_mask_or_spectral_vector(name, tensors) else _only_finite(weights[name], reports)
-            for name in live
-        }
-        own, means = self._average(collectives, live, gossiped, used, reports, references)
-        return own, means, [name for name in live if weights[name].get(collectives.mesh.worker) == 0]
-
     def _average(
-        self,
-        collectives: Collectives,
-        live: dict[str, Tensor],
-        gossiped: Collection[str],
-        weights: Mapping[str, Weights],
-        reports: Mapping[int, _Report],
-        references: References | None,
+        self, collectives: Collectives, live: dict[str, Tensor], weighing: Weighing, references: References | None
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Return copies of the tensors whose mean is exact, and the means of all. Set the distances."""
+        reports, weights, gossiped = weighing.leaders, weighing.of_leaders, live.keys() - weighing.local.keys()
         bytes_a_second = min(report.bytes_a_second for report in reports.values())
         exact_bytes = sum(tensor.nbytes for tensor in live.values())
         is_slow = exact_bytes > _LONG_SECONDS * bytes_a_second and not collectives.is_alone
@@ -226,8 +166,8 @@ class Consensus(StoredMean):
         return dict(zip(rest, exact.own, strict=True)), quantized.means | dict(zip(rest, exact.means, strict=True))
 
     def _compare(
-        self, tensors: dict[str, Tensor], collectives: Collectives, report: _Report
-    ) -> tuple[dict[str, str], dict[int, _Report]]:
+        self, tensors: dict[str, Tensor], collectives: Collectives, report: Report
+    ) -> tuple[dict[str, str], dict[int, Report]]:
         """Return the checksums of the tensors to leave out of the average, and all workers' reports.
 
         A large frozen network that is the same on all workers need not be sent, and a single worker's large model need
@@ -246,7 +186,7 @@ class Consensus(StoredMean):
         last_mean = digest_lines([*map(checksum, self._means)]) if has_last_mean else None
         report = report._replace(summaries=listed, not_gossiped=not_gossiped, updated=updated, last_mean=last_mean)
         gathered = collectives.gather_values("a comparison of buffers", report)
-        listings = zip(gathered, map(_Report._make, gathered.values()), strict=True)
+        listings = zip(gathered, map(Report._make, gathered.values()), strict=True)
         reports = {
             worker: each._replace(not_gossiped={*each.not_gossiped}, updated={*each.updated})
             for worker, each in listings
@@ -278,19 +218,14 @@ class Consensus(StoredMean):
         return distances
 
 
-def _weigh_local(name: str, tensor: Tensor, reports: Mapping[int, _Report]) -> dict[int, float]:
-    """Return each worker's weight in the mean of a tensor that does not gossip."""
-    updating = [worker for worker, report in reports.items() if name in report.updated]
-    if not updating or not (isinstance(tensor, Parameter) or updating == [min(reports)]):
-        updating = [*reports]
-    least_lag = min(reports[worker].lag for worker in updating)
-    return {worker: float(worker in updating and report.lag == least_lag) for worker, report in reports.items()}
+def _grace_seconds(live: Mapping[str, Tensor], reports: Mapping[int, Report]) -> float:
+    """Return how long a worker may be silent in any case during a mean.
 
-
-def _only_finite(weights: dict[int, float], reports: Mapping[int, _Report]) -> Weights:
-    """Leave out the workers that are not finite, unless no other has a weight."""
-    finite = {worker: weight for worker, weight in weights.items() if reports[worker].is_finite}
-    return finite if any(finite.values()) else weights
+    One machine may relay the numbers of all others, and their heartbeats then wait in its queue.
+    """
+    relayed_bytes = sum(tensor.nbytes for tensor in live.values()) * max(len(reports) - 1, 1)
+    is_slow = relayed_bytes > _LONG_SECONDS * min(report.bytes_a_second for report in reports.values())
+    return _GRACE_SECONDS if is_slow else 0.0
 
 
 def _all_count(weights: Weights) -> bool:

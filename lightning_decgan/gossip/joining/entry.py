@@ -81,8 +81,8 @@ def announce_first_batch(
             seat = next(seat for seat in itertools.count() if seat not in taken_seats)
             return epoch, batch, seat, mesh.members.own.run
 
-    def find_first_batch() -> tuple[int, ...] | None:
-        """Return this worker's `since` once the run is there."""
+    def find_first_batch() -> tuple[int, ...]:
+        """Return this worker's `since` once the run is there, and nothing until then."""
         check()
         check_not_over(mesh)
         furthest = clock.furthest
@@ -90,7 +90,7 @@ def announce_first_batch(
         if (run_epoch, run_batch) < (epoch, batch) and not is_running((run_epoch, run_batch + 1)):
             return mesh.session, *furthest.position  # no worker is training, so the run would never reach that batch
         # If a hook has ended the epoch before that batch, no record shows it, but the others wait in a collective.
-        return since if (run_epoch, run_batch) >= (epoch, batch) or peers.collectives.awaited else None
+        return since if (run_epoch, run_batch) >= (epoch, batch) or peers.collectives.awaited else ()
 
     epoch, batch, seat, run = group.decide("the choice of a first batch", choose)
     since = mesh.session, epoch, batch + 1
@@ -98,7 +98,7 @@ def announce_first_batch(
         status = {**mesh.members.own.status, "is_waiting": True}
         mesh.update(state=State.ACTIVE, run=run, since=since, seat=seat, reason="", status=status)
     wait = partial(mesh.wait, find_first_batch, _no_workers, "to train on", math.inf)
-    first_batch = tuple(group.decide("the wait for a first batch", wait) or ())
+    first_batch = tuple(group.decide("the wait for a first batch", wait))
     with mesh.changed:
         mesh.update(since=first_batch, status={**mesh.members.own.status, "is_waiting": False})
 

@@ -103,7 +103,7 @@ class Collectives:
         advice: is appended to the error that workers have made different calls.
         meetings: the number of this session's collectives in which all workers have waited for each other.
         prepare: a callback that runs before each collective of all workers.
-        arrive: a callback that runs after that, and waits for the other workers of this one's group.
+        arrive: a callback that runs before all workers wait for each other. It waits for this worker's group.
         everybody: the group of calls that name none. Within a mean it is the workers that lead a group.
         before: a callback that runs before a collective of any group. It returns the number of the next gossip
             exchange.
@@ -199,6 +199,8 @@ class Collectives:
             TimeoutError: a worker is alive but has not made the call in time.
         """
         group = self.everybody if group == "all" else group
+        if group == "all" and not self.is_alone:
+            self.arrive()
         shares = self._gather(what, share, group)
         self.meetings += group == "all"
         return shares
@@ -211,7 +213,6 @@ class Collectives:
             return dict.fromkeys(workers if isinstance(group, str) else group, own_share)
         if series == "all":
             self.prepare()
-            self.arrive()
         round, began = self.before(), time.perf_counter()
         with mesh.changed:
             self._counts[series] += 1

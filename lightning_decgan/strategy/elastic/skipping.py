@@ -69,7 +69,7 @@ class Skipping:
         records = engine.choose_skipped(lambda: self._choose(is_idle))
         self._waiting.note_skipped(sum(not record.is_within_step for record in records))
         self._has_just_skipped |= bool(records)
-        if records and engine.group.decide("a look for data", lambda: is_idle):
+        if len(records) > 0 and engine.group.decide("a look for data", lambda: is_idle):
             engine.gossip_while_idle()
         if records and not self._has_said_skipping and engine.roster.is_slower:
             self._say_skipping()

@@ -11,7 +11,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from lightning_decgan.gossip.averaging.consensus import Lag
+from lightning_decgan.gossip.averaging.weighing import Lag
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.fit_state import Run, Stage
