@@ -46,6 +46,7 @@ nav:
       - start workers on a cluster?: launchers.md
       - choose settings for a slow network?: slow-networks.md
       - train on a GPU?: gpu.md
+      - use several GPUs in a machine?: groups.md
       - evaluate a GAN?: evaluating.md
   - Good to know:
       - How it works: how-it-works.md

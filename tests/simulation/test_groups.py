@@ -303,6 +303,7 @@ def test_a_script_for_torchrun_averages_its_gradients_within_each_machine(lab):
             gradients.add(network.module.weight.grad.item())
             time.sleep(0.05)
             optimizer.step()
+            dist.reduce(torch.ones(1), 0)  # only rank 0 waits here
         worker.current.end()
         return gradients, network.module.weight.item()
 

@@ -67,10 +67,8 @@ class Weighing:
 
     def __init__(self, reports: Mapping[int, Report], live: Mapping[str, Tensor], from_first: Collection[str]) -> None:
         self._reports, self._live, self._from_first = reports, live, from_first
-        groups = (
-            its.group if its.group and reports.keys() >= {*its.group} else [each] for each, its in reports.items()
-        )
-        self.groups = {members[0]: members for members in groups}
+        whole = {worker: its.group for worker, its in reports.items() if reports.keys() >= {*its.group}}
+        self.groups = {members[0]: members for members in (whole.get(worker) or [worker] for worker in reports)}
         self.leaders = {leader: reports[leader] for leader in sorted(self.groups)}
         # A worker that has missed steps may not know yet that a tensor has begun to gossip.
         local = (name for name in live if all(name in report.not_gossiped for report in reports.values()))
