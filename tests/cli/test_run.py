@@ -184,6 +184,39 @@ def test_the_workers_of_a_machine_begin_together_however_short_the_run(decgan, t
     assert logged["gossip/workers"] == ([1], [3.0])
 
 
+GROUP_THAT_LOSES_A_MEMBER = """
+import os, pathlib, lightning, torch
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(()))
+
+    def training_step(self, batch):
+        if self.global_step == 6 and self.local_rank == 1 and not pathlib.Path("died").exists():
+            pathlib.Path("died").touch()
+            os.kill(os.getpid(), 9)
+        return -self.weight * (1 + 2 * self.local_rank)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.5)
+
+model, trainer = Model(), lightning.Trainer(max_steps=10, logger=False, enable_progress_bar=False)
+trainer.fit(model, torch.utils.data.DataLoader(range(100)))
+pathlib.Path(f"end-{trainer.local_rank}").write_text(str(model.weight.item()))
+"""
+
+
+@pytest.mark.slow
+def test_a_group_that_loses_a_member_is_started_again_and_loses_no_step(decgan, tmp_path):
+    (tmp_path / "script.py").write_text(GROUP_THAT_LOSES_A_MEMBER)
+    words = "run", "--address", "127.0.0.1", "--port", free_port(), "--workers", 2, "--restarts", 1, "--group-devices"
+    result = decgan(*words, "script.py", cwd=tmp_path)
+    assert result.code == 0
+    assert "worker 1 of this machine ended with exit code -9; it is started again, with the rest of its" in result.err
+    assert [(tmp_path / f"end-{rank}").read_text() for rank in "01"] == ["10.0", "10.0"]
+
+
 def test_each_gpu_gets_a_worker_with_the_variables_of_torchrun(decgan, tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,7")
     (tmp_path / "script.py").write_text(SCRIPT)

@@ -191,7 +191,7 @@ class Supervisor:
                 journal.add(Note.OVER)
             return False
         self._deaths += [now] * counts
-        say(f"{how}; it is started again" + f", with the {len(group) - 1} others of its group" * (len(group) > 1))
+        say(f"{how}; it is started again" + ", with the rest of its group" * (len(group) > 1))
         for member in group:  # if all have died, only one of them begins the run anew
             self.start(member, RETURN_SECONDS, may_begin=member <= min(self._processes, default=member))
         return True

@@ -76,12 +76,13 @@ class OwnModel:
         best_model.bring_to_each_machine(self._run, self._checkpoints.catalog)
 
     def save_on_leaving(self, error: BaseException) -> None:
-        """Save this worker's model if it leaves in good order. After an error its state cannot be trusted."""
+        """Save this worker's model if it leaves in good order. After its own error its state cannot be trusted."""
         engine = self._run.engine
         is_signal = isinstance(error, SystemExit) and self._run.trainer.received_sigterm
         is_leaving = is_signal or isinstance(error, KeyboardInterrupt | RunEnded | GroupBroken)
         if not self._is_needed or engine is None or not (is_leaving and self.has_trained):
             return
+        engine.optimizers.close()  # a group may break within a step, whose learning rates are scaled
         if self._before_validation:
             engine.consensus.restore()
             engine.consensus.forget()
