@@ -34,6 +34,7 @@ PATCHES = {
     f"{_CONNECTORS}.logger_connector.result:_ResultCollection.log": "avoids a collective for each value",
     f"{_CONNECTORS}.data_connector:_DataLoaderSource.dataloader": "builds all workers' loaders from one random state",
     "lightning.pytorch.callbacks:ModelCheckpoint.on_train_batch_end": "avoids comparing clocks in each batch",
+    "lightning.pytorch.callbacks:ModelCheckpoint.file_exists": "shares its collective with the save that follows",
     "lightning.pytorch.callbacks:Timer.on_train_batch_end": "avoids comparing clocks in each batch",
     # ---- on Lightning and torch, by strategy/rerouting.py ----
     "lightning.pytorch.trainer.call:_call_lightning_module_hook": "sees whether on_train_batch_start ends the epoch",

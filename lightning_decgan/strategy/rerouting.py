@@ -18,6 +18,7 @@ from lightning_decgan.compat.lightning_api import (
     PACKAGE,
     Callback,
     LightningModule,
+    ModelCheckpoint,
     MPSAccelerator,
     _FitLoop,
 )
@@ -41,6 +42,8 @@ def install(trainer: Any) -> None:
         _replace(loop._data_source, "dataloader", trainer, "run.make_loaders")
     for callback in stop_and_save_callbacks(trainer):
         _replace(callback, "on_train_batch_end", None, "steps.run_batch_end_hook")
+        if type(callback) is ModelCheckpoint:  # a subclass may change the model between that call and its save
+            _replace(callback, "file_exists", None, "checkpoints.file_exists")
 
 
 def watch_length(trainer: Any) -> None:
@@ -122,7 +125,7 @@ class _Patch:
         original = self.wrapper or getattr(type(self.owner), self.name).__get__(self.owner)
         part, _, method = self.handler.partition(".")
         # A callback gets its Trainer as an argument, because it may have moved to another Trainer since it was patched.
-        trainer = self.trainer or kwargs.get("trainer") or args[0]
+        trainer = self.trainer or kwargs.get("trainer") or next(each for each in args if hasattr(each, "strategy"))
         if (target := getattr(trainer.strategy, part, None)) is None:
             return original(*args, **kwargs)
         callback = [] if self.trainer else [self.owner]

@@ -32,7 +32,7 @@ class Validated(Notes):
         self.log_dict({"loss": 1.0, "accuracy": 0.5}, sync_dist=True)
 
 
-@pytest.mark.parametrize(("pace", "latencies"), [("equal", 9), ("own", 6)])
+@pytest.mark.parametrize(("pace", "latencies"), [("equal", 8), ("own", 5)])
 @simulated
 def test_a_validation_with_a_checkpoint_costs_four_workers_few_latencies(lab, pace, latencies):
     times = []

@@ -102,8 +102,8 @@ class Collectives:
         only_root_waits: whether `reduce_to` lets the other workers go on. Gossip must then have no rounds.
         advice: is appended to the error that workers have made different calls.
         meetings: the number of this session's collectives in which all workers have waited for each other.
-        prepare: a callback that runs before each collective of all workers.
-        arrive: a callback that runs before all workers wait for each other. It waits for this worker's group.
+        prepare: a callback that runs before each collective in which all workers wait for each other.
+        arrive: a callback that runs after that, and waits for the other workers of this one's group.
         everybody: the group of calls that name none. Within a mean it is the workers that lead a group.
         before: a callback that runs before a collective of any group. It returns the number of the next gossip
             exchange.
@@ -200,6 +200,7 @@ class Collectives:
         """
         group = self.everybody if group == "all" else group
         if group == "all" and not self.is_alone:
+            self.prepare()
             self.arrive()
         shares = self._gather(what, share, group)
         self.meetings += group == "all"
@@ -211,8 +212,6 @@ class Collectives:
             own_share = share if isinstance(share, Share) else share(Attempt(self, ("", ()), what, (mesh.worker,)))
             workers = (mesh.worker,) if self.world.participants is Participants.SOLO else self.world.workers
             return dict.fromkeys(workers if isinstance(group, str) else group, own_share)
-        if series == "all":
-            self.prepare()
         round, began = self.before(), time.perf_counter()
         with mesh.changed:
             self._counts[series] += 1

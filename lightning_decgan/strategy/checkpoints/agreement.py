@@ -3,6 +3,8 @@
 The writer is the first worker. But if the workers decide not to average their models (`means.py`), the file holds the
 writer's own model, so the writer is then the first one that has kept up with the run's steps and moving averages.
 Callbacks may name a file after a metric that differs between workers; the first worker's name is then used.
+
+A `ModelCheckpoint` asks all workers whether a name is taken, and saves next. Their offers travel with that question.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import os
 import uuid
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.protocols.world import Participants
@@ -39,7 +41,41 @@ class Agreement:
     average: dict[str, Any] | None = None
 
 
-def agree(run: Run, evaluations: Evaluations, path: str | Path, is_users_call: bool) -> Agreement | None:
+class Inquiry(NamedTuple):
+    """Whether the first worker has a file at `path`, and all workers' offers for saving there.
+
+    The offers hold at the point of the program that `when` names, until the next collective.
+    """
+
+    path: str
+    exists: bool
+    offers: list[Any]
+    when: tuple[Any, ...]
+
+
+def inquire(run: Run, evaluations: Evaluations, path: str | Path, exists: bool) -> Inquiry:
+    """Tell the others whether this worker has found a file, and what it offers. All workers must call this."""
+    answers = run.gather_values([exists, _make_offer(run, evaluations, path, is_users_call=False)], "file_exists")
+    return Inquiry(str(path), any(found for found, _ in answers), [offer for _, offer in answers], _now(run))
+
+
+def _now(run: Run) -> tuple[Any, ...]:
+    return run.peers.mesh.session, run.peers.world.moment, run.peers.collectives.count
+
+
+def _make_offer(run: Run, evaluations: Evaluations, path: str | Path, is_users_call: bool) -> list[Any]:
+    engine = run.engine
+    if engine and engine.consensus.is_applied and not run.trainer.state.finished and engine.consensus.is_changed():
+        engine.consensus.restore()
+    is_recent = not engine or engine.consensus.is_recent()
+    skips = bool(engine and (engine.roster.skips or engine.freshness.is_stale))
+    name = "" if run.sites.is_private else os.path.basename(path)
+    return [name, uuid.uuid4().hex[:16], run.worker, skips, is_recent, evaluations.means.vote(), is_users_call]
+
+
+def agree(
+    run: Run, evaluations: Evaluations, path: str | Path, is_users_call: bool, inquiry: Inquiry | None = None
+) -> Agreement | None:
     """Agree with the others on the checkpoint's name, model and writer. Return None if this worker saves alone."""
     engine, trainer, world = run.engine, run.trainer, run.peers.world
     # The workers cannot meet after an interrupt, so the first one saves its own state.
@@ -47,24 +83,11 @@ def agree(run: Run, evaluations: Evaluations, path: str | Path, is_users_call: b
         world.participants = Participants.ECHO
     if run.peers.collectives.is_alone:
         return None
-    if engine and engine.consensus.is_applied and not trainer.state.finished and engine.consensus.is_changed():
-        engine.consensus.restore()
-    is_recent = not engine or engine.consensus.is_recent()
-    is_evaluating = bool(engine and engine.consensus.is_applied)
-    skips = bool(engine and (engine.roster.skips or engine.freshness.is_stale))
-    vote = evaluations.means.vote()
-    name = os.path.basename(path)
-    offer = [
-        "" if run.sites.is_private else name,
-        uuid.uuid4().hex[:16],
-        run.worker,
-        skips,
-        is_recent,
-        vote,
-        is_users_call,
-    ]
     try:
-        offers = run.gather_values(offer, "save_checkpoint")
+        if inquiry and not is_users_call and (inquiry.path, inquiry.when) == (str(path), _now(run)):
+            offers = inquiry.offers
+        else:
+            offers = run.gather_values(_make_offer(run, evaluations, path, is_users_call), "save_checkpoint")
     except WorkerLost:
         if not trainer.state.finished:
             raise
@@ -73,8 +96,8 @@ def agree(run: Run, evaluations: Evaluations, path: str | Path, is_users_call: b
         world.refresh()  # if the first worker is gone, the next one writes
         return None
     names, tokens, workers, do_skip, are_recent, votes, are_users_calls = zip(*offers, strict=True)
-    if all(names):  # otherwise there are sites
-        name = names[0]
+    name = names[0] if all(names) else os.path.basename(path)  # sites do not tell theirs
+    is_evaluating = bool(engine and engine.consensus.is_applied)
     if engine and not all(are_recent):  # the model may have changed on only one worker
         engine.consensus.restore()
         engine.consensus.forget()

@@ -20,7 +20,7 @@ from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model, own_files, own_state
 from lightning_decgan.strategy.checkpoints import format as stored
-from lightning_decgan.strategy.checkpoints.agreement import Agreement, agree
+from lightning_decgan.strategy.checkpoints.agreement import Agreement, Inquiry, agree, inquire
 from lightning_decgan.strategy.checkpoints.catalog import Catalog, Record, renamed
 from lightning_decgan.strategy.checkpoints.disk_tasks import DiskTasks
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
@@ -54,6 +54,7 @@ class Checkpoints:
         self.catalog, self._tasks = Catalog(run, files), DiskTasks(run)
         self.loader = Loader(run, files, self.catalog, self._tasks)
         self._together: Agreement | None = None
+        self._inquiry: Inquiry | None = None
         self._removed: set[str] = set()  # removed checkpoints whose shards other machines have yet to remove
         self._has_warned = False  # whether the user was warned of objects that torch does not load by default
 
@@ -61,6 +62,14 @@ class Checkpoints:
     def elsewhere(self) -> str | None:
         """The last checkpoint as MACHINE:FILE, in a run that others can join, where another worker may write it."""
         return ":".join(self.written) if self.written and self._run.settings.mode.is_open else None
+
+    def file_exists(self, saver: Any, original: Callable[..., bool], filepath: str | Path, trainer: Any) -> bool:
+        """Replace `ModelCheckpoint.file_exists`, so that the save which follows needs no meeting of its own."""
+        if self._run.connection is None or self._run.peers.collectives.is_alone:
+            return original(filepath, trainer)
+        exists = bool(trainer.is_global_zero and saver._fs.exists(filepath))
+        self._inquiry = inquire(self._run, self._evaluations, filepath, exists)
+        return self._inquiry.exists
 
     def save(self, original: Callable[..., None], filepath: str | Path, *args: Any, **kwargs: Any) -> None:
         """Replace `Trainer.save_checkpoint`: meet the other workers, and then call the original.
@@ -73,10 +82,10 @@ class Checkpoints:
         elif not (self._run.is_outside and self._run.stage is Stage.TRAINING):
             # A hook may save another checkpoint meanwhile. `changed` restores this checkpoint's agreement after that.
             world = self._run.peers.world
-            is_users_call = bool(find_caller())
+            is_users_call, inquiry, self._inquiry = bool(find_caller()), self._inquiry, None
             with (
                 world.among(world.participants),
-                changed(self, _together=agree(self._run, self._evaluations, filepath, is_users_call)),
+                changed(self, _together=agree(self._run, self._evaluations, filepath, is_users_call, inquiry)),
             ):
                 original(filepath, *args, **kwargs)
 
