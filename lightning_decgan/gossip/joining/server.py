@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Hashable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -21,7 +22,7 @@ from lightning_decgan.gossip.joining.training import Training, optimizer_states
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
-from lightning_decgan.gossip.tensors.device import needs_training_thread
+from lightning_decgan.gossip.tensors.device import ReadingStreams, needs_training_thread
 from lightning_decgan.gossip.tensors.vector import describe_tensors
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers.protocols.transfer import Content, Offer
@@ -83,7 +84,7 @@ class CopyServer:
 
     def __init__(self, mesh: Mesh, training: Training, origin: Origin, sharing: SharingPolicy) -> None:
         self._mesh, self._training, self._origin, self._sharing = mesh, training, origin, sharing
-        self._roles = Roles(training)
+        self._roles, self._streams = Roles(training), ReadingStreams()
         self._chains: dict[Hashable, _Chain] = {}  # by all that decides what a copy holds
 
     def serve(self, age: Age) -> None:
@@ -103,10 +104,12 @@ class CopyServer:
             state = {"training": training.copy(), "age": [*age]}
             if request.origin_digest != origin.digest():  # before the first step they equal the current weights
                 state["origin"] = origin.tensors if age.step else {}
-            to_cpu = any(needs_training_thread(each.device) for each in training.modules()[0].parameters())
+            devices = {each.device for each in training.modules()[0].parameters()}
+            to_cpu = any(map(needs_training_thread, devices))
             state, parts = packing.split(state, self._roles.find(origin.tensors) if age.step else {}, to_cpu)
             arguments = message, request, state, parts, {**origin.tensors}, is_private
-            threading.Thread(target=self._answer, args=arguments, name="copy", daemon=True).start()
+            reading = self._streams.after_queued_work(devices)
+            threading.Thread(target=self._answer, args=(*arguments, reading), name="copy", daemon=True).start()
 
     def _answer(
         self,
@@ -116,24 +119,26 @@ class CopyServer:
         parts: list[packing.Part],
         origin: Mapping[str, Tensor],
         is_private: bool,
+        reading: AbstractContextManager[None],
     ) -> None:
         """Send the ticket for a copy, and the name of the newcomer that forwards it, if there is one."""
         mesh, name = self._mesh, message.envelope["from"]
         chain = _Chain([name])
         try:
-            _mark_known(parts, request)
-            form = _choose_form(parts, request)
-            key = form, is_private, "origin" in state or request.origin_digest, *(part.known_as for part in parts)
-            if not (answer := self._join_chain(key, chain)):
-                if form == "without weights":
-                    for saved in optimizer_states(state["training"]):
-                        for entry in saved.keys() - {"param_groups"}:
-                            del saved[entry]
-                content = Content()
-                with content.at(0) as file:
-                    torch.save(packing.pack(state, form, origin), file)
-                chain.offer = Offer(mesh, content, COPY, [name])
-                answer = {"ticket": chain.offer.ticket}
+            with reading:
+                _mark_known(parts, request)
+                form = _choose_form(parts, request)
+                key = form, is_private, "origin" in state or request.origin_digest, *(part.known_as for part in parts)
+                if not (answer := self._join_chain(key, chain)):
+                    if form == "without weights":
+                        for saved in optimizer_states(state["training"]):
+                            for entry in saved.keys() - {"param_groups"}:
+                                del saved[entry]
+                    content = Content()
+                    with content.at(0) as file:
+                        torch.save(packing.pack(state, form, origin), file)
+                    chain.offer = Offer(mesh, content, COPY, [name])
+                    answer = {"ticket": chain.offer.ticket}
             answer["form"] = form
         except Exception as error:  # the newcomer would keep waiting
             _log.warning("%s could not be written to a temporary file: %r", COPY, error)

@@ -10,8 +10,8 @@ from __future__ import annotations
 import statistics
 import time
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 import numpy as np
 import torch
@@ -107,6 +107,35 @@ def on_stream(stream: torch.Stream) -> Iterator[None]:
         yield
     finally:
         torch.accelerator.set_stream(before)
+
+
+class ReadingStreams:
+    """Lets other threads read the training's tensors without waiting for the batches that are queued later.
+
+    A thread begins on the default stream, where each read would wait for all that training has queued by then.
+    """
+
+    def __init__(self) -> None:
+        self._streams: dict[torch.device, torch.Stream] = {}  # kept, because torch caches memory for each stream
+
+    def after_queued_work(self, devices: Iterable[torch.device]) -> AbstractContextManager[None]:
+        """Return a context manager for another thread. Call this on the training thread.
+
+        Entering it sleeps until the devices have done what is queued now. The thread must keep the tensors that it
+        reads until it has the results, or training could reuse their memory.
+        """
+        queued = {device: DeviceEvent(device) for device in filter(has_streams, devices)}
+        for device in queued.keys() - self._streams.keys():
+            self._streams[device] = torch.Stream(device=device)
+        return self._after(queued)
+
+    @contextmanager
+    def _after(self, queued: dict[torch.device, DeviceEvent]) -> Iterator[None]:
+        with ExitStack() as stack:
+            for device, event in queued.items():
+                stack.enter_context(on_stream(self._streams[device]))
+                event.wait()
+            yield
 
 
 class BatchTimer:
