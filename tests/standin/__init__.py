@@ -91,7 +91,7 @@ def waits():
 
 
 def kernels():
-    """How many operations this thread has run on the device."""
+    """How many operations this thread has launched. The `_foreach_` ones that gossip uses count as on CUDA."""
     return _library().kernels_of_this_thread()
 
 

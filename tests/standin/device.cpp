@@ -325,6 +325,29 @@ class CpuCall {
   std::vector<std::pair<Tensor, Tensor>> pairs_;  // each argument, and its view on the CPU
 };
 
+// Runs a `_foreach_` operation tensor by tensor, and counts its launches as CUDA would need them. CUDA takes many
+// tensors in one launch only if they are dense, have one dtype, and have the same strides in all lists
+// (`can_use_fast_route` in ATen/native/ForeachUtils.h). Only a copy may have another dtype in each list.
+void run_for_each(const c10::OperatorHandle& operation, torch::jit::Stack* stack) {
+  constexpr long kTensorsInALaunch = 64;  // for two lists (`depth_to_max_tensors` in MultiTensorApply.cuh)
+  auto argument = stack->end() - operation.schema().arguments().size();
+  const auto first = argument->toTensorVector();
+  bool may_cast = operation.schema().name() == "aten::_foreach_copy_", is_fast = true;
+  for (; argument != stack->end(); ++argument) {
+    if (!argument->isTensorList()) continue;
+    const auto list = argument->toTensorVector();
+    for (size_t index = 0; index < std::min(list.size(), first.size()); index++) {
+      const Tensor& tensor = list[index];
+      is_fast &= tensor.is_privateuseone() && tensor.dtype() == (may_cast ? list : first)[0].dtype() &&
+                 tensor.is_non_overlapping_and_dense() && tensor.sizes() == first[index].sizes() &&
+                 tensor.strides() == first[index].strides();
+    }
+  }
+  long before = kernels;
+  operation.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
+  if (is_fast) kernels = before + (first.size() + kTensorsInALaunch - 1) / kTensorsInALaunch;
+}
+
 }  // namespace
 
 TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
@@ -344,6 +367,10 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
   // torch has general versions of these, which do not work for a device that it does not know.
   for (auto name : {"convolution", "convolution_backward", "mse_loss"}) {
     library.impl(name, torch::CppFunction::makeFromBoxedFunction<&CpuCall::run>());
+  }
+  for (auto name : {"_foreach_add_.List", "_foreach_copy_", "_foreach_div_.ScalarList", "_foreach_mul.Scalar",
+                    "_foreach_mul_.ScalarList", "_foreach_mul_.Tensor", "_foreach_norm.Scalar"}) {
+    library.impl(name, torch::CppFunction::makeFromBoxedFunction<&run_for_each>());
   }
 }
 
