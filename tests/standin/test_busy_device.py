@@ -1,6 +1,8 @@
 """What gossip costs a device that runs behind its host: waits, times and memory."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import harness
 import pytest
@@ -14,10 +16,11 @@ from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.budget import Budget
+from lightning_decgan.gossip.exchange.correction import Correction
 from lightning_decgan.gossip.model import memory
 from lightning_decgan.gossip.run.pace import Stopwatch
 from lightning_decgan.gossip.tensors import device
-from lightning_decgan.gossip.tensors.fragments import Fragments
+from lightning_decgan.gossip.tensors.fragments import Fragments, Span
 from lightning_decgan.peers.transport.speed import Speed
 from tests import standin
 from tests.distributed.models import make_trainer
@@ -109,6 +112,64 @@ def test_a_batch_takes_the_devices_time_and_not_the_hosts():
     standin.build()
     for seconds in run_workers(1, time_batches)[0]:
         assert seconds >= 0.0499
+
+
+def read_beside_training():
+    """Whether the earlier and the later batch were done when another thread had read, and how often it has spun."""
+    where = standin.load()
+    weight = torch.ones(3, device=where)
+    standin.compute(0.05)
+    earlier, reading = device.DeviceEvent(where), device.ReadingStreams().after_queued_work([where])
+    standin.compute(20)
+    later = device.DeviceEvent(where)
+
+    def read():
+        with reading:
+            torch.ones_like(weight).cpu()
+            return earlier.has_come, later.has_come, standin.waits()
+
+    return ThreadPoolExecutor(1).submit(read).result()
+
+
+def count_launches_of_the_correction(tensors=256, steps=8):
+    where = standin.load()
+    weights = nn.ParameterList(torch.ones(300) for _ in range(tensors)).to(where)
+    optimizer, correction = torch.optim.AdamW(weights, fused=True), Correction()
+    for weight in weights:
+        weight.grad = torch.ones_like(weight)
+    optimizer.step()
+    correction.follow(vector := FlatVector(weights.named_parameters()))
+    link = SimpleNamespace(neighbor=1, auto=None, is_pending=False, message_bytes=vector.size_bytes)
+    correction._add(Span(0, 1), torch.ones(1, 256), torch.ones(1, 1))
+    before = standin.kernels()
+    for step in range(steps):
+        correction.end_batch(0.5, {0, 1})
+        optimizer.grad_scale = torch.ones((), device=where) if step % 2 else None
+        (restore,) = correction.apply(optimizer)
+        restore()
+        offer = correction.offer(link, stake=1.0)
+        if step == 1:  # the first steps make a mask for each tensor
+            before = standin.kernels()
+    assert offer.responses.cpu().isfinite().all()
+    return (standin.kernels() - before) / (steps - 2) / tensors
+
+
+def count_and_read():
+    return count_launches_of_the_correction(), read_beside_training()
+
+
+@pytest.fixture(scope="module")
+def launches_and_read():
+    standin.build()
+    return run_workers(1, count_and_read)[0]
+
+
+def test_the_correction_launches_far_fewer_operations_than_there_are_tensors(launches_and_read):
+    assert launches_and_read[0] < 0.4
+
+
+def test_a_joiners_copy_is_read_after_the_queued_batches_and_before_later_ones(launches_and_read):
+    assert launches_and_read[1] == (True, False, 0)
 
 
 def train_on_one_thread(settings):

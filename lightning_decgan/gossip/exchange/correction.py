@@ -31,6 +31,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -42,8 +43,8 @@ from lightning_decgan.gossip.exchange.ledger import Ledger, Stamp
 from lightning_decgan.gossip.exchange.link import Link
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.optimizers.profile import profiles
-from lightning_decgan.gossip.optimizers.response import Response
-from lightning_decgan.gossip.tensors.device import CPU, has_streams, move
+from lightning_decgan.gossip.optimizers.response import Piece, Response
+from lightning_decgan.gossip.tensors.device import CPU, bundles, has_streams, move
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Buffer, Fragments, Span, read_elements
 from lightning_decgan.gossip.tensors.vector import FlatVector
 
@@ -171,12 +172,13 @@ class Correction:
             optimizer: the optimizer that is about to step.
             loss_scale: the factor that a gradient scaler has yet to remove from the gradients, if any.
         """
-        parameters = []
+        gradients = {}
         for parameter in held([optimizer]):
             gradient = _dense_gradient(parameter)
             if gradient is not None and parameter in self._responses and parameter not in self._corrected:
-                self._responses[parameter].see_gradient(gradient, loss_scale)
-                parameters.append(parameter)
+                gradients[parameter] = gradient
+        parameters = [*gradients]
+        Response.see_gradients({self._responses[each]: gradient for each, gradient in gradients.items()}, loss_scale)
         self._corrected.update(parameters)
         self._add_to_gradients(parameters, -1, loss_scale)
         return parameters
@@ -216,14 +218,16 @@ class Correction:
             self._follow_ledger()
 
     def _add_to_gradients(self, parameters: list[Tensor], sign: int, loss_scale: Tensor | None = None) -> None:
-        for parameter in parameters if self._views else ():
-            if (gradient := parameter.grad) is None:
-                continue
-            factor = sign * self._responses[parameter].sign / self.share
+        pairs = [(each, each.grad) for each in parameters if each.grad is not None] if self._views else []
+        for bundle in bundles(pairs, itemgetter(1), key=lambda pair: self._responses[pair[0]].sign):
+            gradients, views = [gradient for _, gradient in bundle], [self._views[each] for each, _ in bundle]
+            factor = sign * self._responses[bundle[0][0]].sign / self.share
             if loss_scale is None:
-                gradient.add_(self._views[parameter], alpha=factor)
+                torch._foreach_add_(gradients, views, alpha=factor)
             else:
-                gradient.addcmul_(self._views[parameter], loss_scale, value=factor)
+                scaled = torch._foreach_mul(views, factor)
+                torch._foreach_mul_(scaled, loss_scale.reshape(()))
+                torch._foreach_add_(gradients, scaled)
 
     def _learns(self, tensor: Tensor) -> bool:
         return self._responses[tensor].is_known and tensor not in self._irregular
@@ -253,13 +257,14 @@ class Correction:
         steps = interval_steps / part + _DELAY_WEIGHT * self._delay_steps.get(neighbor, 1)
         device = self._vector.device
         responses = torch.full((span.blocks, 1), math.inf, dtype=torch.bfloat16, device=device)
-        biases = self._biases(span)
+        biases, learning = self._biases(span), []
         pieces = zip(self._blocks.pieces(span, responses), self._blocks.pieces(span, biases), strict=True)
         for (index, elements, target), (_, _, bias) in pieces:
             if self._learns(tensor := self._tensors[index]):
                 response = self._responses[tensor]
                 factor = (steps + _MOMENTUM_WEIGHT * response.lag_steps) / (self.share * stake)
-                target[:] = response.of_blocks(elements, bias) * factor
+                learning.append(Piece(response, elements, bias, factor, target))
+        Response.write_blocks(learning)
         readable = device if has_streams(device) else CPU  # for the gossip thread
         offer.responses, offer.is_untrained = responses.to(readable), self._untrained(span).to(readable)
         return offer
@@ -267,9 +272,13 @@ class Correction:
     def _untrained(self, span: Span) -> Tensor:
         """Return which weights no worker trains, as far as this one knows, `(blocks, 256)`."""
         is_trained = torch.ones(span.blocks, BLOCK, dtype=torch.bool, device=self._vector.device)
+        targets, masks = [], []
         for index, elements, target in self._blocks.pieces(span, is_trained):
             if (has_gradient := self._responses[self._tensors[index]].has_gradient) is not None:
-                target[: elements.stop - elements.start] = read_elements(has_gradient, elements)
+                targets.append(target[: elements.stop - elements.start])
+                masks.append(read_elements(has_gradient, elements))
+        if targets:
+            torch._foreach_copy_(targets, masks)
         if self.values is not None:  # a weight has a correction only if some worker trains it
             is_trained.logical_or_(torch.cat([part.bool() for part in self._parts(self.values, span)]))
         return is_trained.logical_not_()

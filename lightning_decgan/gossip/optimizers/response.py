@@ -2,21 +2,23 @@
 
 That is the learning rate for plain SGD, and the learning rate over the root of the second moment for Adam. The
 correction for sites (`exchange/correction.py`) needs it to turn a distance between two workers back into a gradient.
+
+All that touches tensors takes many parameters at once, because each operation on a GPU costs the host time.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from operator import itemgetter
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 from torch.optim import Optimizer
 
 from lightning_decgan.gossip.optimizers.profile import DIVISORS, SECOND_MOMENTS
-from lightning_decgan.gossip.tensors.device import CPU
+from lightning_decgan.gossip.tensors.device import CPU, bundles
 from lightning_decgan.gossip.tensors.fragments import BLOCK, read_elements
 
 # When a learning rate falls, workers are still apart by earlier steps and by rounding. So the rate that is assumed
@@ -27,6 +29,24 @@ _MOST_DIVISOR = 2.0  # as a multiple of that size
 # A site's bias adds to the divisor with this weight, and raises it by at most this factor. With a larger weight, sites
 # that do not differ would amplify the noise in their corrections. With a larger factor, a flat loss would be unstable.
 _BIAS_WEIGHT, _MOST_RISE = 2.0, 2.0
+
+
+class Piece(NamedTuple):
+    """Some consecutive blocks of one parameter, for `Response.write_blocks`.
+
+    Attributes:
+        response: follows the parameter.
+        elements: the parameter's real numbers in these blocks.
+        biases: the size of the correction in each block. Where it is large, the response counts as smaller.
+        factor: multiplies the response.
+        target: gets the product for each block.
+    """
+
+    response: Response
+    elements: slice
+    biases: Tensor
+    factor: float
+    target: Tensor
 
 
 class Response:
@@ -49,15 +69,38 @@ class Response:
         self._steps = 0
         self._size: Tensor | None = None  # the root mean square of recent gradients, before their correction
 
-    def see_gradient(self, gradient: Tensor, loss_scale: Tensor | None) -> None:
-        """Record the size and the zeros of a gradient that has not been corrected yet."""
-        if self._divisor is not None:
-            found = (torch.view_as_real(gradient.resolve_conj()) if gradient.is_complex() else gradient).bool()
-            self.has_gradient = found if self.has_gradient is None else self.has_gradient.logical_or_(found)
-        if self._size is None or self._steps % _SIZE_STEPS == 0:
-            size = torch.linalg.vector_norm(gradient).float() / math.sqrt(gradient.numel())
-            size = (size if loss_scale is None else size / loss_scale).nan_to_num(0.0, 0.0)
-            self._size = size if self._size is None else torch.maximum(size, _SIZE_DECAY * self._size)
+    @staticmethod
+    def see_gradients(gradients: Mapping[Response, Tensor], loss_scale: Tensor | None) -> None:
+        """Record the sizes and the zeros of gradients that have not been corrected yet."""
+        for bundle in bundles(gradients.items(), itemgetter(1)):
+            if divided := {each: gradient for each, gradient in bundle if each._divisor is not None}:
+                Response._see_zeros(divided)
+            if due := {each: gradient for each, gradient in bundle if each._is_size_due}:
+                Response._see_sizes(due, loss_scale)
+
+    @property
+    def _is_size_due(self) -> bool:
+        return self._size is None or self._steps % _SIZE_STEPS == 0
+
+    @staticmethod
+    def _see_zeros(gradients: Mapping[Response, Tensor]) -> None:
+        reals = [torch.view_as_real(each.resolve_conj()) if each.is_complex() else each for each in gradients.values()]
+        found, masks = [torch.empty_like(real, dtype=torch.bool) for real in reals], []
+        for response, new in zip(gradients, found, strict=True):
+            if response.has_gradient is None:
+                response.has_gradient = torch.zeros_like(new)
+            masks.append(response.has_gradient)
+        torch._foreach_copy_(found, reals)
+        torch._foreach_add_(masks, found)  # a logical or
+
+    @staticmethod
+    def _see_sizes(gradients: Mapping[Response, Tensor], loss_scale: Tensor | None) -> None:
+        sizes = torch.stack(torch._foreach_norm([*gradients.values()])).float()
+        torch._foreach_div_(sizes.unbind(), [math.sqrt(gradient.numel()) for gradient in gradients.values()])
+        sizes = (sizes if loss_scale is None else sizes / loss_scale).nan_to_num(0.0, 0.0)
+        earlier = [size if each._size is None else each._size for each, size in zip(gradients, sizes, strict=True)]
+        for response, size in zip(gradients, torch.maximum(sizes, _SIZE_DECAY * torch.stack(earlier)), strict=True):
+            response._size = size
 
     def see_step(self, optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, is_linear: bool) -> None:
         """Record the step that an optimizer is about to take; `is_linear` if that is proportional to the gradient."""
@@ -86,26 +129,53 @@ class Response:
         """Whether a known optimizer has moved the parameter."""
         return self._rate > 0
 
-    def of_blocks(self, elements: slice, biases: Tensor) -> Tensor | float:
-        """Return the response of each block of these elements, or one number for all of them.
+    @staticmethod
+    def write_blocks(pieces: Sequence[Piece]) -> None:
+        """Write the response of each block, times its piece's factor, to the piece's target."""
+        for bundle in bundles(pieces, Response._source, key=lambda piece: (piece.factor, piece.response._settings)):
+            first, counts = bundle[0], [len(piece.target) for piece in bundle]
+            values = first.response._of_blocks(bundle) * first.factor
+            if not isinstance(values, Tensor):
+                values = first.target.new_full((sum(counts),), values)
+            torch._foreach_copy_([piece.target for piece in bundle], values.split(counts))
 
-        `biases` has the size of the correction in each block. Where it is large, the response counts as smaller.
-        """
+    @staticmethod
+    def _source(piece: Piece) -> Tensor:
+        """Return the largest tensor that is touched for a piece: the divisor in the optimizer's state, if any."""
+        source: Tensor = piece.response._state.get(piece.response._divisor or "", piece.target)
+        return source
+
+    @property
+    def _settings(self) -> Hashable:
+        """All that `_of_blocks` takes from this response for the others of its bundle too."""
+        step = None if isinstance(self._step, Tensor) else self._step
+        return self._rate, self._divisor, self._divisor in self._state, self._size is None, self._beta, self._eps, step
+
+    @property
+    def _step(self) -> Any:
+        """The optimizer's count of steps. It stays a tensor on a device, where reading it would wait for the batch."""
+        step = self._state.get("step", self._steps)
+        return float(step) if isinstance(step, Tensor) and step.is_cpu else step
+
+    def _of_blocks(self, pieces: Sequence[Piece]) -> Tensor | float:
+        """Return the response of each block of pieces that share this one's settings, or one number for all."""
         if self._divisor is None or self._size is None:
             return self._rate
         if self._divisor not in self._state:  # the program has cleared the state
             return math.inf
-        values = read_elements(self._state[self._divisor], elements).float() ** DIVISORS[self._divisor]
-        missing = -len(values) % BLOCK
-        divisors = (pad(values, (0, missing)) if missing else values).view(-1, BLOCK).mean(1).to(self._size.device)
-        if missing:
-            divisors[-1] *= BLOCK / (BLOCK - missing)
-        step = self._state.get("step", self._steps)
-        if isinstance(step, Tensor) and step.is_cpu:  # reading it from a device would wait for the batch
-            step = float(step)
+
+        def for_each_block(numbers: Iterable[Any]) -> Tensor:
+            return torch.cat([each.expand(len(piece.target)) for each, piece in zip(numbers, pieces, strict=True)])
+
+        moments = [read_elements(self._source(piece), piece.elements) for piece in pieces]
+        divisors = _block_means(moments, DIVISORS[self._divisor]).to(self._size.device)
+        if isinstance(step := self._step, Tensor):
+            step = for_each_block(piece.response._step for piece in pieces)
         divisors /= (1 - self._beta**step) ** 0.5  # Adam's bias correction
         # A correction that swings raises the second moment. Without the limit that would make it swing ever more.
-        divisors.clamp_(max=_MOST_DIVISOR * self._size).add_(self._eps)
+        sizes = for_each_block(piece.response._size for piece in pieces)
+        divisors.clamp_(max=_MOST_DIVISOR * sizes).add_(self._eps)
+        biases = torch.cat([piece.biases for piece in pieces])
         return self._rate / torch.hypot(divisors, _BIAS_WEIGHT * biases).clamp_(max=_MOST_RISE * divisors)
 
     def state_dict(self) -> dict[str, Any]:
@@ -118,6 +188,21 @@ class Response:
         vars(self).update(_on_device(state, parameter.device))
         states = (getattr(optimizer, "state", {}).get(parameter) for optimizer in optimizers)
         self._state = next(filter(None, states), {})
+
+
+def _block_means(tensors: Sequence[Tensor], power: float) -> Tensor:
+    """Return the mean of a power of the numbers in each block of flat tensors, each of which begins a new block."""
+    zeros, parts, ends, blocks = tensors[0].new_zeros(BLOCK), [], {}, 0
+    for tensor in tensors:
+        parts.append(tensor)
+        blocks += math.ceil(len(tensor) / BLOCK)
+        if tail := len(tensor) % BLOCK:
+            parts.append(zeros[tail:])
+            ends[blocks - 1] = BLOCK / tail
+    means = torch.cat(parts).float().pow_(power).view(-1, BLOCK).mean(1)
+    if ends:  # their padding must not count
+        torch._foreach_mul_([means[block] for block in ends], [*ends.values()])
+    return means
 
 
 def _on_device(state: Mapping[str, Any], device: torch.device) -> dict[str, Any]:

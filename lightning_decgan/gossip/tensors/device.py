@@ -10,8 +10,9 @@ from __future__ import annotations
 import statistics
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import TypeVar
 
 import numpy as np
 import torch
@@ -24,6 +25,10 @@ _POLL_SECONDS = 0.0005
 _TIMED_BATCHES = 9  # the duration of a batch is the median of this many
 # The fraction of a batch's device time that the host may wait; it needs the rest to queue the next batch.
 _FREE_PART = 0.75
+# The numbers in a bundle. On a device they limit its temporary memory; on the CPU they should stay in the cache.
+_BUNDLE_NUMBERS, _CPU_BUNDLE_NUMBERS = 1 << 23, 1 << 18
+
+_Item = TypeVar("_Item")
 
 
 def has_streams(device: torch.device) -> bool:
@@ -81,6 +86,34 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
     if device.type == "cuda":  # CUDA may wait for the stream before it copies from memory that is not pinned
         tensor = tensor.pin_memory()
     return tensor.to(device, non_blocking=True)
+
+
+def bundles(
+    items: Iterable[_Item], tensor_of: Callable[[_Item], Tensor], key: Callable[[_Item], Hashable] = lambda _: None
+) -> list[list[_Item]]:
+    """Divide items into lists whose tensors one `torch._foreach_` call can process in a few launches.
+
+    The items of a list have the same `key`, and their tensors the same device and dtype. Tensors that are not
+    contiguous are kept apart, since a single one can make torch launch an operation for each tensor of its list.
+
+    Example:
+        >>> bundles([torch.ones(1), torch.ones(1).int(), torch.zeros(1)], tensor_of=lambda tensor: tensor)
+        [[tensor([1.]), tensor([0.])], [tensor([1], dtype=torch.int32)]]
+    """
+    found: list[list[_Item]] = []
+    latest: dict[
+        Hashable, tuple[list[_Item], int]
+    ] = {}  # each kind's last bundle, and the numbers that it has room for
+    for item in items:
+        tensor = tensor_of(item)
+        kind = tensor.device, tensor.dtype, tensor.is_contiguous(), key(item)
+        bundle, room = latest.get(kind, ([], -1))
+        if tensor.numel() > room:
+            bundle, room = [], _CPU_BUNDLE_NUMBERS if tensor.is_cpu else _BUNDLE_NUMBERS
+            found.append(bundle)
+        bundle.append(item)
+        latest[kind] = bundle, room - tensor.numel()
+    return found
 
 
 def empty_rows(rows: int, width: int, dtype: torch.dtype, device: torch.device) -> Tensor:
