@@ -1,4 +1,4 @@
-"""Estimates the memory that a worker needs, in multiples of its model's size, and raises if the machine has less."""
+"""Estimates the memory that workers need, in multiples of their model's size, and raises if the machine has less."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from lightning_decgan.gossip.tensors.device import CPU
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks
 from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.launch.invitation import MOST_WORKERS
 from lightning_decgan.peers.transport import limits
@@ -64,28 +65,70 @@ def whole_model_bytes(modules: Sequence[Module], vector: FlatVector) -> int:
     return max(sum(sizes), vector.size_bytes)
 
 
-def check_fits(vector: FlatVector, optimizers: Sequence[Optimizer], main_bytes: float | None = None) -> None:
+def check_fits(
+    vector: FlatVector,
+    optimizers: Sequence[Optimizer],
+    main_bytes: float | None = None,
+    *,
+    is_corrected: bool = False,
+    workers: int = 1,
+    gossiping: int | None = None,
+) -> None:
     """Raise a MemoryError if the training would run out of main memory, at the final average at the latest.
 
     The estimate is a lower bound: activations, data and other processes come on top.
+
+    Args:
+        vector: the tensors that gossip.
+        optimizers: this worker's optimizers.
+        main_bytes: the memory that the machine has, if it is not to be looked up.
+        is_corrected: whether the gradients are corrected for the sites' data.
+        workers: the workers on this machine. All are assumed to be like this one.
+        gossiping: how many of them gossip, which a group's followers do not; `None`: all.
     """
-    models = {"weights": 1, "Adam's moments": _moments(optimizers)} if vector.device == CPU else {}
-    needs = {name: count * vector.size_bytes for name, count in (models | {"the mean": MEAN_MODELS}).items()}
+    needs = _training_bytes(vector, optimizers, is_corrected) if vector.device == CPU else {}
+    needs["the mean"] = MEAN_MODELS * vector.size_bytes
+    gossip_bytes = int(ORIGIN_MODELS * vector.size_bytes)  # whole snapshots take more
     available_bytes = limits.main_bytes() if main_bytes is None else main_bytes
-    _refuse_above(available_bytes, needs, "main memory", "Give it more memory or swap space, or train fewer parameters")
+    advice = "Give it more memory or swap space, or train fewer parameters"
+    _refuse_above(available_bytes, needs, gossip_bytes, workers, gossiping, "main memory", advice)
 
 
-def check_fits_device(vector: FlatVector, optimizers: Sequence[Optimizer], has_fragments: bool) -> None:
-    """Raise a MemoryError if the vector's device has no room for a step and its gossip, even without activations."""
+def check_fits_device(
+    vector: FlatVector,
+    optimizers: Sequence[Optimizer],
+    has_fragments: bool,
+    *,
+    is_corrected: bool = False,
+    workers: int = 1,
+    gossiping: int | None = None,
+) -> None:
+    """Raise a MemoryError if the vector's device has no room for a step and its gossip, even without activations.
+
+    The keywords are those of `check_fits`, but `workers` and `gossiping` count only the workers that share this device.
+    """
     mem_get_info = getattr(getattr(torch, vector.device.type, None), "mem_get_info", None)
     if mem_get_info is None:
         return
     _, total_bytes = mem_get_info(vector.device)
-    models = {"weights": 1, "gradients": 1, "Adam's moments": _moments(optimizers)}
+    needs = _training_bytes(vector, optimizers, is_corrected, gradients=1)
+    gossip_bytes = device_bytes(vector.size_bytes, has_fragments)
+    may_compress = not has_fragments and gossiping != 0
+    advice = "Use compression='auto', or train fewer parameters" if may_compress else "Train fewer parameters"
+    _refuse_above(total_bytes, needs, gossip_bytes, workers, gossiping, f"memory on {vector.device}", advice)
+
+
+def _training_bytes(
+    vector: FlatVector, optimizers: Sequence[Optimizer], is_corrected: bool, gradients: int = 0
+) -> dict[str, int]:
+    """Return what each worker keeps on the vector's device, whether it gossips or not."""
+    moments = _moments(optimizers)
+    models = {"weights": 1, "gradients": gradients, "Adam's moments": moments}
     needs = {name: count * vector.size_bytes for name, count in models.items()}
-    needs["gossip"] = device_bytes(vector.size_bytes, has_fragments)
-    advice = "Train fewer parameters" if has_fragments else "Use compression='auto', or train fewer parameters"
-    _refuse_above(total_bytes, needs, f"memory on {vector.device}", advice)
+    if is_corrected:  # with Adam, a further byte for each weight tells whether it has had a gradient
+        blocks = Blocks(vector)
+        needs["the sites' correction"] = blocks.count * BLOCK * (blocks.dtype.itemsize + bool(moments))
+    return needs
 
 
 def _moments(optimizers: Sequence[Optimizer]) -> int:
@@ -96,10 +139,21 @@ def _moments(optimizers: Sequence[Optimizer]) -> int:
     return 2 if has_adam else 0
 
 
-def _refuse_above(available_bytes: float, needs: Mapping[str, int], memory: str, advice: str) -> None:
+def _refuse_above(
+    available_bytes: float,
+    each_worker: Mapping[str, int],
+    gossip_bytes: int,
+    workers: int,
+    gossiping: int | None,
+    memory: str,
+    advice: str,
+) -> None:
+    needs = {name: workers * size for name, size in each_worker.items()}
+    needs["gossip"] = (workers if gossiping is None else gossiping) * gossip_bytes
     if (needed_bytes := sum(needs.values())) > available_bytes:
         terms = " + ".join(f"{size / 1e9:.3g} GB for {name}" for name, size in needs.items() if size)
+        who = "this worker needs" if workers == 1 else f"for its {workers} workers, this machine needs"
         raise MemoryError(
-            f"this worker needs at least {needed_bytes / 1e9:.3g} GB of {memory} ({terms}), and has"
+            f"{who} at least {needed_bytes / 1e9:.3g} GB of {memory} ({terms}), and has"
             f" {available_bytes / 1e9:.3g} GB. {advice}"
         )
