@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from lightning_decgan.peers.membership.members import Row
 from lightning_decgan.peers.transport.waits import Wait
@@ -54,11 +54,18 @@ class Figures(_Measured):
 
 @dataclass(frozen=True)
 class Machine(_Measured):
-    """The `Figures` of a machine. Times are means over its workers; amounts and rates are sums."""
+    """The `Figures` of a machine. Times are means over its groups; amounts and rates are sums.
+
+    Attributes:
+        workers: the most workers that it has had at once.
+        groups: how many of those gossip: the leader of each group, and each worker that is alone.
+    """
 
     host: str
     waits: dict[str, float]
     has_own_data: bool
+    workers: int = 1
+    groups: int = 1
 
 
 def figures_of(row: Row) -> Figures:
@@ -77,10 +84,33 @@ def by_machine(rows: Iterable[Row]) -> list[Machine]:
     return [_sum(its_rows) for its_rows in machines.values()]
 
 
+def _by_group(rows: Sequence[Row]) -> list[Figures]:
+    """Return the figures of each group as those of one worker with the samples of all members.
+
+    The times and the traffic are the leader's: its followers wait whenever it does, but may count that as training.
+    """
+    groups = defaultdict[int, list[Figures]](list)
+    for row in rows:
+        leader = (row.status.get("group") or [row.name])[0]
+        groups[leader].insert(0 if row.name == leader else len(groups[leader]), figures_of(row))
+    return [*map(_as_one_worker, groups.values())]
+
+
+def _as_one_worker(members: Sequence[Figures]) -> Figures:
+    batch_sizes = [member.samples / member.batches for member in members]  # their reports differ in age
+    return replace(
+        members[0],
+        batches=sum(member.batches for member in members),
+        samples=sum(member.samples for member in members),
+        own_rate=members[0].own_rate * sum(batch_sizes) / (batch_sizes[0] or 1),
+    )
+
+
 def _sum(rows: Sequence[Row]) -> Machine:
     """Sum the processes of a machine, which may have run side by side or one after the other."""
-    parts = [*map(figures_of, rows)]
-    workers = min(max(part.workers for part in parts), len(parts))
+    parts = _by_group(rows)
+    workers = min(max(figures_of(row).workers for row in rows), len(rows))
+    groups = max(round(workers * len(parts) / len(rows)), 1)
     longest = max(parts, key=lambda part: part.shared_seconds)
     batches = sum(part.batches for part in parts)
 
@@ -91,14 +121,16 @@ def _sum(rows: Sequence[Row]) -> Machine:
         host=rows[0].endpoint.host,
         batches=batches,
         samples=sum(part.samples for part in parts),
-        seconds=sum(part.seconds for part in parts) / workers,
-        waits={wait.value: sum(part.waits[index] for part in parts) / workers for index, wait in enumerate(Wait)},
+        seconds=sum(part.seconds for part in parts) / groups,
+        waits={wait.value: sum(part.waits[index] for part in parts) / groups for index, wait in enumerate(Wait)},
         models=sum(part.models for part in parts),
-        own_rate=workers * mean("own_rate"),
+        own_rate=groups * mean("own_rate"),
         shared_seconds=longest.shared_seconds,
         run_rate=longest.run_rate,
         waiting=mean("waiting"),
-        bits=workers * mean("bits"),
-        mbit=workers * mean("mbit"),
+        bits=groups * mean("bits"),
+        mbit=groups * mean("mbit"),
         has_own_data=any(row.status.get("site") for row in rows),
+        workers=workers,
+        groups=groups,
     )

@@ -10,6 +10,7 @@ from dataclasses import astuple, dataclass, replace
 from lightning_decgan.payoff.figures import Figures, Machine, by_machine, figures_of
 from lightning_decgan.payoff.summary import describe, describe_slow_line, estimate
 from lightning_decgan.peers.membership.members import Row
+from lightning_decgan.peers.membership.status import Status
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.peers.transport.waits import Wait, count_into
@@ -152,7 +153,9 @@ class Recorder:
             self._judge_line(row)
 
     def _keep(self, row: Row) -> None:
-        self._rows[row.name] = replace(row, status={"figures": row.status["figures"], "site": row.status.get("site")})
+        status = row.status
+        kept = Status(figures=status["figures"], site=status.get("site"), group=status.get("group"))
+        self._rows[row.name] = replace(row, status=kept)
 
     def _figures(self, now: _Counts, is_training: bool) -> Figures:
         timed, shared = self._timed, self._shared

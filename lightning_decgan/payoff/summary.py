@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from lightning_decgan.payoff.figures import Machine
-from lightning_decgan.payoff.worth import ENOUGH_BITS, WORTHWHILE, gain
+from lightning_decgan.payoff.worth import ENOUGH_BITS, WORTHWHILE, gain, worth
 from lightning_decgan.peers.transport.waits import Wait
 from lightning_decgan.utils.terminal import COLUMNS
 
@@ -24,7 +24,7 @@ _LESS_WAITING = {
 
 
 class Estimate(NamedTuple):
-    """How many times as fast as the fastest machine the run learns, and what holds it back."""
+    """How many times as fast as the fastest machine with DDP the run learns, and what holds it back."""
 
     least: float
     most: float
@@ -60,8 +60,7 @@ def describe(machines: Sequence[Machine], is_running: bool = False) -> list[str]
 
 def describe_slow_line(host: str, bits: float, mbit: float) -> list[str]:
     """Return a warning if a joining machine's line is too slow even for a machine as fast as the fastest."""
-    least, most = gain(others=1.0, bits=bits)
-    if (found := Estimate(1 + least, 1 + most, [_explain_slow_line(host, bits, mbit)])).pays:
+    if (found := Estimate(*worth(others=1.0, bits=bits), [_explain_slow_line(host, bits, mbit)])).pays:
         return []
     verdict = f"Training together with {host} {found.verdict}."
     return [f"Estimated from the speed at which {host} downloads the model:", *_indented([verdict, *found.advice])]
@@ -95,9 +94,11 @@ def estimated(machines: Sequence[Machine]) -> list[str]:
     if (found := estimate(machines)) is None:
         return []
     times = " to ".join(dict.fromkeys(f"{end:.1f}" for end in (found.least, found.most)))
+    fastest = _fastest(machines)
+    with_ddp = f", with DDP among its {fastest.workers} workers" if fastest.workers > 1 else ""
     verdict = (
         f"Training together {found.verdict}: the model learns about {times} times as fast as on"
-        f" {_fastest(machines).host} alone."
+        f" {fastest.host} alone{with_ddp}."
     )
     basis = "This rests on the speeds, the traffic and our runs of small models, and not on your loss."
     return [verdict, *([] if found.pays else found.advice), basis]
@@ -112,11 +113,16 @@ def estimate(machines: Sequence[Machine]) -> Estimate | None:
     speed = _witness(machines).run_rate / fastest.own_rate
     own = min(1 - fastest.waiting, speed)
     others = speed - own
-    gains = [gain(others, machine.bits) for machine in rest]
+    ranges = [worth(others, machine.bits, (fastest.groups, machine.groups), own) for machine in rest]
     samples = [machine.samples for machine in rest]
-    least, most = (own + statistics.fmean(ends, samples) for ends in zip(*gains, strict=True))
+    least, most = (statistics.fmean(ends, samples) for ends in zip(*ranges, strict=True))
 
     advice = []
+    if (divided := max(machines, key=lambda machine: machine.groups)).groups > 1:
+        advice.append(
+            f"On {divided.host}, {divided.groups} workers gossip separately, and so learn less than with DDP."
+            " What would help: one group on each machine, whose workers average their gradients."
+        )
     thinnest = min(rest, key=lambda machine: machine.bits)
     if gain(others, ENOUGH_BITS)[0] - gain(others, thinnest.bits)[0] > _NOTICEABLE:
         advice.append(_explain_slow_line(thinnest.host, thinnest.bits, thinnest.mbit))

@@ -5,6 +5,9 @@
     N / (1 + waste (N - 1))
 
 times one machine. The waste is 0 if they learn N times as fast, and 1 if nothing gets through.
+
+One machine means DDP over all its devices, which is also what a group of them computes. Devices that gossip separately
+learn less than that, so such a machine counts only in part, and two of them can be worth less than one.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ def gain(others: float, bits: float) -> tuple[float, float]:
 
     Args:
         others: their samples a second, divided by those of the fastest machine.
-        bits: what each of them sends for a weight of the model in a step.
+        bits: what each of them sends to other machines for a weight of the model in a step.
 
     Example:
         >>> [round(end, 2) for end in gain(others=1.0, bits=0.15)]
@@ -43,3 +46,24 @@ def gain(others: float, bits: float) -> tuple[float, float]:
         return (1 + count) / (1 + float(np.interp(bits, _BITS, wastes)) * count) - 1
 
     return added(min(others, _FEW_OTHERS), _MOST_WASTE), added(min(others, _MANY_OTHERS), _LEAST_WASTE)
+
+
+def worth(others: float, bits: float, groups: tuple[int, int] = (1, 1), own: float = 1.0) -> tuple[float, float]:
+    """Return the least and the most times that a run learns as fast as its fastest machine does with DDP.
+
+    Args:
+        others: as for `gain`.
+        bits: as for `gain`.
+        groups: how many groups or lone workers gossip on the fastest machine, and how many on each other one.
+        own: the fraction of its own speed that the fastest machine keeps in the run.
+
+    Example: two machines whose four devices form a group, and two whose four devices gossip separately.
+        >>> [[round(end, 2) for end in worth(others=1.0, bits=0.15, groups=(count, count))] for count in (1, 4)]
+        [[1.38, 1.8], [0.64, 1.55]]
+    """
+
+    def end(index: int, waste: float) -> float:
+        fastest_part, other_part = (1 / (1 + waste * (count - 1)) for count in groups)
+        return fastest_part * (own + gain(others * other_part / fastest_part, bits)[index])
+
+    return end(0, _MOST_WASTE[-1]), end(1, _LEAST_WASTE[-1])  # within a machine, the line is fast

@@ -24,6 +24,12 @@ from tests.distributed.workers import free_port
         ("--mbit 100 --step-ms 100 5000", "Train on the fastest machine alone"),
         ("--mbit 20 --megabytes 320 --step-ms 300 --workers 4", "may be worth 1.5 to 2.2 times"),
         ("--mbit 1 --megabytes 600", "Train on the fastest machine alone"),
+        ("--mbit 20 --megabytes 320 --step-ms 600 --gpus 4", "2 machines may be worth 1.4 to 1.8 times"),
+        ("--mbit 20 --megabytes 320 --step-ms 600 --gpus 4", "each gossips separately: 0.6 to 1.5 times"),
+        ("--mbit 100 --gpus 1 4 4", "44 MB on each GPU to train"),
+        ("--mbit 100 --gpus 1 4 4", " 88 MB for the mean"),
+        ("--mbit 100 --gpus 1 16", "Train on the fastest machine alone with DDP on all its GPUs"),
+        ("--mbit 100 --gpus 1 16 --step-ms 100 1600", "2 machines may be worth 1.4 to 1.9 times"),
     ],
 )
 def test_the_advice_follows_the_machines_and_their_line(capsys, words, advice):
@@ -39,6 +45,8 @@ def test_the_advice_follows_the_machines_and_their_line(capsys, words, advice):
         ("--mbit 1 --latency-ms -1", "argument --latency-ms: must be a number >= 0, found -1"),
         ("--mbit 1 --step-ms nan", "argument --step-ms: must be a number above 0, found nan"),
         ("--mbit 1 --workers 1", "--workers must be 2 or more, and as many as --step-ms has numbers, found 1"),
+        ("--mbit 1 --gpus 0", "--gpus must be one number above 0, or one for each of 2 machines, found 0"),
+        ("--workers 3 --gpus 4 2", "--gpus must be one number above 0, or one for each of 3 machines, found 4 2"),
         ("--join here", "argument --join: must be ADDRESS:PORT/KEY, such as 203.0.113.5:7117/KEY, found 'here'"),
     ],
 )

@@ -1,13 +1,14 @@
 """What a run says about each machine, and about whether training together pays."""
 
 import logging
-from dataclasses import replace
+from dataclasses import astuple, replace
 
 import pytest
 
 from lightning_decgan.cli.commands import status
-from lightning_decgan.payoff.figures import Machine
-from lightning_decgan.payoff.summary import estimate
+from lightning_decgan.payoff.figures import Figures, Machine, by_machine
+from lightning_decgan.payoff.summary import estimate, estimated
+from lightning_decgan.peers.membership.members import Endpoint, Row, State
 from tests.simulation.climbers import Climber
 from tests.simulation.runners import simulated
 
@@ -99,6 +100,55 @@ def test_a_download_before_the_first_batch_is_not_blamed_for_later_waits(waiting
     assert f"mostly for {reason}." in estimate([ben, replace(ben, host="anna", own_rate=70.0)]).advice[-1]
 
 
+def server(host, first, devices, is_group, waiting=0.0):
+    """The rows of a machine that sends 0.15 bit. A device trains 10 samples a second; followers record no waits."""
+    names, rows = [*range(first + 1, first + 1 + devices)][::-1], []  # the leader need not be the oldest
+    for name in names:
+        part = (name == names[0]) if is_group else 1 / devices
+        waited = waiting if part else 0.0
+        rate, run_rate = 10 * (1 - waiting) / (1 - waited), 20 * devices * (1 - waiting)
+        figures = Figures(
+            60, 600, 60.0, 8 * part, rate, 60.0, run_rate, waited, 0.15 * part, 20 * part, 0, devices, [0] * 4
+        )
+        published = {"figures": astuple(figures), "group": names if is_group else None}
+        rows.append(Row(name, name - 1, State.ACTIVE, endpoint=Endpoint(host=host, machine=host), status=published))
+    return rows
+
+
+def two_servers(devices, is_group, waiting=0.0):
+    return server("anna", 0, devices, is_group, waiting) + server("ben", devices, devices, is_group, waiting)
+
+
+@pytest.mark.parametrize("waiting", [0.0, 0.4])
+def test_two_groups_are_worth_as_much_as_two_lone_workers(waiting):
+    groups, lone = (by_machine(two_servers(devices, devices > 1, waiting)) for devices in (4, 1))
+    assert (groups[0].samples, groups[0].own_rate, groups[0].bits, groups[0].seconds) == (2400, 40, 0.15, 60)
+    assert estimate(groups)[:2] == pytest.approx(estimate(lone)[:2])
+    assert estimate(groups).pays == (not waiting)
+    assert "on anna alone, with DDP among its 4 workers." in estimated(groups)[0]
+
+
+@pytest.mark.parametrize("devices", [4, 8])
+def test_devices_that_gossip_separately_may_learn_less_than_one_machine_with_ddp(devices):
+    found = estimate(by_machine(two_servers(devices, is_group=False)))
+    assert found.least < 1 < found.most
+    assert found.verdict == "may not pay"
+    assert f"{devices} workers gossip separately" in found.advice[0]
+
+
+def test_a_group_that_was_started_again_is_still_one_group():
+    (machine,) = by_machine(server("anna", 0, 4, is_group=True) + server("anna", 4, 4, is_group=True))
+    assert (machine.workers, machine.groups, machine.own_rate, machine.seconds) == (4, 1, 40, 120)
+
+
+def test_the_status_names_each_group_and_its_leader():
+    rows = server("anna", 0, 2, is_group=True) + server("ben", 2, 2, is_group=False)
+    lines = status.describe([(row, 0.0) for row in rows])
+    assert [line for line in lines if "one group, " in line] == [
+        "anna (workers 1 0): one group, for which worker 1 gossips"
+    ]
+
+
 @simulated
 def test_gossip_within_a_machine_is_no_exchange_and_a_machine_that_left_is_listed(lab):
     first = Climber(lab, 60, SECONDS).start()
@@ -114,6 +164,7 @@ def test_gossip_within_a_machine_is_no_exchange_and_a_machine_that_left_is_liste
     here, there = first.node.engine.recorder.machines
     assert here.own_rate == pytest.approx(2 / SECONDS, rel=0.03)
     assert here.run_rate == pytest.approx(3 / SECONDS, rel=0.1)
+    assert (here.workers, here.groups) == (2, 2)
     assert there.batches == len(guest.batches) - 1
     assert [len(each.worker.said("Measured:")) for each in (first, sibling, guest)] == [1, 0, 1]
 

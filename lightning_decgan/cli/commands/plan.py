@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import socket
+import statistics
 import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -47,7 +48,13 @@ def main(argv: Sequence[str]) -> int:
         "--step-ms", type=number(positive=True), nargs="+", default=[100.0], metavar="MS",
         help="of all workers, or of each (default: 100)",
     )  # fmt: skip
-    parser.add_argument("--workers", type=int, metavar="N", help="default: as many as --step-ms has numbers, or 2")
+    parser.add_argument(
+        "--workers", type=int, metavar="N", help="default: as many as --step-ms or --gpus has numbers, or 2"
+    )
+    parser.add_argument(
+        "--gpus", type=int, nargs="+", default=[1], metavar="N",
+        help="of all machines, or of each; a machine with its GPUs counts as one worker (default: 1)",
+    )  # fmt: skip
     parser.add_argument("--max-mbit", type=number(positive=True), metavar="MBIT", help="that gossip may use")
     parser.add_argument(
         "--megabytes", type=number(positive=True), default=11.2, metavar="MB", help="of the model (default: 11.2)"
@@ -55,10 +62,14 @@ def main(argv: Sequence[str]) -> int:
     # The first machine waits until the user has typed its line on the other one.
     parser.add_meeting(wait=30 if any(word.startswith("--j") for word in argv) else 600)
     arguments = parser.parse_args(argv)
-    steps, workers = arguments.step_ms, arguments.workers
-    workers = max(len(steps), 2) if workers is None else workers
+    steps, gpus, workers = arguments.step_ms, arguments.gpus, arguments.workers
+    workers = max(len(steps), len(gpus), 2) if workers is None else workers
     if workers < 2 or len(steps) not in (1, workers):
         raise UsageError(f"--workers must be 2 or more, and as many as --step-ms has numbers, found {workers}")
+    if min(gpus) < 1 or len(gpus) not in (1, workers):
+        raise UsageError(
+            f"--gpus must be one number above 0, or one for each of {workers} machines, found {_words(gpus)}"
+        )
     if arguments.join:
         hide_key(arguments.join)
     # argparse answers --help without it: torch takes seconds to import
@@ -70,50 +81,72 @@ def main(argv: Sequence[str]) -> int:
         speed = _measure(arguments.join, arguments.wait)
     else:
         here, listener = invite(arguments.address, arguments.port)
-        same = (
-            f"--step-ms {' '.join(f'{ms:g}' for ms in steps)} --workers {workers} --megabytes {arguments.megabytes:g}"
-        )
+        same = f"--step-ms {_words(steps)} --workers {workers} --megabytes {arguments.megabytes:g}"
+        same += f" --gpus {_words(gpus)}" if max(gpus) > 1 else ""
         print("On the other machine:", f"  decgan plan --join {printed(here)} {same}", "", sep="\n", flush=True)
         speed = _measure(here, arguments.wait, listener)
     seconds = [ms / 1e3 for ms in steps] * (workers // len(steps))
-    print("\n".join(report(arguments.megabytes * 1e6, speed, seconds, arguments.max_mbit or math.inf)))
+    gpus = gpus * (workers // len(gpus))
+    print("\n".join(report(arguments.megabytes * 1e6, speed, seconds, arguments.max_mbit or math.inf, gpus)))
     return 0
 
 
-def report(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: float = math.inf) -> Iterator[str]:
-    """What the command prints, line by line, for a model in float32 and the seconds of each worker's step."""
+def _words(numbers: Sequence[float]) -> str:
+    return " ".join(f"{each:g}" for each in numbers)
+
+
+def report(
+    size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: float = math.inf, gpus: Sequence[int] = ()
+) -> Iterator[str]:
+    """What the command prints, line by line, for a model in float32, and each machine's seconds a step and GPUs."""
     from lightning_decgan.gossip.compression.line import Line, short
     from lightning_decgan.gossip.model.memory import MEAN_MODELS, ORIGIN_MODELS, TRAINING_MODELS, public_models
     from lightning_decgan.payoff.worth import WORTHWHILE
 
-    workers, step = len(steps), min(steps)
+    workers, step, most_gpus = len(steps), min(steps), max(gpus, default=1)
     size, blocks, bits = _traffic(size_bytes, speed, step, max_mbit)
     mbit = 1e-6 * bits * size_bytes / 4 / step
     mean_seconds = 2 * (size_bytes * (workers - 1) / workers / speed.bytes_a_second + speed.latency_seconds)
-    models = TRAINING_MODELS, ORIGIN_MODELS + (0 if size.is_exact else public_models(workers)), MEAN_MODELS
+    models = TRAINING_MODELS, ORIGIN_MODELS + (0 if size.is_exact else public_models(workers)), most_gpus * MEAN_MODELS
     training, gossip, mean = (f"{short(each * size_bytes / 1e6)} MB" for each in models)
+    training += " on each GPU" if most_gpus > 1 else ""
     yield from (str(Line(speed.bytes_a_second, speed.latency_seconds, step)), "")
     yield f"gossip   {size.describe(blocks)}: {short(mbit)} Mbit/s each way"
     yield f"mean     {short(mean_seconds)} s for the exact mean, at the end and for some validations"
     yield f"memory   {training} to train with Adam; in main memory {gossip} more for gossip, and {mean} for the mean"
     yield ""
-    least, most = worth(size_bytes, speed, steps, max_mbit)
+    least, most = worth(size_bytes, speed, steps, max_mbit, gpus)
+    who, alone = ("machines", "alone with DDP on all its GPUs") if most_gpus > 1 else ("workers", "alone")
     if most < WORTHWHILE:
-        yield f"Train on the fastest machine alone: {workers} workers may be worth only {most:.2f} times as much."
+        yield f"Train on the fastest machine {alone}: {workers} {who} may be worth only {most:.2f} times as much."
         return
-    yield f"{workers} workers may be worth {least:.1f} to {most:.1f} times the fastest alone."
+    yield f"{workers} {who} may be worth {least:.1f} to {most:.1f} times the fastest {alone}."
+    if most_gpus > 1:
+        least, most = worth(size_bytes, speed, steps, max_mbit, gpus, is_grouped=False)
+        yield f"If a machine's GPUs form no group, and each gossips separately: {least:.1f} to {most:.1f} times."
     yield "This rests on our runs of small models, and holds only if a larger batch helps yours."
     if math.isfinite(max_mbit):
         yield f"To keep to the limit: decgan run --max-mbit {max_mbit:g}"
 
 
-def worth(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: float = math.inf) -> tuple[float, float]:
-    """Return the range of how many times as fast the workers learn as the fastest alone."""
-    from lightning_decgan.payoff.worth import gain
+def worth(
+    size_bytes: float,
+    speed: Speed,
+    steps: Sequence[float],
+    max_mbit: float = math.inf,
+    gpus: Sequence[int] = (),
+    is_grouped: bool = True,
+) -> tuple[float, float]:
+    """Return the range of how many times as fast the machines learn as the fastest does with DDP on all its GPUs."""
+    from lightning_decgan.payoff import worth as model
 
     _, _, bits = _traffic(size_bytes, speed, min(steps), max_mbit)
-    least, most = gain(others=sum(min(steps) / each for each in steps) - 1, bits=bits)
-    return 1 + least, 1 + most
+    machines = zip(gpus or [1] * len(steps), steps, strict=True)
+    *rest, (best_rate, best_groups) = sorted((count / step, 1 if is_grouped else count) for count, step in machines)
+    rates = [rate for rate, _ in rest]
+    ranges = [model.worth(sum(rates) / best_rate, bits, (best_groups, groups)) for _, groups in rest]
+    least, most = (statistics.fmean(ends, rates) for ends in zip(*ranges, strict=True))
+    return least, most
 
 
 def _traffic(size_bytes: float, speed: Speed, step_seconds: float, max_mbit: float) -> tuple[Size, int, float]:

@@ -80,10 +80,22 @@ def describe(table: Table, losses: Sequence[Any] = ()) -> list[str]:
     return [
         f"{count} worker{'s' * (count != 1)}{f', {joining} joining' if joining else ''}",
         *(form.format(*line).rstrip() for line in lines),
+        *_groups([view.rows[worker] for worker in view.workers]),
         *_sites([view.rows[worker] for worker in view.workers]),
         *_missing([*view.rows.values()], losses),
         *summary.describe(by_machine(view.rows.values()), is_running=True),
     ]
+
+
+def _groups(rows: Sequence[Row]) -> list[str]:
+    """A line for each group of workers that average their gradients."""
+    numbers, lines = {row.name: str(row.number) for row in rows}, []
+    for row in rows:
+        group = row.status.get("group") or ()
+        if len(group) > 1 and group[0] == row.name:
+            workers = " ".join(numbers[name] for name in group if name in numbers)
+            lines.append(f"{row.endpoint.host} (workers {workers}): one group, for which worker {row.number} gossips")
+    return lines
 
 
 def _sites(rows: Sequence[Row]) -> list[str]:

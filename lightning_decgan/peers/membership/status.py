@@ -42,6 +42,9 @@ class Status(TypedDict, total=False):
     first_batch: str
     #: With `decgan train`, the name of its site in the table of classes.
     site_name: str
+    #: The names of the workers that average their gradients with this one, itself included and their leader first.
+    #: Only the leader swaps. Missing or None for a worker that is alone.
+    group: Sequence[int] | None
 
     # ---- its speed: gossip/run/roster.py ----
     #: The seconds and the samples of one of its steps.
