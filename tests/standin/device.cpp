@@ -368,8 +368,8 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
   for (auto name : {"convolution", "convolution_backward", "mse_loss"}) {
     library.impl(name, torch::CppFunction::makeFromBoxedFunction<&CpuCall::run>());
   }
-  for (auto name : {"_foreach_add_.List", "_foreach_copy_", "_foreach_div_.ScalarList", "_foreach_mul.Scalar",
-                    "_foreach_mul_.ScalarList", "_foreach_mul_.Tensor", "_foreach_norm.Scalar"}) {
+  for (auto name : {"_foreach_add_.List", "_foreach_addcdiv_.Scalar", "_foreach_copy_", "_foreach_div_.ScalarList",
+                    "_foreach_mul.Scalar", "_foreach_mul_.ScalarList", "_foreach_mul_.Tensor", "_foreach_norm.Scalar"}) {
     library.impl(name, torch::CppFunction::makeFromBoxedFunction<&run_for_each>());
   }
 }
