@@ -9,13 +9,16 @@ No other optimizer is predicted, as a prediction that is too long drives the wor
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping, Sequence
+from operator import itemgetter
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_decgan.gossip.optimizers.profile import adam_moments, profiles
+from lightning_decgan.gossip.tensors.device import bundles
 from lightning_decgan.gossip.tensors.fragments import read_elements
 
 _LEAST_UPDATES = 1.0  # a prediction of no more than this many updates is not worth its arithmetic
@@ -54,22 +57,40 @@ class Momentum:
         self.batches += 1
         self._last_steps, self._steps = self._steps, {}
 
-    def advance(self, steps: float, parameter: Tensor, elements: slice, values: Tensor) -> None:
-        """Move `values`, a copy of some elements of a parameter, to where momentum takes them in `steps` steps."""
-        if parameter not in self._steps or parameter not in self._last_steps:
-            return
-        states, group = self._steps[parameter]
-        state, (beta, second_beta) = states.get(parameter), map(float, group["betas"])
-        updates = beta * (1 - beta**steps) / (1 - beta)
-        if updates <= _LEAST_UPDATES or not state:
-            return
-        first, second = (read_elements(moment, elements).to(values) for moment in adam_moments(state, group))
-        # The first moment's bias correction is left out, which shortens the prediction in a run's first steps.
-        size = updates * _number(group["lr"]) * (1 - second_beta ** _number(state["step"])) ** 0.5
-        divisors = second.sqrt().add_(group["eps"])
-        if isinstance(size, Tensor):
-            divisors, size = divisors.div_(size), 1.0
-        values.addcdiv_(first, divisors, value=-size)
+    def advance(self, steps: float, pieces: Sequence[tuple[Tensor, slice, Tensor]]) -> None:
+        """Move copies of some elements of parameters to where momentum takes them in `steps` steps."""
+        moving = [piece for piece in pieces if self._is_predicted(piece[0])]
+        for bundle in bundles(moving, itemgetter(2), key=lambda piece: self._settings(piece[0])):
+            states, group = self._steps[bundle[0][0]]
+            beta, second_beta = map(float, group["betas"])
+            updates = beta * (1 - beta**steps) / (1 - beta)
+            if updates <= _LEAST_UPDATES:
+                continue
+            copies, lengths = [values for _, _, values in bundle], [len(values) for _, _, values in bundle]
+            moments = [
+                [read_elements(moment, elements).to(values) for moment in adam_moments(states[parameter], group)]
+                for parameter, elements, values in bundle
+            ]
+            firsts, seconds = zip(*moments, strict=True)
+            count = _number(states[bundle[0][0]]["step"])
+            if isinstance(count, Tensor):
+                count = torch.stack([states[parameter]["step"] for parameter, _, _ in bundle])
+            # The first moment's bias correction is left out, which shortens the prediction in a run's first steps.
+            size = updates * _number(group["lr"]) * (1 - second_beta**count) ** 0.5
+            divisors = torch.cat(seconds).sqrt_().add_(group["eps"])
+            if isinstance(size, Tensor):
+                sizes = zip(size.reshape(-1).expand(len(bundle)), lengths, strict=True)
+                divisors, size = divisors.div_(torch.cat([each.expand(length) for each, length in sizes])), 1.0
+            torch._foreach_addcdiv_(copies, firsts, divisors.split(lengths), value=-size)
+
+    def _is_predicted(self, parameter: Tensor) -> bool:
+        has_stepped = parameter in self._steps and parameter in self._last_steps
+        return has_stepped and bool(self._steps[parameter].states.get(parameter))
+
+    def _settings(self, parameter: Tensor) -> Hashable:
+        """Return a key that parameters share if their group and, as far as the host knows, their steps are the same."""
+        count = _number(self._steps[parameter].states[parameter]["step"])
+        return id(self._steps[parameter]), None if isinstance(count, Tensor) else count
 
 
 def _number(value: float | Tensor) -> float | Tensor:

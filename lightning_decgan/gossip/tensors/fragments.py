@@ -21,8 +21,8 @@ from lightning_decgan.gossip.tensors.views import as_real
 
 BLOCK = 256
 
-Change = Callable[[Tensor, slice, Tensor], None]
-"""A function that gets a tensor, a slice of its elements and a flat copy of them, and changes that copy in place."""
+Change = Callable[[Sequence[tuple[Tensor, slice, Tensor]]], None]
+"""A function that gets tensors, each with a slice of its elements and a flat copy of them, and changes the copies."""
 
 
 class Span(NamedTuple):
@@ -66,16 +66,18 @@ class Blocks:
     ) -> Tensor:
         """Copy a span to a (blocks, 256) tensor on the same device, with the tensors' offsets and `change` applied."""
         values = empty_rows(span.blocks, BLOCK, self.dtype, tensors[0].device if tensors else CPU)
-        for index, elements, target in self.pieces(span, values):
+        pieces = [*self.pieces(span, values)]
+        for index, elements, target in pieces:
             source = read_elements(tensors[index], elements)
             offset = offsets[index] if offsets else None
             if offset is None:
                 target[: len(source)] = source
             else:
                 torch.add(source, read_elements(offset, elements), out=target[: len(source)])
-            if change is not None:
-                change(tensors[index], elements, target[: len(source)])
-            if tail := len(source) % BLOCK:  # pad the last block by repeating its elements
+        if change is not None:
+            change([(tensors[index], part, target[: part.stop - part.start]) for index, part, target in pieces])
+        for _, elements, target in pieces:
+            if tail := elements.stop % BLOCK:  # pad the last block by repeating its elements
                 target[-BLOCK:] = target[-BLOCK:][:tail].repeat(_divide_up(BLOCK, tail))[:BLOCK]
         return values
 
