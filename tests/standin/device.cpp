@@ -369,7 +369,8 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
     library.impl(name, torch::CppFunction::makeFromBoxedFunction<&CpuCall::run>());
   }
   for (auto name : {"_foreach_add_.List", "_foreach_addcdiv_.Scalar", "_foreach_copy_", "_foreach_div_.ScalarList",
-                    "_foreach_mul.Scalar", "_foreach_mul_.ScalarList", "_foreach_mul_.Tensor", "_foreach_norm.Scalar"}) {
+                    "_foreach_maximum_.List", "_foreach_mul.Scalar", "_foreach_mul_.ScalarList", "_foreach_mul_.Tensor",
+                    "_foreach_norm.Scalar"}) {
     library.impl(name, torch::CppFunction::makeFromBoxedFunction<&run_for_each>());
   }
 }

@@ -89,9 +89,10 @@ class Response:
         for response, new in zip(gradients, found, strict=True):
             if response.has_gradient is None:
                 response.has_gradient = torch.zeros_like(new)
-            masks.append(response.has_gradient)
+            masks.append(response.has_gradient.view(torch.uint8))
         torch._foreach_copy_(found, reals)
-        torch._foreach_add_(masks, found)  # a logical or
+        # A logical or. torch has none for lists, and adding booleans is slow on the CPU.
+        torch._foreach_maximum_(masks, [new.view(torch.uint8) for new in found])
 
     @staticmethod
     def _see_sizes(gradients: Mapping[Response, Tensor], loss_scale: Tensor | None) -> None:
