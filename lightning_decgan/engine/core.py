@@ -189,9 +189,9 @@ class Engine:
 
     def form_group(self) -> None:
         """Form this worker's group. Call this when it has described its data, and before it resumes or begins."""
-        Grouping(self.peers, self.settings, self.sites, self.gossiper.vector.device).form(self.group)
+        sharers = Grouping(self.peers, self.settings, self.sites, self.gossiper.vector.device).form(self.group)
         self.roster.follow_groups()
-        self.exchanges.follow_group()
+        self.exchanges.follow_group(*sharers)
         self.gradients.follow_parameters()
 
     def begin(self, is_resumed: bool = False) -> None:

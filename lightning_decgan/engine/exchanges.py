@@ -23,6 +23,7 @@ from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, 
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.run.freshness import Freshness
+from lightning_decgan.gossip.run.grouping import Sharers
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.payoff.recorder import Recorder
@@ -75,10 +76,7 @@ class Exchanges:
             else:  # such a run is not repeatable in any case
                 self._compression = Auto()
         vector = layout.follow()
-        if mesh.place.workers > 1 or settings.mode.is_open:
-            check_fits(vector, training.optimizers())
-            has_fragments = uses_fragments(self._compression, settings.rounds, settings.outer)
-            check_fits_device(vector, training.optimizers(), has_fragments)
+        self._check_memory(vector, Sharers(), Sharers())  # before the buffers take it
         gossiper_class = Gossiper if settings.mode.has_rounds else OwnPaceGossiper
         self.gossiper = gossiper_class(
             vector, self._make_exchange(vector), settings.overlap, settings.gossip_every, settings.max_delay
@@ -89,8 +87,20 @@ class Exchanges:
         """Whether the compression is `Auto`, or may still be switched to it."""
         return self._group.is_leader and (isinstance(self._compression, Auto) or self._bandwidth_check is not None)
 
-    def follow_group(self) -> None:
-        """Adapt to the groups, which have just been formed. A follower's exchange is empty, as it never swaps."""
+    def _check_memory(self, vector: FlatVector, on_machine: Sharers, on_device: Sharers) -> None:
+        settings, optimizers = self._settings, self._training.optimizers()
+        if self._peers.mesh.place.workers > 1 or settings.mode.is_open:
+            is_corrected = settings.corrects(has_sites=settings.data == "own")
+            check_fits(vector, optimizers, is_corrected=is_corrected, **on_machine._asdict())
+            has_fragments = uses_fragments(self._compression, settings.rounds, settings.outer)
+            check_fits_device(vector, optimizers, has_fragments, is_corrected=is_corrected, **on_device._asdict())
+
+    def follow_group(self, on_machine: Sharers, on_device: Sharers) -> None:
+        """Adapt to the groups, which have just been formed. A follower's exchange is empty, as it never swaps.
+
+        Raises a MemoryError if the workers that share this machine, or this device, do not fit on it together.
+        """
+        self._check_memory(self.gossiper.vector, on_machine, on_device)
         if not self._group.is_leader:
             self._bandwidth_check = None
             self.origin.tensors = {}

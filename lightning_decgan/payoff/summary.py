@@ -121,7 +121,7 @@ def estimate(machines: Sequence[Machine]) -> Estimate | None:
     if (divided := max(machines, key=lambda machine: machine.groups)).groups > 1:
         advice.append(
             f"On {divided.host}, {divided.groups} workers gossip separately, and so learn less than with DDP."
-            " What would help: one group on each machine, whose workers average their gradients."
+            " What would help: group_devices=True (--group-devices), with which they average their gradients."
         )
     thinnest = min(rest, key=lambda machine: machine.bits)
     if gain(others, ENOUGH_BITS)[0] - gain(others, thinnest.bits)[0] > _NOTICEABLE:

@@ -15,6 +15,7 @@ from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.ddp import hooks, worker
 from lightning_decgan.ddp.wrapper import DistributedDataParallel
 from lightning_decgan.peers.errors import GroupBroken
+from lightning_decgan.peers.transport import limits
 from tests.distributed.models import make_trainer
 from tests.simulation.climbers import Climber
 from tests.simulation.runners import simulated
@@ -119,6 +120,20 @@ def test_each_device_counts_the_same_on_machines_of_unequal_size(lab, pace):
     make_model = partial(nn.Linear, 1, 1, bias=False)
     results = on_machines(lab, partial(loop, step, 120, make_model, torch.optim.SGD, pace=pace), (1, 3))
     assert results[0][1] == pytest.approx([1.0], abs=0.1)  # it would be 2 if each machine counted the same
+
+
+@pytest.mark.parametrize(("devices", "fits"), [(1, True), (3, False)])
+@simulated
+def test_all_workers_of_a_machine_must_fit_into_its_memory(lab, devices, fits):
+    limits.main_bytes = lambda: 8 * 4 * 10_000  # eight models
+
+    def program():
+        model = nn.Linear(100, 100, bias=False)
+        Node(model, [torch.optim.SGD(model.parameters())]).close()
+
+    workers = lab.torchrun(program, [machine for _ in range(2) for machine in [lab.network.add()] * devices])
+    lab.finish()
+    assert all(each.has_succeeded if fits else isinstance(each.error, MemoryError) for each in workers)
 
 
 # ---- programs whose workers do different things ----

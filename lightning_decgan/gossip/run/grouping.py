@@ -63,6 +63,13 @@ class Offer(NamedTuple):
     device: str
 
 
+class Sharers(NamedTuple):
+    """How many workers share some memory, and how many of them gossip."""
+
+    workers: int = 1
+    gossiping: int = 1
+
+
 class Grouping:
     """Forms this worker's group for one training, in which its model is on `device`."""
 
@@ -70,12 +77,13 @@ class Grouping:
         self._mesh, self._world, self._settings, self._sites = peers.mesh, peers.world, settings, sites
         self._device, self._journal, self._is_joining = device, Launch.read().journal, peers.world.is_outside
 
-    def form(self, group: Group) -> None:
-        """Connect `group` if this worker has company. All workers that begin together must call this."""
+    def form(self, group: Group) -> tuple[Sharers, Sharers]:
+        """Connect `group` if this worker has company. All workers that begin together must call this.
+
+        Returns:
+            The workers that share this machine's main memory, and those that share this worker's device.
+        """
         mesh, objection = self._mesh, self._objection()
-        is_on_one_machine = mesh.place.file is not None or mesh.place.workers == 1
-        if is_on_one_machine and self._settings.group_devices is None:
-            return
         own = self._make_offer(may_group=not objection)
         mesh.tell(offer=[mesh.session, *own], group=None)
         members = self._agree(own) if own.key else {}
@@ -86,8 +94,14 @@ class Grouping:
             self._connect(group, members)
         if not self._is_joining:
             mesh.wait(lambda: not self._unformed(), self._unformed, "to form their groups")
+        here = {name: offer for name, offer in self._offers().items() if offer.node == own.node}
         if objection and self._settings.group_devices is None:
-            self._say_why_not(own, objection)
+            self._say_why_not([*here], objection)
+        return self._count(here), self._count([name for name, offer in here.items() if offer.device == own.device])
+
+    def _count(self, names: Iterable[int]) -> Sharers:
+        rows = [*filter(None, map(self._rows().get, names))]
+        return Sharers(len(rows), sum((row.status.get("group") or [row.name])[0] == row.name for row in rows))
 
     def _objection(self) -> str:
         """Return why this worker trains by itself, or "" if it may be grouped."""
@@ -102,6 +116,12 @@ class Grouping:
         }
         return next((text for text, holds in objections.items() if holds), "")
 
+    @property
+    def _may_have_company(self) -> bool:
+        if self._is_joining:
+            return int(os.environ.get("LOCAL_WORLD_SIZE", "1")) > 1
+        return sum(map(self._sites.is_of_this_machine, self._rows().values())) > 1
+
     def _make_offer(self, may_group: bool) -> Offer:
         row, device = self._mesh.members.own, self._device
         # Several nodes of a launcher may run on one computer.
@@ -111,7 +131,7 @@ class Grouping:
             properties = torch.cuda.get_device_properties(device)
             kind, identity = properties.name, str(properties.uuid)
         key = ""
-        if may_group:
+        if may_group and self._may_have_company:
             folder = folder_of_user().stat()  # containers may share their network, and not this folder
             samples = 0 if self._settings.mode.has_rounds else data_of(row).samples  # other data makes another site
             key = digest_lines([kind, f"{folder.st_dev} {folder.st_ino} {samples} {self._is_joining}"])
@@ -138,7 +158,7 @@ class Grouping:
             """Return the workers that begin with this one, and whose offers it needs."""
             rows, present = self._rows(), () if self._is_joining else self._world.present()
             here = {row.name for row in rows.values() if self._sites.is_of_this_machine(row)}
-            needed = rows.keys() if needs_nodes and len(here) > 1 else here
+            needed = rows.keys() if needs_nodes else here
             return [rows[each].number for each in needed - self._offers().keys() if rows[each].number in present]
 
         def members() -> dict[int, Offer]:
@@ -185,10 +205,8 @@ class Grouping:
         with_company = (row for row in rows if workers[row.endpoint.machine] > 1)
         return [row.number for row in with_company if row.status.get("formed") != self._mesh.session]
 
-    def _say_why_not(self, own: Offer, objection: str) -> None:
-        """Tell the user if the workers of this machine divide its line among them."""
-        offers = self._offers()
-        here = [name for name, offer in offers.items() if offer.node == own.node]
+    def _say_why_not(self, here: list[int], objection: str) -> None:
+        """Tell the user if the workers of this machine, which `here` names, divide its line among them."""
         if len(here) > 1 and here[0] == self._mesh.members.own.name and len(here) < len(self._rows()):
             _log.info(
                 "the workers of this machine gossip separately and share its line, because %s. With"
