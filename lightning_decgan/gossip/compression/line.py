@@ -117,16 +117,12 @@ def choose_streamed(room_bytes: float, blocks: int, all_blocks: int, exact_bits:
 
     Example: the line is the limit; the time for 2,000 blocks is the limit; the whole model fits.
         >>> [choose_streamed(room, blocks, 10_000, 32) for room, blocks in [(1e5, 10_000), (1e5, 2000), (1e6, 10_000)]]
-        [Size(blocks=3529, bits=1), Size(blocks=1818, bits=2), None]
+        [Size(blocks=3529, bits=1), Size(blocks=2000, bits=1), None]
     """
     single = choose(room_bytes, blocks, exact_bits)
     if single.bits >= 8 or single.blocks >= _MOST_STREAMED * all_blocks:
         return None
-    room_bytes *= _STREAM_FILL / _FILL
-    size = choose(room_bytes, min(blocks, all_blocks // 2), exact_bits)
-    if size == (blocks, 1):  # a second bit helps training about as much as a second number does, and takes less time
-        return Size(int(room_bytes // Size(blocks=1, bits=2).bytes), bits=2)
-    return size
+    return choose(room_bytes * (_STREAM_FILL / _FILL), min(blocks, all_blocks // 2), exact_bits)
 
 
 def short(value: float) -> str:

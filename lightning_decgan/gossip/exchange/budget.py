@@ -9,7 +9,7 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, NamedTuple
 
 from lightning_decgan.gossip.compression.line import Line
-from lightning_decgan.gossip.tensors.fragments import BLOCK
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks
 
 if TYPE_CHECKING:
     from lightning_decgan.gossip.compression.auto import AutoCodec
@@ -47,7 +47,8 @@ class Budget:
     Args:
         events: the log that records the chosen message sizes.
         rounds: the number of rounds in an exchange.
-        device_bytes: the memory for all fragments if a device such as a GPU processes them; None if the CPU does.
+        device_bytes: the memory for the fragments of one exchange if a device such as a GPU processes them; None if the
+            CPU does. It holds the snapshot first, and then the increments. Open swaps wait packed in main memory.
 
     Attributes:
         step_seconds: the duration of a batch; 0 until it is known.
@@ -97,6 +98,10 @@ class Budget:
             self._costs.append(_Cost(self._spent_seconds, busy_seconds, self._blocks, self._links))
             self._spent_seconds, self._blocks, self._links = 0.0, 0, 0
 
+    def most_blocks(self, blocks: Blocks) -> float:
+        """Return how many blocks the snapshot or the increments of one exchange may hold."""
+        return math.inf if self._device_bytes is None else self._device_bytes / (BLOCK * blocks.dtype.itemsize)
+
     def follow(self, codec: AutoCodec, neighbor: int, speed: Speed | None, step: int, all_links: int = 1) -> None:
         """Pass a link's measured speed and the compute limit to its codec, and log large changes of message size.
 
@@ -105,7 +110,7 @@ class Budget:
             neighbor: the worker at the other end.
             speed: the link's bandwidth and latency; None until they are measured.
             step: the number of batches so far, for the log.
-            all_links: the number of links that share the device's memory.
+            all_links: the most links in a round, which share the device's memory. Without rounds they take turns.
         """
         if speed is None or not self.step_seconds:
             return
@@ -117,13 +122,11 @@ class Budget:
             if self._is_core_idle and spent_seconds:  # wall time counts too, as other processes may want that core
                 in_idle_time = _MOST_PART * period_seconds / max(spent_seconds, busy_seconds) * blocks / links
                 most_blocks = max(most_blocks, in_idle_time)
-        else:  # a device only has to finish in time, and its memory must suffice for an open swap on every link
+        else:  # a device only has to finish in time, and to hold the fragments
             # The slowest recent exchange counts, because a single late one makes the device stand still.
             block_seconds = max(cost.busy_seconds / cost.blocks for cost in costs)
             blocks_in_time = _MOST_PART * period_seconds / block_seconds / links if block_seconds else math.inf
-            blocks_in_memory = self._device_bytes / all_links / (BLOCK * codec.blocks.dtype.itemsize)
-            if self.may_send_ahead and blocks_in_memory < codec.blocks.count:  # two swaps may end in one exchange
-                blocks_in_memory /= 2
+            blocks_in_memory = self.most_blocks(codec.blocks) / (all_links if self.has_rounds else 1)
             most_blocks = min(blocks_in_time, blocks_in_memory)
         line = Line(speed.bytes_a_second, speed.latency_seconds, self.step_seconds, busy_seconds, self.every)
         paused_part = min(statistics.median_low([*self._pauses] or [0.0]) / period_seconds, _MOST_PART)

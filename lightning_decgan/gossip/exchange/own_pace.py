@@ -9,6 +9,9 @@ On a slow line a message takes most of a step, so its answer often comes just to
 finds no free neighbour then posts the next fragment ahead, which keeps its uplink busy. A link has at most two open
 swaps, and they never carry the same parameters.
 
+A GPU has limited memory for fragments, and one message may take all of it. So an exchange posts only as many swaps as
+fit into one snapshot, and decodes only as many answers as fit into its increments. The rest wait for the next exchange.
+
 A worker's mass m is its weight in the mean (`run/pace.py`). Each end puts a stake s into a swap, which is normally its
 whole mass. If a worker swaps the same parameters with two neighbours at once, each swap gets half of its mass, and so
 on. Worker i then moves by
@@ -151,6 +154,7 @@ class OwnPaceExchange(Exchange):
             # Only one link may have open swaps, as each moves this worker all the way to a neighbour. They take turns.
             partners.sort(key=lambda other: self._links[other].last if other in self._links else -1)
             partners = [other for other in partners if not self._open or (own.is_stale and other in self._open)][:1]
+        partners = self._fitting(partners, self._plans)
         # A slow neighbour hardly moves a fast one, so its swap does not reduce the stakes of fast swaps.
         for partner in partners:
             is_slow = partner in weighting.slow
@@ -240,23 +244,29 @@ class OwnPaceExchange(Exchange):
             self._post(link, link.swaps, self.snapshot, head)
             link.is_pending = True
         self._free_snapshot()
-        while self._open:
+        while awaited := [neighbor for neighbor in self._open if self._has_room(self._links[neighbor], tally)]:
             began = time.perf_counter()
-            answered = self._messenger.wait_for_any([*self._open], lambda: self._is_hurried)
+            answered = self._messenger.wait_for_any(awaited, lambda: self._is_hurried)
             tally.waited_seconds += time.perf_counter() - began
-            for neighbor in answered:
-                link = self._links[neighbor]
-                mass = self._open[neighbor][0]
-                arrived = self._messenger.take(neighbor)
-                link.last = self._plans
-                if arrived is not None:  # otherwise the neighbour has refused, or is gone
-                    self._complete(link, arrived, mass, tally)
-                link.end_swap()
-                if later_masses := self._open.pop(neighbor)[1:]:
-                    self._open[neighbor] = later_masses
             if not answered:
                 break
+            neighbor = answered[0]  # `_open` lists first the neighbour that has waited longest
+            link, (mass, *later_masses) = self._links[neighbor], self._open[neighbor]
+            arrived = self._messenger.take(neighbor)
+            link.last = self._plans
+            if arrived is not None:  # otherwise the neighbour has refused, or is gone
+                self._complete(link, arrived, mass, tally)
+            link.end_swap()
+            del self._open[neighbor]
+            if later_masses:
+                self._open[neighbor] = later_masses
         return self._finish(tally, has_snapshot=bool(self._planned))
+
+    def _has_room(self, link: Link, tally: _Tally) -> bool:
+        """Whether the increments have room for the answer to a link's open swap. The first answer always fits."""
+        if not (link.auto and tally.decoded_blocks):
+            return True
+        return tally.decoded_blocks + link.auto.span.blocks <= self.budget.most_blocks(link.auto.blocks)
 
     def _complete(self, link: Link, arrived: Arrived, mass: float, tally: _Tally) -> None:
         """Add a swap to the increments, unless it would set one end back. Both ends reach the same decision."""
@@ -343,7 +353,8 @@ class OwnPaceGossiper(Gossiper):
         """Wait for all open swaps and apply them. Neighbours answer after their batch, or refuse at the average."""
         self.finish()
         self.exchange.plan(is_due=False)
-        if self.exchange.has_open_swaps:
+        while self.exchange.has_open_swaps:  # one exchange may not have room for all answers
             self._start(has_snapshot=False)
             super().wait()
             self.finish()
+            self.exchange.plan(is_due=False)

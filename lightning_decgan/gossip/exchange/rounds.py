@@ -10,10 +10,11 @@ refused, or a message is rejected. Only a connection that breaks during a swap c
 
 from __future__ import annotations
 
+import itertools
 import math
 import statistics
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -93,6 +94,7 @@ class _Tally:
     bytes_sent: int = 0
     rejected: int = 0
     distances: list[float] = field(default_factory=list)
+    decoded_blocks: int = 0
     is_empty: bool = True  # nothing has been written to the increments
 
 
@@ -161,6 +163,7 @@ class Exchange:
         works_on_device = has_fragments and has_streams(vector.device)
         self.budget = Budget(self._events, rounds, most_fragment_bytes(vector.size_bytes) if works_on_device else None)
         self._links: dict[int, Link] = {}
+        self._round_links = 1  # the most links that a round has had with the present members
         self._restarts_outer = False
         self._non_finite_rounds = 0  # counts consecutive rounds only
 
@@ -222,7 +225,18 @@ class Exchange:
     def _partners(self, round: int) -> Iterable[Link]:
         """Update the members now, and return a lazy iterator over the links to the neighbours of a round."""
         self._follow_members(round)
-        return (self._link(neighbor, round) for neighbor in self.neighborhood.weights(round))
+        return (self._link(neighbor, round) for neighbor in self._fitting(self.neighborhood.weights(round), round))
+
+    def _fitting(self, neighbors: Collection[int], round: int) -> list[int]:
+        """Return the neighbours whose next fragments fit into one snapshot: at least one, and the idlest first."""
+        if not isinstance(self.snapshot, Fragments):
+            return [*neighbors]
+        # Ties are broken by number, so both ends of the run's idlest link choose it.
+        links = sorted((self._link(neighbor, round) for neighbor in sorted(neighbors)), key=lambda link: link.last)
+        totals = itertools.accumulate(link.next_span.blocks for link in links)
+        count = sum(total <= self.budget.most_blocks(self.snapshot.blocks) for total in totals)
+        fitting = {link.neighbor for link in links[: max(count, 1)]}
+        return [neighbor for neighbor in neighbors if neighbor in fitting]
 
     def add_increments(self) -> None:
         """Add the increments to the parameters. Call this on the training thread after `run`."""
@@ -265,7 +279,10 @@ class Exchange:
             round = number * self.rounds + rounds_done
             distances_before = len(tally.distances)
             weights = self.neighborhood.weights(round)
-            links = [self._link(neighbor, round) for neighbor in self._messenger.begin(round, weights)]
+            # The fragments of a round are sized to fit together. After a change of members that takes a few swaps.
+            self._round_links = max(self._round_links, len(weights))
+            neighbors = self._messenger.begin(round, self._fitting(weights, round))
+            links = [self._link(neighbor, round) for neighbor in neighbors]
             norm = self._check(point, tally.step, tamper) if links else 0.0
             for link in links:
                 self._post(link, round, point, Head(self._version, norm, weights[link.neighbor]))
@@ -291,7 +308,9 @@ class Exchange:
         # A link may take as much memory as the model, so idle links are dropped.
         kept = (link for link in self._links.values() if self._idle_rounds(link, round) <= _MOST_IDLE_ROUNDS)
         self._links = {link.neighbor: link for link in kept if link.neighbor in members}
-        if has_changed:  # a worker that has joined may have moved a neighbour far, so earlier distances say little
+        if has_changed:
+            self._round_links = 1
+            # A worker that has joined may have moved a neighbour far, so earlier distances say little.
             for link in self._links.values():
                 link.outliers = OutlierFilter()
 
@@ -348,6 +367,7 @@ class Exchange:
         # The first difference is written straight to the increments, which saves two passes over memory.
         target = self.increments if tally.is_empty else self._scratch
         span = link.auto.span if link.auto else None  # reading moves on to the next fragment
+        tally.decoded_blocks += span.blocks if span else 0
         distance = link.read_difference(head, arrived.payload, point, target, weight)
         reason = link.outliers.check((link.sent.norm, head.norm), distance)
         if reason is not None:
@@ -368,7 +388,7 @@ class Exchange:
             tally.is_empty = False
         if link.auto is not None:
             speed = self._messenger.measure(link.neighbor)
-            self.budget.follow(link.auto, link.neighbor, speed, tally.step, all_links=len(self._links))
+            self.budget.follow(link.auto, link.neighbor, speed, tally.step, all_links=self._round_links)
         return reason is None and not is_outdated
 
     def _part_of_model(self, link: Link) -> float:
@@ -383,6 +403,8 @@ class Exchange:
         self.has_increments = not tally.is_empty or self._outer is not None
         if tally.is_empty:
             self.increments.zero_()
+        if isinstance(self.increments, Fragments):
+            self._scratch.zero_()  # or its last difference would outlive the increments
         core_seconds = time.thread_time() - tally.core_started
         busy_seconds = time.perf_counter() - tally.started - tally.waited_seconds
         self.budget.end_exchange(core_seconds, busy_seconds)
