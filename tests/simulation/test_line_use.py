@@ -6,7 +6,10 @@ import pytest
 import torch
 
 from lightning_decgan import Node
+from lightning_decgan.gossip.compression import auto
+from lightning_decgan.gossip.exchange import rounds
 from lightning_decgan.gossip.exchange.link import Link
+from lightning_decgan.gossip.model import memory
 from lightning_decgan.gossip.tensors.fragments import Fragments
 from tests.simulation import kernel
 from tests.simulation.climbers import Climber

@@ -20,7 +20,7 @@ from benchmarks.simulated import SimulatedSwaps
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.gossip import EventLog, Exchange, FlatVector, Gossiper, Neighborhood, OuterNesterov
 from lightning_decgan.gossip.compression import Auto
-from lightning_decgan.gossip.compression.line import Line, choose
+from lightning_decgan.gossip.compression.line import Line, Size, choose, choose_streamed
 from lightning_decgan.gossip.exchange import budget
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.link import Head, Link
@@ -103,6 +103,18 @@ def test_a_message_fills_at_least_half_of_its_room_until_it_has_eight_bits() -> 
         assert size.bytes <= room
         assert size.bytes >= room / 2 or size.bits >= 8
         assert size.blocks == blocks or size.bits == 1
+
+
+def test_a_second_bit_never_costs_more_than_a_fifth_of_the_blocks() -> None:
+    room_bytes = Size(1000, bits=1).bytes / 1.2  # streamed messages may be 1.2 times as large
+    sizes = {blocks: choose_streamed(room_bytes, blocks, 10_000, 32) for blocks in range(520, 1000, 20)}
+    assert all(size.blocks >= 0.8 * blocks for blocks, size in sizes.items())
+    assert {size.bits for size in sizes.values()} == {1, 2}
+
+
+@pytest.mark.parametrize(("blocks", "bits"), [(1000, 2), (5000, 4)], ids=["time", "memory"])
+def test_a_streamed_message_has_more_than_two_bits_only_if_it_holds_half_of_the_model(blocks, bits) -> None:
+    assert choose_streamed(Size(blocks, bits=4).bytes, blocks, 10_000, 32) == (blocks, bits)
 
 
 def test_a_long_latency_makes_exchanges_late_and_not_tiny() -> None:
@@ -220,6 +232,25 @@ def settled_size(monkeypatch, bytes_a_second, training_load=1.0, core_share=1.0)
         its.end_exchange(core_seconds, core_seconds / core_share)
         its.follow(codec, 1, Speed(bytes_a_second, 0.0), step)
     return codec.size
+
+
+def test_links_that_come_to_share_a_round_take_turns_until_they_fit_into_a_device_together(monkeypatch) -> None:
+    most_blocks, taken, take = 120, [], Fragments.take
+    monkeypatch.setattr("lightning_decgan.gossip.compression.auto._FEW_BLOCKS", 1)
+    monkeypatch.setattr(Fragments, "take", lambda self, *more: (take(self, *more), taken.append(self.parts)))
+    workers = Workers(4)
+    for exchange in workers.exchanges:
+        exchange.budget._device_bytes = most_blocks * BLOCK * 8
+    workers.gossip(8, FAST)
+    assert [span.blocks for span, _ in taken[-1]] == [most_blocks]
+    taken.clear()
+    for exchange in workers.exchanges:
+        exchange.neighborhood.weights = lambda _, own=exchange.neighborhood.worker: {own ^ 1: 1 / 3, own ^ 2: 1 / 3}
+    mean = workers.mean()
+    workers.gossip(8, FAST)
+    assert max(sum(span.blocks for span, _ in parts) for parts in taken) == most_blocks
+    assert [span.blocks for span, _ in taken[-1]] == [most_blocks // 2] * 2
+    np.testing.assert_allclose(workers.mean(), mean, rtol=0, atol=1e-13)
 
 
 def test_an_exchange_that_is_limited_by_its_time_sends_four_bits_although_eight_would_fit(monkeypatch) -> None:

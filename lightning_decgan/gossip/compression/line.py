@@ -17,6 +17,7 @@ _EXACT_ROOM = 4
 # One swap at a time gets through in about two of three steps. So half of the model in each step is more, unless one
 # message could hold this part of it.
 _MOST_STREAMED = 0.75
+_LEAST_KEPT = 0.8  # a message that would leave the line partly idle takes a second bit if this part of its blocks fits
 _LEAST_BYTES = 512  # a smaller message would not arrive any sooner
 
 
@@ -117,12 +118,17 @@ def choose_streamed(room_bytes: float, blocks: int, all_blocks: int, exact_bits:
 
     Example: the line is the limit; the time for 2,000 blocks is the limit; the whole model fits.
         >>> [choose_streamed(room, blocks, 10_000, 32) for room, blocks in [(1e5, 10_000), (1e5, 2000), (1e6, 10_000)]]
-        [Size(blocks=3529, bits=1), Size(blocks=2000, bits=1), None]
+        [Size(blocks=3529, bits=1), Size(blocks=1818, bits=2), None]
     """
     single = choose(room_bytes, blocks, exact_bits)
     if single.bits >= 8 or single.blocks >= _MOST_STREAMED * all_blocks:
         return None
-    return choose(room_bytes * (_STREAM_FILL / _FILL), min(blocks, all_blocks // 2), exact_bits)
+    room_bytes *= _STREAM_FILL / _FILL
+    size = choose(room_bytes, min(blocks, all_blocks // 2), exact_bits)
+    if blocks < all_blocks // 2:  # time is the limit, and further bits would cost more of it than they help training
+        size = size._replace(bits=min(size.bits, 2))
+    finer = Size(int(room_bytes // Size(blocks=1, bits=2).bytes), bits=2)
+    return finer if size.bits == 1 and finer.blocks >= _LEAST_KEPT * size.blocks else size
 
 
 def short(value: float) -> str:
