@@ -9,7 +9,7 @@ import torch
 
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.compression.levels import BITS, quantize, unpack
-from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Fragments, Span
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Fragments, Recycler, Span
 
 SHAPES = [(40, 6, 5, 3), (700,), (), (0, 3), (8, 90), (2, 2)]
 
@@ -62,6 +62,21 @@ def test_increments_that_were_saved_as_a_whole_buffer_are_added() -> None:
     fragments.load(saved.write(saved.new_buffer()).save())
     fragments.add_to_vector()
     assert all(map(torch.equal, weights, map(torch.add, tensors(), tensors(seed=1))))
+
+
+def test_memory_is_reused_only_when_no_view_of_a_fragment_is_left() -> None:
+    fragments = Fragments(vector_of(tensors()), Recycler())
+
+    def take_and_drop(first):
+        fragments.take([Span(first, 4)])
+        (section,) = fragments.sections
+        fragments.zero_()
+        return section[:3]
+
+    kept = take_and_drop(0)
+    address = take_and_drop(1).data_ptr()
+    assert take_and_drop(2).data_ptr() == address != kept.data_ptr()
+    assert torch.equal(kept, tensors()[0].flatten()[:3])
 
 
 @pytest.mark.parametrize("bits", BITS)

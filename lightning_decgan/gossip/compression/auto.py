@@ -15,8 +15,8 @@ from lightning_decgan.gossip.compression.base import Codec, check_state
 from lightning_decgan.gossip.compression.levels import quantize, unpack
 from lightning_decgan.gossip.compression.line import Line, Size, choose, choose_streamed
 from lightning_decgan.gossip.model.origin import Origin
-from lightning_decgan.gossip.tensors.device import CPU, copy_, empty_rows, move, upload
-from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Fragments, Span
+from lightning_decgan.gossip.tensors.device import CPU, copy_, move, upload
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Fragments, Span, chunk_blocks
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 from lightning_decgan.utils.checks import check_number
 
@@ -24,8 +24,6 @@ _HEADER = struct.Struct("<QQQqdQdII")  # the fields of `_Header`, with `size` an
 _FIRST_BYTES = 8_500  # the size of the first messages: just enough to measure the bandwidth of a slow link
 _TINY_BLOCKS = 16  # a model this small is hardly larger than that, and is sent exactly until the link is measured
 _FEW_BLOCKS = 1024  # this many blocks are always allowed, as they take little time to process
-# Blocks per chunk: to fit the CPU's cache, or to need few kernels and little memory on a device.
-_CPU_BLOCKS, _DEVICE_BLOCKS = 2048, 1 << 14
 _CHECKSUM_STEPS = 4  # a checksum takes as many bytes as this many quantization steps
 _GOLDEN = 0.618  # multiples of the golden ratio, modulo 1, spread evenly
 _TRUST = 2.0  # a block's difference counts in full once its mean square reaches half the squared quantization step
@@ -111,6 +109,11 @@ def _split(body: Tensor, size: Size) -> tuple[Tensor, Tensor]:
     """Split a message's body into the quantization step of each block and the packed levels."""
     steps_bytes = size.blocks * torch.bfloat16.itemsize
     return body[:steps_bytes].view(torch.bfloat16), body[steps_bytes:].view(size.blocks, BLOCK * size.bits // 8)
+
+
+def _new_chunk(values: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return room for one chunk of a fragment. All chunks reuse it, so on a CPU it stays in the cache."""
+    return values.new_empty(min(len(values), chunk_blocks(values.device)), BLOCK, dtype=dtype)
 
 
 class AutoCodec(Codec):
@@ -255,18 +258,21 @@ class AutoCodec(Codec):
         # Each read from a device is a wait. So the checksum and all steps are collected there, and read together.
         summary = torch.zeros(_CHECKSUM_STEPS + size.blocks, dtype=torch.bfloat16, device=values.device)
         checksum, found_steps = summary[:_CHECKSUM_STEPS].view(torch.int64), summary[_CHECKSUM_STEPS:]
-        for rows, point_rows in self._chunks(span, values.device):
+        block_sums = torch.zeros(size.blocks, dtype=torch.int64, device=values.device)
+        work = _new_chunk(values, values.dtype)
+        for point_rows, (rows, sums, step, packed) in self._chunks(span, values, block_sums, found_steps, levels):
+            errors = work[: len(rows)]
             if point_rows is None:
-                public = torch.zeros_like(values[rows], dtype=torch.bfloat16)
+                errors.copy_(rows)
             else:
                 public = upload(point_rows, values.device)
-            # Each block counts by its position. The sums overflow in the same way on every device.
-            odd_numbers = torch.arange(2 * rows.start + 1, 2 * rows.stop, 2, device=values.device)
-            checksum += public.view(torch.int64).sum(1).mul_(odd_numbers).sum()
-            errors = public.to(values.dtype)
-            torch.sub(values[rows], errors, out=errors)
-            found_steps[rows], chunk_levels = quantize(errors, size.bits)
-            copy_(levels[rows], chunk_levels)
+                torch.sum(public.view(torch.int64), 1, out=sums)
+                torch.sub(rows, errors.copy_(public), out=errors)
+            chunk_steps, chunk_levels = quantize(errors, size.bits)
+            step.copy_(chunk_steps)
+            copy_(packed, chunk_levels)
+        # Each block counts by its position. The sums overflow in the same way on every device.
+        checksum += block_sums.mul_(torch.arange(1, 2 * size.blocks, 2, device=values.device)).sum()
         summary = move(summary, CPU)
         steps.copy_(summary[_CHECKSUM_STEPS:])
         return int(summary[:_CHECKSUM_STEPS].view(torch.int64))
@@ -277,7 +283,9 @@ class AutoCodec(Codec):
         """Overwrite `difference`, and agree on the next message; returns the norm of the difference without weight."""
         mine, theirs = _read_header(sent), _read_header(received)
         span = self.span
-        device = CPU if isinstance(difference, FlatBuffer) else difference.device
+        blocks, device = (
+            (difference.blocks, difference.device) if isinstance(difference, Fragments) else (self.blocks, CPU)
+        )
         expected = span.first, self.size
         have_same_blocks = (mine.first, mine.size) == (theirs.first, theirs.size) == expected and span.blocks > 0
         if not have_same_blocks or mine.checksum != theirs.checksum:
@@ -290,10 +298,10 @@ class AutoCodec(Codec):
             else:  # one end has reset its link
                 self._begin()
             span = Span(0, 0)
-            values = torch.empty(0, BLOCK, dtype=self.blocks.dtype, device=device)
+            values = blocks.empty(span, device)
             norm = 0.0
         else:
-            values = empty_rows(span.blocks, BLOCK, self.blocks.dtype, device)
+            values = blocks.empty(span, device)
             subtract = self._subtract_exact if self.size.is_exact else self._subtract_rounded
             norm = subtract(sent[_HEADER.size :], received[_HEADER.size :], weight, values)
             self._first = (span.first + span.blocks) % self.blocks.count
@@ -310,9 +318,9 @@ class AutoCodec(Codec):
     def _subtract_exact(self, sent: Tensor, received: Tensor, weight: float, values: Tensor) -> float:
         """Write the weighted difference of two exact messages to `values`; returns its norm without the weight."""
         mine, theirs = (body.view(values.dtype).view(-1, BLOCK) for body in (sent, received))
-        for rows, point_rows in self._chunks(self.span, values.device):
-            my_rows, their_rows = move(mine[rows], values.device), move(theirs[rows], values.device)
-            torch.sub(their_rows, my_rows, out=values[rows])
+        for point_rows, (difference, my_rows, their_rows) in self._chunks(self.span, values, mine, theirs):
+            my_rows, their_rows = move(my_rows, values.device), move(their_rows, values.device)
+            torch.sub(their_rows, my_rows, out=difference)
             if point_rows is not None:
                 copy_(point_rows, (my_rows + their_rows) / 2)
         norm = float(move(torch.linalg.vector_norm(values), CPU))
@@ -327,38 +335,40 @@ class AutoCodec(Codec):
         their_steps, their_levels = _split(received, self.size)
         own_steps = upload(own_steps, device).to(torch.float32)[:, None]
         their_steps = upload(their_steps, device).to(torch.float32)[:, None]
-        # A block's difference counts in full from this squared norm on.
-        thresholds = own_steps.to(dtype) * their_steps.to(dtype) * (BLOCK / _TRUST)
-        for rows, point_rows in self._chunks(self.span, device):
+        own_work, their_work = _new_chunk(values, torch.float32), _new_chunk(values, torch.float32)
+        chunks = self._chunks(self.span, values, norms, own_steps, own_levels, their_steps, their_levels)
+        for point_rows, (difference, norm, own_step, own_packed, their_step, their_packed) in chunks:
             # Levels times steps are exact, so the two ends get opposite differences and the same point.
-            mine = unpack(upload(own_levels[rows], device), bits)
-            theirs = unpack(upload(their_levels[rows], device), bits).mul_(their_steps[rows])
-            torch.addcmul(theirs, mine, own_steps[rows], value=-1, out=values[rows])
-            norm = torch.linalg.vector_norm(values[rows], dim=1, keepdim=True)
-            trust = (norm * norm).div_(thresholds[rows]).nan_to_num_(1.0).clamp_(max=1.0)
-            torch.mul(norm, trust, out=norms[rows])
-            values[rows].mul_(trust.mul_(weight))
+            mine = unpack(upload(own_packed, device), bits, own_work[: len(difference)])
+            theirs = unpack(upload(their_packed, device), bits, their_work[: len(difference)]).mul_(their_step)
+            torch.addcmul(theirs, mine, own_step, value=-1, out=difference)
+            torch.linalg.vector_norm(difference, dim=1, keepdim=True, out=norm)
             if point_rows is not None:
                 # z += (q_own + q_neighbor) / 2, in place: `theirs` takes the sum, and `mine` the new point.
-                theirs.addcmul_(mine, own_steps[rows])
+                theirs.addcmul_(mine, own_step)
                 mine.copy_(upload(point_rows, device)).add_(theirs, alpha=0.5)
                 point_rows.copy_(mine if mine.is_cpu else mine.to(torch.bfloat16), non_blocking=True)
-        return float(move(torch.linalg.vector_norm(norms), CPU))  # this also waits for the copies to the point
+        # A block's difference counts in full from this squared norm on.
+        thresholds = own_steps.to(dtype) * their_steps.to(dtype) * (BLOCK / _TRUST)
+        trust = (norms * norms).div_(thresholds).nan_to_num_(1.0).clamp_(max=1.0)
+        values.mul_(trust * weight)
+        return float(move(torch.linalg.vector_norm(norms * trust), CPU))  # this also waits for the copies to the point
 
-    def _chunks(self, span: Span, device: torch.device = CPU) -> Iterator[tuple[slice, Tensor | None]]:
-        """Yield a fragment's rows in chunks that suit the device, each with its part of the public point or None."""
-        most_blocks = _CPU_BLOCKS if device == CPU else _DEVICE_BLOCKS
-        done = 0
-        while done < span.blocks:
-            first = (span.first + done) % self.blocks.count
-            count = min(most_blocks, span.blocks - done, self.blocks.count - first)
-            point_rows = None if self._public is None else self._public[first : first + count]
-            yield slice(done, done + count), point_rows
-            done += count
+    def _chunks(self, span: Span, *tensors: Tensor) -> Iterator[tuple[Tensor | None, list[Tensor]]]:
+        """Split tensors with a row for each block of a span into chunks that suit the first tensor's device.
+
+        Yields each chunk's part of the public point or None, and its rows of each tensor.
+        """
+        most_blocks = chunk_blocks(tensors[0].device if tensors else CPU)
+        wrapped = max(span.first + span.blocks - self.blocks.count, 0)
+        parts = range(span.first, span.first + span.blocks - wrapped), range(wrapped)
+        chunks = [part[start : start + most_blocks] for part in parts for start in range(0, len(part), most_blocks)]
+        for chunk, *rows in zip(chunks, *(tensor.split([*map(len, chunks)]) for tensor in tensors), strict=True):
+            yield None if self._public is None else self._public[chunk.start : chunk.stop], rows
 
     def reset(self) -> None:
         """Zero the part of the public point that the last messages covered, because they may have corrupted it."""
-        for _, point_rows in self._chunks(self._last_span):
+        for point_rows, _ in self._chunks(self._last_span):
             if point_rows is not None:
                 point_rows.zero_()
 

@@ -11,7 +11,6 @@ from functools import cache
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn.functional import embedding
 
 from lightning_decgan.gossip.tensors.device import CPU, move
 from lightning_decgan.gossip.tensors.fragments import BLOCK
@@ -51,16 +50,21 @@ def quantize(errors: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     return steps, levels
 
 
-def unpack(levels: Tensor, bits: int) -> Tensor:
+def unpack(levels: Tensor, bits: int, out: Tensor | None = None) -> Tensor:
     """Unpack the levels from `quantize` to float32 of shape (blocks, 256), in units of each block's step."""
+    if out is None:
+        out = torch.empty(len(levels), BLOCK, dtype=torch.float32, device=levels.device)
     if bits > 2:  # a table costs more for each byte than arithmetic does for two numbers
         unpacked = levels.to(torch.int16)
         if bits != 8:  # give each half of a byte a byte of its own
             unpacked = (unpacked << 4).bitwise_or_(unpacked).bitwise_and_(0x0F0F).view(torch.uint8)
-        return unpacked.to(torch.int16).to(torch.float32).sub_((2**bits - 1) / 2)
+        return out.copy_(unpacked).sub_((2**bits - 1) / 2)
+    table, rows = _table(bits, levels.device), out.view(-1, 8 // bits)
     if levels.is_cpu:
-        return torch.from_numpy(_table(bits, CPU).numpy().take(levels.numpy(), axis=0, mode="clip")).view(-1, BLOCK)
-    return embedding(levels.to(torch.int32), _table(bits, levels.device)).view(-1, BLOCK)
+        table.numpy().take(levels.numpy().reshape(-1), axis=0, out=rows.numpy(), mode="clip")
+    else:
+        torch.index_select(table, 0, levels.view(-1).to(torch.int32), out=rows)
+    return out
 
 
 @cache

@@ -38,7 +38,7 @@ from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.outer import OuterNesterov, OuterState
 from lightning_decgan.gossip.tensors.device import has_streams
-from lightning_decgan.gossip.tensors.fragments import Buffer, Fragments
+from lightning_decgan.gossip.tensors.fragments import Buffer, Fragments, Recycler
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 
 if TYPE_CHECKING:
@@ -148,7 +148,9 @@ class Exchange:
         # Workers may switch to `Auto` at different steps, and must not swap until both have.
         self._version = self.tag ^ isinstance(compression, Auto)
         has_fragments = uses_fragments(compression, rounds, outer)
-        self._new_buffer: Callable[[], Any] = partial(Fragments, vector) if has_fragments else vector.new_buffer
+        self._recycler = Recycler()  # the snapshot and the increments take turns with the same memory
+        new_fragments = partial(Fragments, vector, self._recycler)
+        self._new_buffer: Callable[[], Any] = new_fragments if has_fragments else vector.new_buffer
         self.snapshot: Any = self._new_buffer()
         self.increments: Any = self._new_buffer()
         self.has_increments = True
@@ -194,6 +196,7 @@ class Exchange:
         self.snapshot = _NO_BUFFER
         for name in ("_scratch", "_mixed"):
             vars(self).pop(name, None)
+        self._recycler.clear()
         for link in self._links.values():
             if link.auto:
                 link.auto.free_point()

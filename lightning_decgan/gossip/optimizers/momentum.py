@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 
 from lightning_decgan.gossip.optimizers.profile import adam_moments, profiles
 from lightning_decgan.gossip.tensors.device import bundles
-from lightning_decgan.gossip.tensors.fragments import read_elements
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Copy, chunk_blocks, read_elements
 
 _LEAST_UPDATES = 1.0  # a prediction of no more than this many updates is not worth its arithmetic
 
@@ -57,31 +57,46 @@ class Momentum:
         self.batches += 1
         self._last_steps, self._steps = self._steps, {}
 
-    def advance(self, steps: float, pieces: Sequence[tuple[Tensor, slice, Tensor]]) -> None:
-        """Move copies of some elements of parameters to where momentum takes them in `steps` steps."""
-        moving = [piece for piece in pieces if self._is_predicted(piece[0])]
-        for bundle in bundles(moving, itemgetter(2), key=lambda piece: self._settings(piece[0])):
-            states, group = self._steps[bundle[0][0]]
-            beta, second_beta = map(float, group["betas"])
-            updates = beta * (1 - beta**steps) / (1 - beta)
-            if updates <= _LEAST_UPDATES:
+    def advance(self, steps: float, copies: Sequence[Copy]) -> list[Copy]:
+        """Write where momentum takes the values in `steps` steps, and return the copies that have no prediction."""
+        unchanged, chunks = [], []
+        for copy in copies:
+            parameter, elements, values, out = copy
+            if not self._is_predicted(parameter) or self._updates(parameter, steps) <= _LEAST_UPDATES:
+                unchanged.append(copy)
                 continue
-            copies, lengths = [values for _, _, values in bundle], [len(values) for _, _, values in bundle]
-            moments = [
-                [read_elements(moment, elements).to(values) for moment in adam_moments(states[parameter], group)]
-                for parameter, elements, values in bundle
-            ]
-            firsts, seconds = zip(*moments, strict=True)
-            count = _number(states[bundle[0][0]]["step"])
-            if isinstance(count, Tensor):
-                count = torch.stack([states[parameter]["step"] for parameter, _, _ in bundle])
-            # The first moment's bias correction is left out, which shortens the prediction in a run's first steps.
-            size = updates * _number(group["lr"]) * (1 - second_beta**count) ** 0.5
-            divisors = torch.cat(seconds).sqrt_().add_(group["eps"])
-            if isinstance(size, Tensor):
-                sizes = zip(size.reshape(-1).expand(len(bundle)), lengths, strict=True)
-                divisors, size = divisors.div_(torch.cat([each.expand(length) for each, length in sizes])), 1.0
-            torch._foreach_addcdiv_(copies, firsts, divisors.split(lengths), value=-size)
+            states, group = self._steps[parameter]
+            moments = (read_elements(moment, elements) for moment in adam_moments(states[parameter], group))
+            parts = (tensor.split(BLOCK * chunk_blocks(out.device)) for tensor in (out, values, *moments))
+            chunks += [(parameter, *chunk) for chunk in zip(*parts, strict=True)]
+        for bundle in bundles(chunks, itemgetter(1), key=lambda chunk: self._settings(chunk[0])):
+            self._advance_bundle(steps, *zip(*bundle, strict=True))
+        return unchanged
+
+    def _advance_bundle(self, steps: float, *columns: tuple[Tensor, ...]) -> None:
+        parameters, outs, starts, firsts, seconds = columns
+        (states, group), lengths, out = self._steps[parameters[0]], [*map(len, outs)], outs[0]
+        count = _number(states[parameters[0]]["step"])
+        if isinstance(count, Tensor):
+            count = torch.stack([states[parameter]["step"] for parameter in parameters])
+        # The first moment's bias correction is left out, which shortens the prediction in a run's first steps.
+        size = (
+            self._updates(parameters[0], steps) * _number(group["lr"]) * (1 - float(group["betas"][1]) ** count) ** 0.5
+        )
+        divisors = (torch.cat(seconds) if len(outs) > 1 else seconds[0]).to(out).sqrt().add_(group["eps"])
+        if isinstance(size, Tensor):
+            sizes = zip(size.reshape(-1).expand(len(outs)), lengths, strict=True)
+            divisors, size = divisors.div_(torch.cat([each.expand(length) for each, length in sizes])), 1.0
+        if len(outs) == 1:  # this saves a pass over a large tensor
+            torch.addcdiv(starts[0], firsts[0].to(out), divisors, value=-size, out=out)
+        else:
+            torch._foreach_copy_(outs, starts)
+            torch._foreach_addcdiv_(outs, [first.to(out) for first in firsts], divisors.split(lengths), value=-size)
+
+    def _updates(self, parameter: Tensor, steps: float) -> float:
+        """Return how many times its last update momentum adds to a parameter in `steps` steps."""
+        beta = float(self._steps[parameter].group["betas"][0])
+        return float(beta * (1 - beta**steps) / (1 - beta))
 
     def _is_predicted(self, parameter: Tensor) -> bool:
         has_stepped = parameter in self._steps and parameter in self._last_steps
@@ -90,7 +105,7 @@ class Momentum:
     def _settings(self, parameter: Tensor) -> Hashable:
         """Return a key that parameters share if their group and, as far as the host knows, their steps are the same."""
         count = _number(self._steps[parameter].states[parameter]["step"])
-        return id(self._steps[parameter]), None if isinstance(count, Tensor) else count
+        return id(self._steps[parameter]), parameter.dtype, None if isinstance(count, Tensor) else count
 
 
 def _number(value: float | Tensor) -> float | Tensor:

@@ -9,9 +9,12 @@ from __future__ import annotations
 
 import bisect
 import itertools
+import weakref
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -20,9 +23,15 @@ from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 from lightning_decgan.gossip.tensors.views import as_real
 
 BLOCK = 256
+# Blocks per chunk: to fit the CPU's cache, or to need few kernels and little memory on a device.
+_CPU_BLOCKS, _DEVICE_BLOCKS = 1024, 1 << 14
+_SPARE_FACTOR = 1.25  # memory for a fragment is this much larger than needed, because the next one may have grown
 
-Change = Callable[[Sequence[tuple[Tensor, slice, Tensor]]], None]
-"""A function that gets tensors, each with a slice of its elements and a flat copy of them, and changes the copies."""
+Copy = tuple[Tensor, slice, Tensor, Tensor]
+"""A tensor, a slice of its elements, their flat values, and the target for them. The last two may be one tensor."""
+
+Change = Callable[[Sequence[Copy]], Sequence[Copy]]
+"""A function that writes changed values to the targets of some copies, and returns the other copies."""
 
 
 class Span(NamedTuple):
@@ -30,6 +39,46 @@ class Span(NamedTuple):
 
     first: int
     blocks: int
+
+
+def chunk_blocks(device: torch.device) -> int:
+    """Return how many blocks to process at a time on a device."""
+    return _CPU_BLOCKS if device.type == "cpu" else _DEVICE_BLOCKS
+
+
+class Recycler:
+    """Makes the values of fragments, and reuses the main memory of the last one that was freed.
+
+    The system clears new memory when it is first touched, which takes as long as a pass over the fragment, or longer.
+
+    Example:
+        >>> recycler = Recycler()
+        >>> address = recycler.empty(8, torch.float32, CPU).data_ptr()
+        >>> (values := recycler.empty(9, torch.float32, CPU)).data_ptr() == address
+        True
+        >>> recycler.empty(9, torch.float32, CPU).data_ptr() == address  # `values` still uses it
+        False
+    """
+
+    def __init__(self) -> None:
+        self._spare = deque[np.ndarray](maxlen=1)
+
+    def empty(self, blocks: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """Return an uninitialized tensor of shape (blocks, 256)."""
+        if device != CPU or not blocks:
+            return empty_rows(blocks, BLOCK, dtype, device)
+        size_bytes = blocks * BLOCK * dtype.itemsize
+        memory = self._spare.pop() if self._spare else None
+        if memory is None or not size_bytes <= len(memory) <= 2 * size_bytes:
+            memory = np.empty(int(_SPARE_FACTOR * size_bytes), np.uint8)
+        used = memory[:size_bytes]  # it lives as long as any view of the tensor does
+        weakref.finalize(used, self._spare.append, memory)
+        return torch.from_numpy(used).view(dtype).view(blocks, BLOCK)
+
+    def clear(self) -> None:
+        """Free the spare memory, and also that of the tensors in use once they are freed."""
+        self._spare.clear()
+        self._spare = deque(maxlen=1)
 
 
 class Blocks:
@@ -46,7 +95,8 @@ class Blocks:
                 [0., 1., 2., 3.]])
     """
 
-    def __init__(self, vector: FlatVector) -> None:
+    def __init__(self, vector: FlatVector, recycler: Recycler | None = None) -> None:
+        self._recycler = recycler
         reals = [*map(as_real, vector.tensors)]
         self._sizes = [tensor.numel() for tensor in reals]
         self._first_blocks = [0, *itertools.accumulate(_divide_up(size, BLOCK) for size in self._sizes)]
@@ -60,22 +110,31 @@ class Blocks:
         after_wrap = min(ahead + other.blocks - self.count, span.blocks)  # `other` may wrap around into `span`
         return (max(before_wrap, 0) + max(after_wrap, 0)) / span.blocks if span.blocks else 1.0
 
+    def empty(self, span: Span, device: torch.device) -> Tensor:
+        """Return an uninitialized (blocks, 256) tensor for a span."""
+        if self._recycler is None:
+            return empty_rows(span.blocks, BLOCK, self.dtype, device)
+        return self._recycler.empty(span.blocks, self.dtype, device)
+
     @torch.no_grad()
     def read(
         self, tensors: Sequence[Tensor], span: Span, offsets: Sequence[Tensor | None] = (), change: Change | None = None
     ) -> Tensor:
         """Copy a span to a (blocks, 256) tensor on the same device, with the tensors' offsets and `change` applied."""
-        values = empty_rows(span.blocks, BLOCK, self.dtype, tensors[0].device if tensors else CPU)
-        pieces = [*self.pieces(span, values)]
+        values = self.empty(span, tensors[0].device if tensors else CPU)
+        pieces, copies = [*self.pieces(span, values)], []
         for index, elements, target in pieces:
             source = read_elements(tensors[index], elements)
             offset = offsets[index] if offsets else None
-            if offset is None:
-                target[: len(source)] = source
-            else:
-                torch.add(source, read_elements(offset, elements), out=target[: len(source)])
-        if change is not None:
-            change([(tensors[index], part, target[: part.stop - part.start]) for index, part, target in pieces])
+            out = target[: len(source)]
+            if offset is not None:
+                source = torch.add(source, read_elements(offset, elements), out=out)
+            elif not tensors[index].is_contiguous():  # `source` is a temporary copy, which should not be kept
+                source = out.copy_(source)
+            copies.append((tensors[index], elements, source, out))
+        for _, _, source, out in copies if change is None else change(copies):
+            if source is not out:
+                out.copy_(source)
         for _, elements, target in pieces:
             if tail := elements.stop % BLOCK:  # pad the last block by repeating its elements
                 target[-BLOCK:] = target[-BLOCK:][:tail].repeat(_divide_up(BLOCK, tail))[:BLOCK]
@@ -118,8 +177,8 @@ class Fragments:
         device: where the values are: on the vector's device if the gossip thread may use it, else on the CPU.
     """
 
-    def __init__(self, vector: FlatVector) -> None:
-        self._vector, self.blocks = vector, Blocks(vector)
+    def __init__(self, vector: FlatVector, recycler: Recycler | None = None) -> None:
+        self._vector, self.blocks = vector, Blocks(vector, recycler)
         self.device = vector.device if has_streams(vector.device) else CPU
         self.parts: list[tuple[Span, Tensor]] = []
 
