@@ -53,6 +53,10 @@ class SimulatedSwaps:
         """What was set."""
         return self.speed
 
+    def is_local(self, neighbor: int) -> bool:
+        """Each worker stands for a machine."""
+        return False
+
     def resign(self, reason: str) -> None:
         """The others do not mind."""
 

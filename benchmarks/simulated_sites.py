@@ -60,6 +60,9 @@ class _Mail:
     def measure(self, neighbor: int) -> None:
         return None
 
+    def is_local(self, neighbor: int) -> bool:
+        return False
+
     def resign(self, reason: str) -> None:
         raise FloatingPointError(reason)
 

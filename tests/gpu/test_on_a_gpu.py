@@ -21,6 +21,7 @@ from lightning_decgan.cli.commands.check import check, report
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.losses import LOSSES
 from lightning_decgan.optim import OptimisticAdam
+from lightning_decgan.peers.protocols.swaps import Swaps
 from tests.accelerators import needs_gpu
 from tests.distributed.workers import run_workers
 from tests.unit.test_networks import CHANNELS, DISCRIMINATORS, GENERATORS
@@ -148,6 +149,7 @@ FORMS: dict[str, dict[str, Any]] = {
 
 def _train_shared(folder: str) -> dict[str, tuple[list[Tensor], list[Tensor], float]]:
     """For every form: both players before and after (the consensus), and how far the workers were from it."""
+    Swaps.is_local = lambda *_: False  # or `max_mbit` would not apply
     found = {}
     for form, settings in FORMS.items():
         gan = make_gan("dcgan")

@@ -75,6 +75,66 @@ def test_the_uplink_stays_full_while_training_pauses_for_a_snapshot(lab):
 
 
 @simulated
+def test_on_a_gpu_a_message_takes_all_memory_for_fragments_and_no_exchange_takes_more(lab):
+    rounds.has_streams, memory._LEAST_FRAGMENT_BYTES, auto._FEW_BLOCKS = lambda device: True, 0, 1
+    held, take, add = [], Fragments.take, Fragments.add_to_vector
+
+    def note(fragments):
+        held.append(sum(span.blocks for span, _ in fragments.parts))
+
+    Fragments.take = lambda self, *arguments: (take(self, *arguments), note(self))
+    Fragments.add_to_vector = lambda self: (note(self), add(self))
+    idlers = Idlers(lab, mbits=[MBIT] * 4, seconds=[0.4, 0.38, 0.42, 0.36], size=500 * 256)
+    lab.wait(6)
+    assert max(held) == 250
+    assert held[-40:].count(250) > 30
+    idlers.end()
+    exchanges = [idlers.nodes[rank].engine.gossiper.exchange for rank in range(4)]
+    assert not any(exchange.has_open_swaps for exchange in exchanges)
+    for rank, exchange in enumerate(exchanges):
+        assert all(link.swaps == exchanges[other]._link(rank).swaps > 5 for other, link in exchange._links.items())
+
+
+@simulated
+def test_settling_applies_two_answers_that_do_not_fit_into_one_exchange(lab):
+    rounds.has_streams, memory._LEAST_FRAGMENT_BYTES, auto._FEW_BLOCKS = lambda device: True, 0, 1
+    idlers, settled = Idlers(lab, mbits=[MBIT / 2] * 2, size=500 * 256), []
+
+    def settle(node):
+        gossiper = node.engine.gossiper
+        if node.rank == 1 and gossiper.totals.steps % 6 == 0:
+            kernel.sleep(2 * STEP_SECONDS)
+        elif node.rank == 0 and len(gossiper.exchange._open.get(1, ())) == 2:
+            gossiper.settle()
+            settled.append(not gossiper.exchange.has_open_swaps)
+
+    idlers.between_steps = settle
+    lab.wait(8)
+    one, other = idlers.end()
+    assert settled
+    assert all(settled)
+    assert one.swaps == other.swaps
+
+
+@simulated
+def test_max_mbit_applies_only_between_machines(lab):
+    def work():
+        module = torch.nn.ParameterList([torch.zeros(50_000)])
+        nodes.append(node := Node(module, [optimizer := torch.optim.SGD(module.parameters())], max_mbit=0.05))
+        while True:
+            kernel.sleep(STEP_SECONDS)
+            optimizer.step()
+            node.step()
+
+    nodes, home = [], lab.network.add()
+    lab.torchrun(work, [home, home, lab.network.add()])
+    lab.wait(10)
+    exchange = next(node for node in nodes if node.rank == 0).engine.gossiper.exchange
+    assert exchange._link(1).auto.size.is_exact
+    assert exchange._link(2).auto.size.bits == 1
+
+
+@simulated
 def test_both_ends_read_the_same_swaps_and_keep_their_point_when_some_are_refused(lab):
     read, read_difference = {0: [], 1: []}, Link.read_difference
 

@@ -8,6 +8,9 @@ It refuses mixed devices, `.numpy()`, and copies to the CPU that change the dtyp
 Its streams have a clock, and a thread that waits for one spins, as with CUDA.
 It counts such waits, and its memory. It cannot show data races, pinned memory, a GPU's rounding, or code that asks for
 "cuda" by name. Its kernels are the CPU's, so they take the host's time.
+
+A worker that has loaded it stands for a machine of its own where `max_mbit` is concerned, so that a test can force
+messages in few bits.
 """
 
 import ctypes
@@ -23,6 +26,8 @@ from pathlib import Path
 
 import pytest
 import torch
+
+from lightning_decgan.peers.protocols.swaps import Swaps
 
 NAME = "standin"
 TOTAL_BYTES = 8 << 30
@@ -65,6 +70,7 @@ def load():
     torch._register_device_module(NAME, _device_module())
     torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
     _register_accelerators()
+    Swaps.is_local = lambda *_: False
     return torch.device(NAME, 0)
 
 

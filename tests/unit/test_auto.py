@@ -156,6 +156,17 @@ def test_max_mbit_leaves_the_rest_of_the_line_free(spec, workers) -> None:
     assert 0.3e6 < 8 * sum(capped.gossip(workers - 1, FAST)) / STEP < 0.5e6
 
 
+@pytest.mark.parametrize("spec", ["one_peer_exponential", "ring"])
+def test_max_mbit_neither_limits_nor_counts_messages_within_a_machine(spec) -> None:
+    capped = Workers(4, spec, auto=Auto(max_mbit=0.5))
+    for worker, swaps in enumerate(capped.swaps):
+        swaps.is_local = lambda neighbor, worker=worker: neighbor // 2 == worker // 2
+    capped.gossip(20, FAST)
+    last = [(high, sizes[0]) for (round, low, high), sizes in capped.sent.items() if round >= 18 and not low]
+    assert min(size for neighbor, size in last if neighbor == 1) > 8 * SIZE
+    assert 0.3e6 < 8 * sum(size for neighbor, size in last if neighbor != 1) / (2 * STEP) < 0.5e6
+
+
 def test_max_mbit_must_be_positive() -> None:
     with pytest.raises(ValueError, match=r"max_mbit must be .* found 0"):
         Auto(max_mbit=0)

@@ -55,7 +55,7 @@ class Auto:
 
     Args:
         max_mbit: the average bandwidth, in Mbit/s, that this worker's gossip may use to send and to receive. It may
-            differ between workers.
+            differ between workers. Messages between the workers of one machine do not count.
 
     Raises:
         TypeError, ValueError: `max_mbit` is not a positive number.
@@ -125,6 +125,7 @@ class AutoCodec(Codec):
         is_measured: whether both ends have measured the link's speed.
         allowed_delay: the number of steps by which an exchange may be late.
         origin: the weights at which the public point starts; with None it starts at zero.
+        is_local: whether the other end is on this machine, so that `max_mbit` does not apply.
         may_keep_point: whether this end has the memory for a public point.
         is_replacing: whether one end takes the other's weights. Both ends set it alike, before `decode`.
         passes: how often this link has carried the whole model. A pass in fewer than 8 bits counts in proportion.
@@ -139,7 +140,7 @@ class AutoCodec(Codec):
         self._first_request = self._request = SizeRequest(first_bytes, self.blocks.count, 0.0)
         self._steps = self._transfer_steps = 1  # the steps that an exchange takes, with and without its arithmetic
         self.is_measured, self.may_keep_point = False, True
-        self.is_replacing = False
+        self.is_local = self.is_replacing = False
         self.origin: Origin | None = None
         self._begin()
 
@@ -216,7 +217,8 @@ class AutoCodec(Codec):
 
     def follow(self, line: Line, blocks: float = math.inf, links: float = 1, may_send_ahead: bool = False) -> None:
         """Request a message size that suits `line`, of at most `blocks` blocks; `max_mbit` is divided among `links`."""
-        line = line._replace(bytes_a_second=min(line.bytes_a_second, self._most_bytes_a_second / links))
+        if not self.is_local:
+            line = line._replace(bytes_a_second=min(line.bytes_a_second, self._most_bytes_a_second / links))
         blocks = int(min(max(blocks, _FEW_BLOCKS), self.blocks.count))
         self._request = SizeRequest(line.room_bytes, blocks, line.step_seconds, may_send_ahead=may_send_ahead)
         self._steps = line.steps

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 _CORE_SECONDS = 0.02  # the CPU time for one exchange, which is clamped to these fractions of a step:
 _LEAST_PART, _MOST_PART = 1 / 15, 1 / 3
 _EXCHANGES = 9  # the cost of an exchange is averaged over this many
+_MESSAGES = 120  # the fraction of messages that leave the machine is counted over this many
 _LOG_RATIO = 3.0  # the message size is logged again when it has grown or shrunk by this factor
 
 
@@ -66,6 +67,7 @@ class Budget:
         self.has_rounds, self.may_send_ahead = True, False
         self._costs = deque[_Cost](maxlen=_EXCHANGES)
         self._spent_seconds, self._blocks, self._links = 0.0, 0, 0  # summed since the last entry in `_costs`
+        self._is_remote = deque[bool](maxlen=_MESSAGES)  # whether each recent message has left the machine
         self._clocks = deque[tuple[float, float]](maxlen=2 * _EXCHANGES)  # wall time and the training thread's CPU time
         self._pauses = deque[float](maxlen=_EXCHANGES)
         self._is_core_idle = False  # whether the training thread mostly waits, as it does for Apple's GPU
@@ -89,6 +91,7 @@ class Budget:
         """Count a message that is about to be encoded, and its blocks."""
         if codec:
             self._blocks += (codec.span_ahead if is_ahead else codec.span).blocks
+            self._is_remote.append(not codec.is_local)
         self._links += 1
 
     def end_exchange(self, core_seconds: float, busy_seconds: float) -> None:
@@ -135,7 +138,8 @@ class Budget:
             latency_seconds=self._rounds * speed.latency_seconds if self.has_rounds else 0.0,
             busy_seconds=busy_seconds if self.has_rounds else 0.0,
         )
-        codec.follow(usable_line, most_blocks, links / self.codec_part, self.may_send_ahead)
+        remote_part = (sum(self._is_remote) + 1) / (len(self._is_remote) + 1)  # errs upwards, and is never zero
+        codec.follow(usable_line, most_blocks, remote_part * links / self.codec_part, self.may_send_ahead)
 
         size_bytes = codec.size.bytes
         has_changed = all(not 1 / _LOG_RATIO < size_bytes / logged < _LOG_RATIO for logged in self._logged_sizes)

@@ -335,6 +335,8 @@ class Exchange:
 
     def _post(self, link: Link, number: int, point: Buffer, head: Head, appendix: Tensor | None = None) -> None:
         """Encode this worker's message for a swap, and start sending it."""
+        if link.auto is not None:
+            link.auto.is_local = self._messenger.is_local(link.neighbor)
         self.budget.count_post(link.auto, link.is_pending)
         if link.auto is not None and not link.auto.has_point:
             kept_points = sum(other.auto.has_point for other in self._links.values() if other.auto)

@@ -163,6 +163,13 @@ class Swaps:
         if not sent.is_set():  # wait twice as long: the neighbour may first wait a full timeout for another worker
             self._mesh.wait(sent.is_set, lambda: [neighbor], "to receive a snapshot", 2 * self._mesh.world_timeout)
 
+    def is_local(self, neighbor: int) -> bool:
+        """Whether a neighbour runs on this machine."""
+        with self._mesh.changed:
+            members = self._mesh.members
+            row = members.view.rows.get(neighbor)
+            return row is not None and row.endpoint.machine == members.own.endpoint.machine
+
     def resign(self, reason: str) -> None:
         """Leave the run, so that the others continue without this worker. Its next wait raises an error."""
         self._mesh.evict(self._mesh.worker, reason)
