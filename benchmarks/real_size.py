@@ -8,11 +8,12 @@ The reference case has 70 M parameters, two Adam optimizers, a moving average of
     together    A friend joins with `decgan run`. Both train, validate and save, and end after about ten minutes.
     troubles    A slower friend joins. Its line fails for 15 s during the copy, and after a validation it sleeps.
     ddp         The script trains a few steps under DDP, for its peak memory.
+    devices     A friend joins, trains a minute and ends, once with one device in each home and once with two.
     uplink, loss, gpu    See `line_use.py`.
 
 "The wire alone" is the time that the busier uplink needs for the bytes that were sent. A silence is a time within `fit`
 in which a machine neither ends a batch nor prints a line. Two homes do not share a disk, so the friend's folder is in
-memory. It takes 16 minutes, 8 GB of memory and 3 GB of disk. `--millions 7 --minutes 1` tries it out.
+memory. It takes 25 minutes, 12 GB of memory and 3 GB of disk. `--millions 7 --minutes 1` tries it out.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from shaped_network import HOME, ShapedNetwork, why_unavailable
 
 SCRIPT = str(Path(__file__).resolve().with_name("real_size_script.py"))
 STEP_SECONDS, SLOWER_SECONDS, OUTAGE_SECONDS, SLEEP_SECONDS = 0.4, 0.6, 15.0, 25.0
-PATIENCE_SECONDS = 200.0
+PATIENCE_SECONDS, SETTLING_SECONDS = 200.0, 20.0
 MEMORY = "/dev/shm"
 ROWS = {
     "join": ("from joining to the first batch", "60 s"),
@@ -57,6 +58,9 @@ ROWS = {
     "gpu": ("GPU steps of 15 ms, 11 M (modelled)", "25 % of the model a step"),
     "batches": ("batches of two machines, to those of one", "1.6"),
     "weights": ("final weights of the two machines", "the same"),
+    "devices join": ("bytes for joining with 2 x 2 devices, to those with 2 x 1", "1.1"),
+    "devices train": ("the same for a second of training", "1.1"),
+    "devices end": ("the same for the last mean", "1.1"),
     "memory 0": ("peak memory of the first machine, beyond DDP's rank 0", "1 model"),
     "memory 1": ("peak memory of the friend, beyond DDP's rank 1", "1 model"),
 }
@@ -175,12 +179,15 @@ class Table:
         print(f"{title}: {measured} ({wire and f'the wire alone: {wire}; '}goal: {goal})", flush=True)
 
     @contextmanager
-    def _homes(self, alone_seconds: float, friends_seconds: float, validate_every: int) -> Iterator[tuple[Any, ...]]:
+    def _homes(
+        self, alone_seconds: float, friends_seconds: float, validate_every: int, devices: int = 1
+    ) -> Iterator[tuple[Any, ...]]:
         """Yield the network, a machine that has trained alone for a time, and its friend, which has just started."""
         with ShapedNetwork(2, **HOME) as network, ExitStack() as stack:
 
             def start(node: int, name: str, step_seconds: float, *flags: str) -> Machine:
                 inside = "ip", "netns", "exec", Path(network.namespace(node)).name
+                flags += "--workers", str(devices), "--group-devices"
                 words = [*inside, sys.executable, "-m", "lightning_decgan.cli.main", "run", *flags, SCRIPT]
                 settings = {"millions": self._options.millions, "val_check_interval": validate_every}
                 return stack.enter_context(
@@ -251,6 +258,27 @@ class Table:
             seconds = friend.wait_for("batch", back["time"])["time"] - woken
             self._add("sleep", f"{sent_bytes / copy_bytes:.2f} copies, back after {seconds:.0f} s", sent_bytes)
 
+    def devices(self) -> None:
+        """The bytes that both homes send together, with groups of two devices and with one device."""
+        for phase, one, two in zip(("join", "train", "end"), self._bytes(1), self._bytes(2), strict=True):
+            self._add(f"devices {phase}", f"{two / one:.2f} ({two / 1e6:.2f} MB to {one / 1e6:.2f})")
+
+    def _bytes(self, devices: int) -> tuple[float, float, float]:
+        """Return the bytes for joining, for a second of training, and for the end."""
+        with self._homes(8.0, STEP_SECONDS, validate_every=500, devices=devices) as (_, *machines):
+            joined = machines[1].wait_for("batch")["time"]
+            copy_bytes = machines[0].sent_bytes(joined - 2 * STEP_SECONDS)
+            settled = [machine.wait_for("batch", joined + SETTLING_SECONDS) for machine in machines]
+            machines[1].wait_for("batch", joined + SETTLING_SECONDS + 60.0)
+            (machines[0].folder / "stop").touch()
+            ends = [machine.wait_for("returned") for machine in machines]
+            lasts = [machine.events("batch")[-1] for machine in machines]
+        spans = [*zip(settled, lasts, ends, strict=True)]
+        rates = (
+            (last["sent_bytes"] - first["sent_bytes"]) / (last["time"] - first["time"]) for first, last, _ in spans
+        )
+        return copy_bytes, sum(rates), sum(end["sent_bytes"] - last["sent_bytes"] for _, last, end in spans)
+
     def ddp(self) -> None:
         """The peak memory of two processes under DDP, with their last checkpoint."""
         peaks, millions = self._of_together("peak_bytes"), self._options.millions
@@ -282,7 +310,7 @@ class Table:
 
 def main() -> None:
     """Measure, and write the table even if the benchmark is interrupted."""
-    parts = ["together", "ddp", "troubles", "uplink", "loss", "gpu"]
+    parts = ["together", "ddp", "troubles", "devices", "uplink", "loss", "gpu"]
     parser = make_parser(__doc__, "real_size")
     parser.add_argument("--millions", type=float, default=70.0, help="of parameters")
     parser.add_argument("--minutes", type=float, default=10.0, help="from the friend's command to the end")

@@ -80,7 +80,9 @@ class LocalBackend:
 
     def _run(self, name: str, options: Any, check: Callable[[], None], *tensors: Any) -> None:
         if not tensors[-1][0].is_cpu:
-            self._last_on_gpu = getattr(self._nccl, name)(*tensors, options)
+            if (nccl := self._nccl) is None:
+                raise RuntimeError("NCCL has been aborted")
+            self._last_on_gpu = getattr(nccl, name)(*tensors, options)
             self._last_on_gpu.wait()  # the current stream waits, and the host goes on
             return
         options.timeout = _GLOO_TIMEOUT
