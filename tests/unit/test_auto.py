@@ -264,6 +264,17 @@ def test_links_that_come_to_share_a_round_take_turns_until_they_fit_into_a_devic
     np.testing.assert_allclose(workers.mean(), mean, rtol=0, atol=1e-13)
 
 
+def test_on_a_device_a_small_message_is_not_charged_for_reading_a_large_one(monkeypatch) -> None:
+    monkeypatch.undo()
+    codec = Auto().codec(FlatVector([("x", torch.zeros(1).expand(10**8))]), (0, 1), 0, 0)
+    its = budget.Budget(EventLog(0), rounds=1, device_bytes=10**9)
+    its.step_seconds, its.has_rounds = 0.3, False
+    its.count_post(codec)
+    its.end_exchange(0.0, busy_seconds=0.05, decoded_blocks=100_000)
+    its.follow(codec, 1, Speed(math.inf, 0.0), 0)
+    assert codec._request.blocks == pytest.approx(200_000, abs=1)
+
+
 def test_an_exchange_that_is_limited_by_its_time_sends_four_bits_although_eight_would_fit(monkeypatch) -> None:
     size = settled_size(monkeypatch, bytes_a_second=5e6)
     assert size._replace(bits=8).bytes < 0.5 * 5e6 * 0.3

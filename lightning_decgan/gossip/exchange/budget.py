@@ -24,12 +24,13 @@ _LOG_RATIO = 3.0  # the message size is logged again when it has grown or shrunk
 
 
 class _Cost(NamedTuple):
-    """The cost of one exchange: CPU time, wall time without waits for messages, and the blocks and messages sent."""
+    """The cost of one exchange: CPU time, wall time without waits, the blocks and messages sent, and blocks read."""
 
     core_seconds: float
     busy_seconds: float
     blocks: int
     links: int
+    decoded_blocks: int = 0
 
 
 def core_seconds(step_seconds: float) -> float:
@@ -94,11 +95,11 @@ class Budget:
             self._is_remote.append(not codec.is_local)
         self._links += 1
 
-    def end_exchange(self, core_seconds: float, busy_seconds: float) -> None:
+    def end_exchange(self, core_seconds: float, busy_seconds: float, decoded_blocks: int = 0) -> None:
         """Record the cost of an exchange when the gossip thread has finished it."""
         self._spent_seconds += core_seconds
         if self._blocks:
-            self._costs.append(_Cost(self._spent_seconds, busy_seconds, self._blocks, self._links))
+            self._costs.append(_Cost(self._spent_seconds, busy_seconds, self._blocks, self._links, decoded_blocks))
             self._spent_seconds, self._blocks, self._links = 0.0, 0, 0
 
     def most_blocks(self, blocks: Blocks) -> float:
@@ -118,7 +119,7 @@ class Budget:
         if speed is None or not self.step_seconds:
             return
         costs = self._costs or [_Cost(0.0, 0.0, 1, 1)]
-        spent_seconds, busy_seconds, blocks, links = (statistics.fmean(column) for column in zip(*costs, strict=True))
+        spent_seconds, busy_seconds, blocks, links, _ = map(statistics.fmean, zip(*costs, strict=True))
         period_seconds = self.every * self.step_seconds
         if self._device_bytes is None:
             most_blocks = core_seconds(period_seconds) / spent_seconds * blocks / links if spent_seconds else math.inf
@@ -127,7 +128,8 @@ class Budget:
                 most_blocks = max(most_blocks, in_idle_time)
         else:  # a device only has to finish in time, and to hold the fragments
             # The slowest recent exchange counts, because a single late one makes the device stand still.
-            block_seconds = max(cost.busy_seconds / cost.blocks for cost in costs)
+            # Without rounds it may have sent a small message on one link, and read a large one of another.
+            block_seconds = max(cost.busy_seconds / max(cost.blocks, cost.decoded_blocks) for cost in costs)
             blocks_in_time = _MOST_PART * period_seconds / block_seconds / links if block_seconds else math.inf
             blocks_in_memory = self.most_blocks(codec.blocks) / (all_links if self.has_rounds else 1)
             most_blocks = min(blocks_in_time, blocks_in_memory)

@@ -412,7 +412,7 @@ class Exchange:
             self._scratch.zero_()  # or its last difference would outlive the increments
         core_seconds = time.thread_time() - tally.core_started
         busy_seconds = time.perf_counter() - tally.started - tally.waited_seconds
-        self.budget.end_exchange(core_seconds, busy_seconds)
+        self.budget.end_exchange(core_seconds, busy_seconds, tally.decoded_blocks)
         if self._outer is not None and has_snapshot:
             if self._restarts_outer:
                 self._outer.begin(self.snapshot)
