@@ -121,7 +121,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         pace: `"equal"`: all workers train the same number of batches, so all wait for the slowest. `"own"`: a clearly
             slower worker skips batches that faster ones have done, and `max_delay` has no effect. `None`:
             `"own"` with `decgan run`, unless `overlap=False`, and `"equal"` with other launchers.
-        max_mbit: Mbit/s that this worker's gossip may use on average, in each direction; it implies `"auto"`.
+        max_mbit: Mbit/s that this worker's gossip with other machines may use on average, in each direction; it implies
+            `"auto"`.
         lr_scale: a factor on the learning rates, applied inside the optimizers' steps, so schedules and logs do not see
             it. `"auto"` is √N with N workers for Adam and similar optimizers, so that DDP's rate gives DDP's result,
             and 1 for others. A number applies to all optimizers, and 1 turns scaling off. `None` means `"auto"`, but 1

@@ -184,6 +184,28 @@ def test_the_workers_of_a_machine_begin_together_however_short_the_run(decgan, t
     assert logged["gossip/workers"] == ([1], [3.0])
 
 
+@pytest.mark.parametrize(("is_over", "starts", "ends"), [(False, 4, 0), (True, 2, 1)])
+def test_a_member_that_outlives_its_group_is_ended_unless_the_training_is_over(
+    decgan, tmp_path, monkeypatch, is_over, starts, ends
+):
+    monkeypatch.setattr("lightning_decgan.cli.launch.supervisor._GRACE_SECONDS", 0.2)
+    source = f"""{AS_A_WORKER}
+import sys, time
+journal.add(Note.GROUP, rank := os.environ["LOCAL_RANK"], "0 1")
+journal.add(Note.OVER if {is_over} else Note.TRAINED)
+pathlib.Path(f"start-{{os.getpid()}}").touch()
+while len([*pathlib.Path().glob("start-*")]) % 2:
+    time.sleep(0.01)
+if rank == "1":
+    sys.exit(3)
+time.sleep(1 if {is_over} else 600)
+pathlib.Path("end").touch()
+"""
+    (tmp_path / "script.py").write_text(source)
+    assert decgan("run", "--address", "127.0.0.1", "--workers", 2, "--restarts", 1, "script.py", cwd=tmp_path).code == 3
+    assert (len([*tmp_path.glob("start-*")]), len([*tmp_path.glob("end")])) == (starts, ends)
+
+
 GROUP_THAT_LOSES_A_MEMBER = """
 import os, pathlib, lightning, torch
 

@@ -278,6 +278,30 @@ def test_the_mean_has_the_buffers_of_all_devices(lab):
     assert on_machines(lab, program, (2, 3)) == pytest.approx([6.0] * 5)
 
 
+class Quantizer(nn.Linear):
+    """Has the buffers of a codebook, and moves them in each forward pass."""
+
+    def __init__(self):
+        super().__init__(2, 2)
+        for name, shape in {"embed": (3, 2), "embed_avg": (3, 2), "cluster_size": (3,)}.items():
+            self.register_buffer(name, torch.ones(shape))
+
+    def forward(self, inputs):
+        self.embed.copy_(self.embed_avg.lerp_(inputs[:3], 0.5))
+        return super().forward(inputs)
+
+
+@simulated
+def test_members_have_the_codebook_of_their_leader(lab):
+    def step(model, optimizer, number, rank):
+        tables.setdefault(rank, []).append(model.embed.tolist())
+        usual_step(model, optimizer, number, rank)
+
+    tables = {}
+    on_machines(lab, partial(loop, step, 6, Quantizer))
+    assert tables[0] == tables[1] != tables[2] == tables[3]
+
+
 # ---- checkpoints ----
 
 

@@ -60,7 +60,12 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument(
         "--pace", choices=["own", "equal"], help="own: a slower worker skips batches; equal: all train every step"
     )
-    parser.add_argument("--max-mbit", type=number(positive=True), metavar="MBIT", help="that a worker's gossip may use")
+    parser.add_argument(
+        "--max-mbit",
+        type=number(positive=True),
+        metavar="MBIT",
+        help="that a worker's gossip with other machines may use",
+    )
     parser.add_argument(
         "--min-workers", type=integer(1, MOST_WORKERS), metavar="N", help="training waits while there are fewer"
     )

@@ -153,20 +153,23 @@ class Supervisor:
             return 128 + self._signals[0]
         return WORKERS_LOST if code and has_ended_well and self._journal.has(Note.OVER) else code
 
+    def _group(self, place: int) -> list[int]:
+        """Return the workers that stand or fall with this one. After the training each is on its own."""
+        return [place] if self._journal.has(Note.OVER) else self._journal.group(place)
+
     def _end_of_grace(self, place: int) -> float:
         """Return when to kill a worker that does not end by itself after another of its group has failed."""
-        failures = (self._failed[other] for other in self._journal.group(place) if other in self._failed)
+        failures = (self._failed[other] for other in self._group(place) if other in self._failed)
         return min((failed_at for _, failed_at in failures), default=math.inf) + _GRACE_SECONDS
 
     def _restart_failed(self) -> list[int]:
         """Deal with each group that has a failure and no worker left. Return the exit codes of those that stay out."""
         codes = []
         for place in [*self._failed]:
-            group = self._journal.group(place)
+            group = self._group(place)
             if place in self._failed and self._processes.keys().isdisjoint(group):
                 failures = {other: self._failed.pop(other)[0] for other in [*self._failed] if other in group}
-                # The others end because of the one that was killed, or else of the first.
-                cause = min(failures, key=lambda other: failures[other] > 0)
+                cause = next(iter(failures))  # the others have ended because of the first
                 if self._kill_at < math.inf or not self._restart(group, cause, failures[cause]):
                     codes.append(failures[cause])
         return codes

@@ -44,7 +44,7 @@ def most_points(model_bytes: int) -> int:
 
 
 def most_fragment_bytes(model_bytes: int) -> int:
-    """Return the memory on a device for the fragments of `Auto`, of all links together.
+    """Return the memory on a device for the fragments of `Auto` in one exchange.
 
     Example:
         >>> most_fragment_bytes(1_000_000_000), most_fragment_bytes(11_000_000)
