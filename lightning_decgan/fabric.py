@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from functools import partial
+from functools import partial, wraps
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -280,7 +280,7 @@ class DecentralizedGossipStrategy(Strategy):
 
     # ---- training ----
 
-    @override
+    @wraps(Strategy.backward)  # Fabric would forbid `loss.backward()` if it saw that this method is overridden
     def backward(self, *args: Any, **kwargs: Any) -> None:
         super().backward(*args, **kwargs)
         if self._driver is None and self._loop.optimizers() and self._may_have_group:
@@ -342,6 +342,7 @@ class DecentralizedGossipStrategy(Strategy):
             earlier._end()
         self._peers.begin_session()
         driver = self._driver = LoopDriver(self._loop, self._peers, self.settings, self._same_start)
+        driver.engine.replicas.scaler = getattr(self.precision, "scaler", None)
         DecentralizedGossipStrategy._gossiping = self
         # Fabric has no hook for the end of training. `atexit` would run too late, because Python first waits for the
         # gossip thread.

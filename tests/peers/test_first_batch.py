@@ -8,6 +8,7 @@ import pytest
 
 from lightning_decgan.gossip.joining import entry
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock
+from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import Members, Row, State
 from lightning_decgan.peers.protocols.objects import pack
 from lightning_decgan.peers.transport.dispatcher import Message
@@ -23,6 +24,7 @@ class Newcomer:
         self.mesh.begin_session()
         self.mesh.update(number=9, state=State.JOINING, run="run")
         self.clock, self.awaited, self.beats = Clock(self.mesh, is_shared=True), {}, 0
+        self.group = Group(SimpleNamespace(mesh=self.mesh))
 
     def hear(self, number, furthest, **fields):
         self.beats += 1
@@ -35,7 +37,8 @@ class Newcomer:
     def announce_first_batch(self):
         """Begin to wait for the first batch; returns once that batch is announced."""
         peers = SimpleNamespace(mesh=self.mesh, collectives=SimpleNamespace(awaited=self.awaited))
-        thread = threading.Thread(target=entry.announce_first_batch, args=(peers, self.clock, 0.1, bool), daemon=True)
+        arguments = peers, self.group, self.clock, 0.1, bool
+        thread = threading.Thread(target=entry.announce_first_batch, args=arguments, daemon=True)
         thread.start()
         self.mesh.wait(lambda: self.mesh.members.own.state is State.ACTIVE, tuple, "to announce its batch", 20)
         return thread
@@ -95,6 +98,7 @@ def test_a_newcomer_that_is_awaited_without_a_join_state_announces_a_later_batch
 
     node = SimpleNamespace(
         peers=SimpleNamespace(mesh=mesh, world=SimpleNamespace(workers=()), collectives=newcomer),
+        group=newcomer.group,
         between_batches=bool,
         wait=lambda *arguments: mesh.wait(*arguments, timeout=20),
         joiner=SimpleNamespace(announce_first_batch=announce_first_batch),

@@ -120,7 +120,8 @@ def test_settling_applies_two_answers_that_do_not_fit_into_one_exchange(lab):
 def test_max_mbit_applies_only_between_machines(lab):
     def work():
         module = torch.nn.ParameterList([torch.zeros(50_000)])
-        nodes.append(node := Node(module, [optimizer := torch.optim.SGD(module.parameters())], max_mbit=0.05))
+        optimizer = torch.optim.SGD(module.parameters())
+        nodes.append(node := Node(module, [optimizer], max_mbit=0.05, group_devices=False))
         while True:
             kernel.sleep(STEP_SECONDS)
             optimizer.step()
