@@ -282,9 +282,10 @@ class DecentralizedGossipStrategy(Strategy):
 
     @wraps(Strategy.backward)  # Fabric would forbid `loss.backward()` if it saw that this method is overridden
     def backward(self, *args: Any, **kwargs: Any) -> None:
+        """Run a backward pass. A group is formed after the first one, whose gradients it then averages."""
         super().backward(*args, **kwargs)
         if self._driver is None and self._loop.optimizers() and self._may_have_group:
-            gradients = self._begin().engine.gradients  # the first step, too, must clip and unscale the mean
+            gradients = self._begin().engine.gradients
             for optimizer in self._loop.optimizers():
                 gradients.complete(optimizer, is_step=False)
 

@@ -184,9 +184,9 @@ def test_the_workers_of_a_machine_begin_together_however_short_the_run(decgan, t
     assert logged["gossip/workers"] == ([1], [3.0])
 
 
-@pytest.mark.parametrize(("is_over", "starts", "ends"), [(False, 4, 0), (True, 2, 1)])
+@pytest.mark.parametrize(("is_over", "code", "starts", "ends"), [(False, 3, 4, 0), (True, 75, 2, 1)])
 def test_a_member_that_outlives_its_group_is_ended_unless_the_training_is_over(
-    decgan, tmp_path, monkeypatch, is_over, starts, ends
+    decgan, tmp_path, monkeypatch, is_over, code, starts, ends
 ):
     monkeypatch.setattr("lightning_decgan.cli.launch.supervisor._GRACE_SECONDS", 0.2)
     source = f"""{AS_A_WORKER}
@@ -202,7 +202,8 @@ time.sleep(1 if {is_over} else 600)
 pathlib.Path("end").touch()
 """
     (tmp_path / "script.py").write_text(source)
-    assert decgan("run", "--address", "127.0.0.1", "--workers", 2, "--restarts", 1, "script.py", cwd=tmp_path).code == 3
+    words = "run", "--address", "127.0.0.1", "--workers", 2, "--restarts", 1, "script.py"
+    assert decgan(*words, cwd=tmp_path).code == code
     assert (len([*tmp_path.glob("start-*")]), len([*tmp_path.glob("end")])) == (starts, ends)
 
 

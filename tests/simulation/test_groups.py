@@ -278,27 +278,27 @@ def test_the_mean_has_the_buffers_of_all_devices(lab):
     assert on_machines(lab, program, (2, 3)) == pytest.approx([6.0] * 5)
 
 
-class Quantizer(nn.Linear):
+class Quantizer(nn.Module):
     """Has the buffers of a codebook, and moves them in each forward pass."""
 
     def __init__(self):
-        super().__init__(2, 2)
+        super().__init__()
         for name, shape in {"embed": (3, 2), "embed_avg": (3, 2), "cluster_size": (3,)}.items():
             self.register_buffer(name, torch.ones(shape))
 
     def forward(self, inputs):
-        self.embed.copy_(self.embed_avg.lerp_(inputs[:3], 0.5))
-        return super().forward(inputs)
+        self.embed.copy_(self.embed_avg.lerp_(inputs[:3].detach(), 0.5))
+        return inputs
 
 
 @simulated
 def test_members_have_the_codebook_of_their_leader(lab):
     def step(model, optimizer, number, rank):
-        tables.setdefault(rank, []).append(model.embed.tolist())
+        tables.setdefault(rank, []).append(model[1].embed.tolist())
         usual_step(model, optimizer, number, rank)
 
     tables = {}
-    on_machines(lab, partial(loop, step, 6, Quantizer))
+    on_machines(lab, partial(loop, step, 6, lambda: nn.Sequential(nn.Linear(2, 2), Quantizer())))
     assert tables[0] == tables[1] != tables[2] == tables[3]
 
 
