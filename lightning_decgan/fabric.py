@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 from collections.abc import Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from functools import partial, wraps
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal
@@ -414,6 +414,8 @@ class DecentralizedGossipStrategy(Strategy):
         driver, self._driver = self._driver, None
         if driver is not None:
             if is_over:
+                with suppress(PeerError):  # this worker's own loop has ended well
+                    driver.wait_for_group()
                 driver.engine.end()
             driver.engine.release()
 

@@ -146,6 +146,7 @@ class Node:
     def close(self) -> None:
         """End the training, and give the module the mean of all workers. All workers must call this."""
         try:
+            self._driver.wait_for_group()
             self.engine.end()
             self.average()
             self.engine.drift.see_end(self.engine.steps)

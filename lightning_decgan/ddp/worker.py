@@ -17,7 +17,7 @@ import os
 import sys
 import threading
 from collections.abc import Collection
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
@@ -45,7 +45,7 @@ from lightning_decgan.gossip.run.step_boundary import StepBoundary
 from lightning_decgan.gossip.tensors.codebooks import find_codebooks
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.journal import Note
-from lightning_decgan.peers import WorkerLost
+from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.rendezvous.elastic import refuse, report_refusal
 from lightning_decgan.peers.rendezvous.meeting import Peers
 
@@ -255,6 +255,7 @@ class _Training:
         self._driver = LoopDriver(self._loop, peers, settings, start, TORCHRUN_POLICY, trained)
         self.engine = self._driver.engine
         peers.collectives.before, peers.collectives.after = self._shared_steps, self._align_steps
+        self._driver.follow_step = self._end_step
         self._driver.begin()
         self._boundary = StepBoundary()
         self._depth = 0  # the number of steps in progress: one optimizer may wrap another
@@ -311,6 +312,9 @@ class _Training:
     def end(self, settle: bool) -> None:
         """Stop gossiping. With `settle`, first apply the swaps that are open, as the neighbours do."""
         self._hooks.close()
+        if getattr(sys, "last_value", None) is None:
+            with suppress(PeerError):  # this worker's own loop has ended well
+                self._driver.wait_for_group()
         if settle:
             self.engine.peers.swaps.close()
             self.engine.gossiper.settle()

@@ -372,8 +372,15 @@ class Engine:
         self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.tensors)}
         self.consensus.inventory.watch()
 
+    def settle(self) -> None:
+        """Apply the exchange in flight if a neighbour may have applied its half. A whole group must call this."""
+        self.gossiper.settle()
+        self.replicas.follow_leader("the gossip before a mean", None)
+
     def take_average(self) -> None:
         """Compute the mean of all workers and store it in `consensus`; all workers must call this."""
+        if self.settings.mode.has_rounds:  # a checkpoint then holds each member's own weights
+            self.settle()
         mass = 1.0 if self.settings.mode.has_rounds else self.group.size  # with rounds, `_factors` weights the groups
         self.averager.take(self.roster.weight.mass if self._has_weights else mass)
         self.recorder.flush()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 
 import torch
@@ -10,11 +10,15 @@ from torch import Tensor
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.plain_loop import PlainLoop
+from lightning_decgan.engine.replicas import END_OF_STEP
 from lightning_decgan.gossip.run.mode import PacePolicy
 from lightning_decgan.gossip.run.same_start import SameStart
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Data, Sites
+from lightning_decgan.peers.group import COLLECTIVE, Call
 from lightning_decgan.peers.rendezvous.meeting import Peers
+
+_END_OF_LOOP = "the end of its loop"
 
 
 class LoopDriver:
@@ -22,6 +26,9 @@ class LoopDriver:
 
     Create it after `Peers.begin_session`, when the loop's module has the first worker's weights. `Engine` describes
     the arguments. Then call `begin`, and after each step `end_step` and `begin_step`.
+
+    Attributes:
+        follow_step: ends a step that only other members of this worker's group have trained, and begins the next.
     """
 
     def __init__(
@@ -37,6 +44,8 @@ class LoopDriver:
         self._loop = loop
         self.engine = Engine(loop, peers, settings, policy=policy, trained=trained, same_start=same_start)
         self._is_progress_read = False
+        self.follow_step: Callable[[], None] = self._end_and_begin_step
+        self.engine.group.stand_ins.append(self._stand_in)
 
     @property
     def progress(self) -> int:
@@ -77,6 +86,23 @@ class LoopDriver:
         self.engine.gossip()
         self.engine.end_batch(samples)
         self.engine.roster.may_skip &= self._is_progress_read
+
+    def wait_for_group(self) -> None:
+        """Follow the other members of this worker's group until their loops have ended too."""
+        self.engine.group.gather(_END_OF_LOOP, None, is_patient=True)
+
+    def _stand_in(self, calls: list[Call]) -> bool:
+        """Go through the end of a step with the members that have longer data, if this one only waits for them."""
+        places = [call.what for call in calls]
+        if END_OF_STEP not in places or not {*places} <= {END_OF_STEP, COLLECTIVE, _END_OF_LOOP}:
+            return False
+        if places[self.engine.group.rank] != END_OF_STEP:
+            self.follow_step()
+        return True
+
+    def _end_and_begin_step(self) -> None:
+        self.end_step()
+        self.begin_step()
 
 
 def hidden_from_autograd(parameters: Iterable[Tensor]) -> ExitStack:

@@ -134,9 +134,9 @@ class Exchanges:
         self.assign_codebook_restarts()
         if self.may_use_auto and common is not None:
             self.origin.take(self.gossiper.vector, common)
-        if self._bandwidth_check is not None and state["exchange"].get("is_auto"):
+        has_other_groups = state.get("followers", []) != self._followers  # a follower's exchange tells nothing
+        if self._bandwidth_check is not None and state["exchange"].get("is_auto") and not has_other_groups:
             self._switch_to_auto()
-        has_other_groups = state.get("followers", []) != self._followers
         mismatch = self.gossiper.load_state_dict(state, "other groups of devices" * has_other_groups)
         self.layout.with_codebooks = True
         # After this collective all workers continue with the same exchange number.

@@ -4,13 +4,17 @@ That happens at the end of each backward pass, so that clipping and a gradient s
 tell each other which parameters the pass has reached. So no parameter has to be used, and any number of networks may
 take turns. A gradient that the program has set by itself is averaged before it is clipped or its optimizer steps.
 
-A member that lacks a backward pass or a step of the others, because it has run out of data for example, stands in when
-it comes to its next meeting. If it has missed a step, `replicas.py` then gives it the others' weights.
+A member that has no data stands in for the others' passes and steps when it comes to its next meeting. `replicas.py`
+then gives it their weights.
+
+If members that do train are at different passes or optimizers, nobody can tell which of their passes belong together.
+From then on they keep their own gradients until an optimizer needs them, which is always right.
 """
 
 from __future__ import annotations
 
 import functools
+import logging
 import operator
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -25,6 +29,8 @@ from torch.utils.hooks import RemovableHandle
 
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.peers.group import Call, Group
+
+_log = logging.getLogger("lightning_decgan")
 
 # If members are at different ones of these, the first is served first.
 _BACKWARD, _READING, _STEP = _IN_ORDER = "a backward pass", "a use of the gradients", "a step of an optimizer"
@@ -52,8 +58,9 @@ class Gradients:
         self._averaged: dict[Tensor, weakref.ref[Tensor]] = {}  # the gradients that are means, until their step
         self._pass = -1  # autograd's number of the last backward pass that was seen
         self._is_accumulating = False
+        self._pairs_passes = True
         self.missed_steps = 0
-        group.stand_in = self._serve
+        group.stand_ins.append(self._serve)
 
     def follow_parameters(self) -> None:
         """Watch the module's present parameters. All members must call this at the same point of the program."""
@@ -97,7 +104,7 @@ class Gradients:
         parameters = held([optimizer])
         if not self._bits.keys() >= {*parameters}:
             self.follow_parameters()
-        first = next((self._bits[each].bit_length() for each in parameters if each in self._bits), 0)
+        first = next((self._bits[each].bit_length() for each in parameters if each in self._bits), -1)
         value = self._meet(_STEP if is_step else _READING, lambda: filter(self._is_own, parameters), first, value)
         for parameter in parameters if is_step else ():
             self._averaged.pop(parameter, None)
@@ -113,7 +120,7 @@ class Gradients:
         self._reached.add(parameter)
         if (number := torch._C._current_graph_task_id()) != self._pass:
             self._pass = number
-            if self._is_training() and not self._is_accumulating:
+            if self._pairs_passes and self._is_training() and not self._is_accumulating:
                 after_backward(self._end_backward)
 
     def _end_backward(self) -> None:
@@ -129,8 +136,8 @@ class Gradients:
             sparse = (each for each in with_gradient if each.grad is not None and each.grad.is_sparse)
             calls = self._group.meet(Call(what, [self._mask(with_gradient), self._mask(sparse), optimizer, value]))
             self._serve(calls)
-            if what == _due(calls):
-                return calls[0].value[-1] if calls[0].what == what else None
+            if (own := (what, optimizer)) == _due(calls):
+                return calls[0].value[-1] if _purpose(calls[0]) == own else None
 
     def _mask(self, parameters: Iterable[Tensor]) -> str:
         return f"{functools.reduce(operator.or_, map(self._bits.__getitem__, parameters), 0):x}"
@@ -139,15 +146,34 @@ class Gradients:
         """Average the gradients for the calls that are due, and return whether there were any."""
         if (due := _due(calls)) is None:
             return False
-        own = calls[self._group.rank]
-        served = [call.value for call in calls if call.what == due]
-        dense, sparse = (functools.reduce(operator.or_, (int(each[at], 16) for each in served)) for at in (0, 1))
-        if due == _STEP and (own.what != due or any(optimizer != own.value[2] for _, _, optimizer, _ in served)):
+        purposes = [*map(_purpose, calls)]
+        if self._pairs_passes and {*purposes} - {due, None}:
+            self._stop_pairing_passes()
+        what, optimizer = due
+        if what == _STEP and purposes[self._group.rank] != due:
             self.missed_steps += 1
-        if dense:
+        served = [call.value for call in calls if _purpose(call) == due]
+        dense, sparse = (functools.reduce(operator.or_, (int(each[at], 16) for each in served)) for at in (0, 1))
+        if dense and (self._pairs_passes or what != _BACKWARD):
             parameters = {parameter: bool(bit & sparse) for parameter, bit in self._bits.items() if bit & dense}
-            self._average(parameters, own.what in _IN_ORDER, sum(call.what in _IN_ORDER for call in calls))
+            count = [purpose is not None and purpose[1] == optimizer for purpose in purposes]
+            self._average(parameters, count[self._group.rank], sum(count))
         return True
+
+    @torch.no_grad()
+    def _stop_pairing_passes(self) -> None:
+        """Drop the means of this step, which may mix unrelated passes, and average no later pass at its end."""
+        self._pairs_passes = False
+        for parameter, mean in self._averaged.items():
+            if parameter.grad is not None and mean() is parameter.grad:
+                parameter.grad.zero_()
+        self._averaged = {}
+        if self._group.is_leader:
+            _log.warning(
+                "the workers of this machine make different backward passes, or step different optimizers. So this"
+                " step's gradients are dropped, and from now on they are averaged only when an optimizer steps. A"
+                " gradient scaler and torch's own clipping then see each worker's own gradients"
+            )
 
     @torch.inference_mode(False)
     @torch.no_grad()
@@ -164,6 +190,12 @@ class Gradients:
             self._reached.discard(parameter)
 
 
-def _due(calls: list[Call]) -> str | None:
-    """Return which of the members' calls for gradients is served now; None if there is no such call."""
-    return next((what for what in _IN_ORDER if any(call.what == what for call in calls)), None)
+def _purpose(call: Call) -> tuple[str, int] | None:
+    """Return what a member needs its gradients for, with the number of the optimizer; None if it needs none."""
+    return (call.what, call.value[2]) if call.what in _IN_ORDER else None
+
+
+def _due(calls: list[Call]) -> tuple[str, int] | None:
+    """Return the purpose that is served now; None if no member needs gradients."""
+    purposes = filter(None, map(_purpose, calls))
+    return min(purposes, key=lambda purpose: (_IN_ORDER.index(purpose[0]), purpose[1]), default=None)

@@ -11,12 +11,14 @@ its own state. So they compare a sample of their weights now and then, and take 
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
 from torch.nn import Parameter
+from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.gradients import Gradients
@@ -30,6 +32,9 @@ from lightning_decgan.peers.protocols.checksum import checksum
 
 _log = logging.getLogger("lightning_decgan")
 _T = TypeVar("_T")
+
+END_OF_STEP = "the end of a step"
+"""The meeting of a group that follows its optimizers' steps."""
 
 _COMPARED_STEPS = 16  # the weights are compared after this many steps, because reading them waits for a GPU
 _SAMPLED = 32  # about this many numbers of each tensor are compared
@@ -66,9 +71,7 @@ class Replicas:
     def end_step(self, value: _T) -> _T:
         """Wait until all members have stepped, mend those that have missed a step, and return the leader's `value`."""
         self._steps += 1
-        reports: list[tuple[int, _T]] = self._group.gather(
-            "the end of a step", lambda: (self._gradients.missed_steps, value)
-        )
+        reports: list[tuple[int, _T]] = self._group.gather(END_OF_STEP, lambda: (self._gradients.missed_steps, value))
         missed, self._gradients.missed_steps = [steps for steps, _ in reports], 0
         if any(missed):
             self._repair([steps == min(missed) for steps in missed], with_optimizers=True)
@@ -116,8 +119,13 @@ class Replicas:
         ]
 
     def _digest(self) -> str:
-        samples = [sample(tensor, _SAMPLED).contiguous().view(torch.uint8) for tensor in self._trained()]
-        return checksum(torch.cat(samples)) if samples else ""
+        """Return a hash of a sample of the weights. Before the first step it covers the optimizers' state too."""
+        states = [] if self._steps else tree_leaves([[*each.state.values()] for each in self._optimizers.given])
+        moments = (each for each in states if type(each) is Tensor and each.layout == torch.strided and each.numel())
+        by_device = defaultdict[torch.device, list[Tensor]](list)
+        for tensor in (*self._trained(), *moments):
+            by_device[tensor.device].append(sample(tensor, _SAMPLED).contiguous().view(torch.uint8))
+        return "".join(checksum(torch.cat(samples)) for samples in by_device.values())
 
     def _repair(self, count: list[bool], with_optimizers: bool) -> None:
         """Give all members the mean weights of those that `count`, and perhaps the optimizers' state of the first."""

@@ -37,7 +37,9 @@ _SLOT_BYTES, _LENGTH_BYTES = 1024, 8  # what is longer than a slot takes a secon
 _BUCKET_BYTES = 32 << 20
 _INTERRUPT_SECONDS = 3.0  # a shorter wait may be a part of a batch, which is better finished
 _PARTING_SECONDS = 2.0  # how long the last message of a member that has left may still take
-_COLLECTIVE = "a collective of all workers"
+
+COLLECTIVE = "a collective of all workers"
+"""The meeting that precedes such a collective."""
 
 
 class Call(NamedTuple):
@@ -57,14 +59,14 @@ class Group:
     Attributes:
         names: the members' names in the membership table, with the leader first.
         rank: this member's place among them.
-        stand_in: gets the calls of a meeting in which this member does something else than another. It does this
-            member's part in the other's call and returns true, or returns false if it knows none of them.
+        stand_ins: functions that get the calls of a meeting at which the members do different things. Each does this
+            member's part in another's call and returns true, or returns false if it knows none of them.
     """
 
     def __init__(self, collectives: Collectives, interrupt: Callable[[], None] = lambda: None) -> None:
         self._collectives, self._mesh, self._interrupt = collectives, collectives.mesh, interrupt
         self.names, self.rank = [self._mesh.members.own.name], 0
-        self.stand_in: Callable[[list[Call]], bool] = lambda calls: False
+        self.stand_ins: list[Callable[[list[Call]], bool]] = []
         self._backend: LocalBackend | None = None
         self._session = self._mesh.session
         self._error: GroupBroken | None = None
@@ -135,11 +137,11 @@ class Group:
             calls = self.meet(Call(what, value() if callable(value) else value), is_patient)
             if all(call.what == what for call in calls):
                 return [call.value for call in calls]
-            if self.stand_in(calls):
+            if any(stand_in(calls) for stand_in in self.stand_ins):
                 continue
-            if what == _COLLECTIVE:  # the others skip it if they are evicted; then nobody waits for them in it
+            if what == COLLECTIVE:  # the others skip it if they are evicted; then nobody waits for them in it
                 return []
-            if any(call.what not in (what, _COLLECTIVE) for call in calls):
+            if any(call.what not in (what, COLLECTIVE) for call in calls):
                 places = zip(self.workers, calls, strict=True)
                 self._break(", and ".join(f"worker {worker} is at {call.what}" for worker, call in places))
 
@@ -163,7 +165,7 @@ class Group:
 
     def _arrive(self) -> None:
         """Wait for the other members before a collective, in which this one could not stand in for them."""
-        self.gather(_COLLECTIVE, None)
+        self.gather(COLLECTIVE, None)
 
     # ---- tensors ----
 

@@ -2,12 +2,14 @@
 
 import os
 import time
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -190,6 +192,65 @@ def test_members_keep_the_same_weights(lab, step):
 
 
 @simulated
+def test_a_pass_that_only_rank_0_makes_between_its_steps_teaches_nothing(lab):
+    def step(model, optimizer, number, rank):
+        if rank == 0 and number % 3 == 1:
+            (1e3 * model.bias.sum() + model.weight.sum()).backward()
+            optimizer.zero_grad()
+        (model.weight.sum() + 0 * model.bias.sum()).backward()
+        optimizer.step()
+        heights.setdefault(rank, []).append([model.weight.item(), model.bias.item()])
+
+    heights = {}
+    on_machines(lab, partial(loop, step, 9, partial(nn.Linear, 1, 1), torch.optim.SGD, **GROUPED), (2,))
+    moves = torch.tensor(heights[0], dtype=torch.float64).diff(dim=0)
+    assert heights[0] == heights[1]
+    assert moves.tolist() == [pytest.approx([-0.05, 0]), *[pytest.approx([-0.1, 0])] * 7]
+    assert lab.workers[0].said("make different backward passes")
+
+
+@simulated
+def test_members_may_decide_for_themselves_whether_the_discriminator_steps(lab):
+    def program():
+        players = nn.ParameterList(torch.zeros(()) for _ in range(2))
+        optimizers = [torch.optim.SGD([player], 1.0) for player in players]
+        with Node(players, optimizers, **GROUPED) as node:
+            for number in range(8):
+                for sign, optimizer in [*zip((1, -1), optimizers, strict=True)][(number + node.rank) % 2 :]:
+                    optimizer.zero_grad()
+                    (sign * sum(players)).backward()  # each loss reaches both players, with opposite aims
+                    optimizer.step()
+                node.step()
+        return [player.item() for player in players]
+
+    assert on_machines(lab, program, (2,)) == [pytest.approx([-7.5, 7.5], abs=0.51)] * 2
+
+
+@pytest.mark.parametrize("steps", [(9, 4, 9, 9), (4, 9, 9, 9)], ids=str)
+@simulated
+def test_a_member_whose_loop_is_shorter_follows_the_others(lab, steps):
+    def program():
+        return loop(usual_step, steps[int(os.environ["RANK"])])
+
+    assert len({tuple(end) for _, end in on_machines(lab, program)}) == 1
+
+
+@simulated
+def test_members_that_have_loaded_different_moments_begin_with_the_leaders(lab):
+    def make_optimizer(parameters, lr):
+        optimizer = torch.optim.Adam(parameters := [*parameters], lr)
+        for each in parameters:
+            moments = {"exp_avg": torch.randn_like(each), "exp_avg_sq": torch.ones_like(each)}
+            optimizer.state[each] = {"step": torch.tensor(5.0), **moments}
+        return optimizer
+
+    (first, _), (second, _) = on_machines(
+        lab, partial(loop, usual_step, 3, make_optimizer=make_optimizer, **GROUPED), (2,)
+    )
+    assert first == second
+
+
+@simulated
 def test_members_that_keep_parting_are_mended_and_told_of(lab):
     # Nothing gossips, so the leader's broadcasts cannot hide the difference.
     assert_grouped(on_machines(lab, partial(loop, adds_noise_to_its_weights, 30, gossip_every=99)))
@@ -309,11 +370,12 @@ def test_members_have_the_codebook_of_their_leader(lab):
 @simulated
 def test_a_checkpoint_resumes_with_the_same_groups_and_with_others(lab, saved, resumed):
     def program():
-        make = partial(DecentralizedGossipStrategy, compression="exact")
-        whole, _ = fit(make(group_devices=saved), max_epochs=4, enable_checkpointing=False)
-        _, trainer = fit(make(group_devices=saved), max_epochs=2)
-        trainer.save_checkpoint("half.ckpt")
-        module, _ = fit(make(group_devices=resumed), max_epochs=4, ckpt_path="half.ckpt")
+        saver = ModelCheckpoint("saved", "{epoch}", save_top_k=-1)
+        options = {"max_epochs": 4, "enable_checkpointing": True}
+        whole, _ = fit(DecentralizedGossipStrategy(group_devices=saved), callbacks=[saver], **options)
+        strategy = DecentralizedGossipStrategy(group_devices=resumed)
+        module, _ = fit(strategy, ckpt_path="saved/epoch=1.ckpt", **options)
+        assert strategy.engine.roster.is_follower or strategy.totals.swaps >= 7
         assert len(module.seen) == 16
         return weights_of(module), weights_of(whole)
 
@@ -352,6 +414,29 @@ def test_a_script_for_torchrun_averages_its_gradients_within_each_machine(lab):
     gradients, weights = zip(*(each.result for each in lab.workers), strict=True)
     assert gradients == ({0.5}, {0.5}, {2.5}, {2.5})
     assert weights[0] == weights[1] == pytest.approx(weights[2], abs=0.6)
+
+
+@pytest.mark.parametrize("short", [0, 1], ids=["leader", "follower"])
+@simulated
+def test_a_script_for_torchrun_may_have_uneven_inputs(lab, short):
+    def script(rank):
+        os.environ.update(DECGAN_OPTIONS='{"group_devices": true}')
+        hooks.install()
+        dist.init_process_group("nccl")
+        network = DistributedDataParallel(nn.Linear(1, 1, bias=False))
+        optimizer, first = torch.optim.SGD(network.parameters(), 1.0), network.module.weight.item()
+        for block in (network.join(), nullcontext()):
+            with block:
+                for _ in range(2 if rank == short else 10):
+                    optimizer.zero_grad()
+                    network(torch.ones(1)).backward()
+                    optimizer.step()
+        worker.current.end()
+        return first - network.module.weight.item()
+
+    workers = lab.run_several([partial(script, 0), partial(script, 1)])
+    lab.finish(30)
+    assert [each.result for each in workers] == pytest.approx([20, 20])
 
 
 @pytest.mark.parametrize("epoch_samples", [0, 40], ids=["plain loop", "Trainer"])

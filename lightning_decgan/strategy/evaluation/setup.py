@@ -66,7 +66,7 @@ class Evaluations:
         self._state_before_validation = resume.get_random_state()  # restored after the validation
         if self._run.settings.mode.has_rounds:
             # An exchange from an earlier step may still be in flight. Apply it now, before hooks swap in other weights.
-            self._run.engine.gossiper.settle()
+            self._run.engine.settle()
         self._follow_ranks()
 
     def begin(self) -> None:
@@ -130,7 +130,7 @@ class Evaluations:
         if engine is None or engine.peers.collectives.is_alone:
             return
         if self.model == "local" and engine.settings.mode.has_rounds and engine.gossiper.may_be_late:
-            engine.gossiper.settle()
+            engine.settle()
             run.gather_values(None, "barrier")  # after the barrier, all workers continue with the same exchange
         elif self.model == "consensus" and not engine.consensus.is_applied:
             self.means.take(is_evaluated=True)
