@@ -32,6 +32,11 @@ def cases(task: str, machines: int, devices: int) -> list[Result]:
     return [one, gossip | {"is_grouped": False}, gossip | {"is_grouped": True}, all_with_ddp]
 
 
+def _seeds(case: Result, seeds: int) -> int:
+    """Return the seeds of a case. Many workers that gossip separately take too long for all of them."""
+    return seeds if case.get("is_grouped", True) else {8: seeds, 16: 1}.get(case["workers"], 0)
+
+
 def table(results: Sequence[Result]) -> str:
     """Return a row for each task and shape, with the mean of the seeds and their range."""
     rows = []
@@ -56,6 +61,8 @@ def table(results: Sequence[Result]) -> str:
 def _describe(scores: Sequence[float], digits: int) -> str:
     if not scores:
         return "not measured"
+    if len(scores) == 1:
+        return f"{scores[0]:.{digits}f} (one seed)"
     return f"{statistics.fmean(scores):.{digits}f} ({min(scores):.{digits}f} to {max(scores):.{digits}f})"
 
 
@@ -63,18 +70,18 @@ def main() -> None:
     """Measure, and write the table."""
     parser = make_parser(__doc__, "several_devices")
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--most-separate", type=int, default=16, help="workers that gossip separately; 64 take long")
     parser.add_argument("--together", type=int, default=2, help="runs at a time")
     options = parser.parse_args()
-    runs = [case | {"seed": seed} for row in ROWS for case in cases(*row) for seed in range(options.seeds)]
-    runs = [
-        *{
-            repr(run): run for run in runs if run.get("is_grouped", True) or run["workers"] <= options.most_separate
-        }.values()
-    ]
-    runs.sort(key=lambda run: not run.get("is_grouped", True))
+    runs = {
+        repr(case) + str(seed): case | {"seed": seed}
+        for row in ROWS
+        for case in cases(*row)
+        for seed in range(_seeds(case, options.seeds))
+    }
     with ProcessPoolExecutor(options.together, multiprocessing.get_context("forkserver")) as pool:
-        results = measure_all(runs, lambda run: pool.submit(measure, run).result(), options, together=options.together)
+        results = measure_all(
+            [*runs.values()], lambda run: pool.submit(measure, run).result(), options, together=options.together
+        )
     write_report(table(results), options)
 
 
