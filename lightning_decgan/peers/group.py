@@ -29,6 +29,7 @@ from lightning_decgan.peers.errors import GroupBroken, PeerError
 from lightning_decgan.peers.membership.members import FINISHED
 from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.peers.protocols.objects import pack, unpack
+from lightning_decgan.peers.protocols.transfer import check_not_over
 from lightning_decgan.peers.transport.local import LocalBackend
 
 _T = TypeVar("_T")
@@ -273,7 +274,9 @@ class Group:
         mesh = self._mesh
         self._error = GroupBroken(f"the workers of this machine cannot go on as a group: {reason}")
         self._interrupt()  # if all members were asked to leave, that is the reason
-        mesh.check()  # and so is a member's own error
+        mesh.check()  # and so is a member's own error,
+        if self._collectives.world.is_outside:
+            check_not_over(mesh)  # or the end of a run that they have yet to join
         mesh.evict(mesh.worker, "its group has lost a member")
         raise self._error
 

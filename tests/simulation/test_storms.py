@@ -26,7 +26,7 @@ def test_machines_with_several_devices_outlive_a_storm(seed, devices):
     simulate(storm, seed, devices, seed=seed)
 
 
-@pytest.mark.parametrize(("seed", "devices"), [(0, [2]), (3, [2, 1])], ids=str)
+@pytest.mark.parametrize(("seed", "devices"), [(0, [2]), (1035, [2, 1])], ids=str)
 def test_groups_outlive_a_storm(seed, devices):
     simulate(storm, seed, devices, True, seed=seed)
 
