@@ -9,6 +9,7 @@ The reference case has 70 M parameters, two Adam optimizers, a moving average of
     troubles    A slower friend joins. Its line fails for 15 s during the copy, and after a validation it sleeps.
     ddp         The script trains a few steps under DDP, for its peak memory.
     devices     A friend joins, trains a minute and ends, once with one device in each home and once with two.
+                Four such workers overload two cores, and their gossip then does not fill the line.
     uplink, loss, gpu    See `line_use.py`.
 
 "The wire alone" is the time that the busier uplink needs for the bytes that were sent. A silence is a time within `fit`
