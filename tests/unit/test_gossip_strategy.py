@@ -37,6 +37,8 @@ from lightning_decgan.topology import Complete, Ring, rebuild
 
 @pytest.fixture(autouse=True)
 def no_process_group() -> Iterator[None]:
+    if dist.is_initialized():  # A fit in another file of tests leaves its group behind, as under DDP.
+        dist.destroy_process_group()
     yield
     assert not dist.is_initialized()
 
