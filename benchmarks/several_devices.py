@@ -32,11 +32,6 @@ def cases(task: str, machines: int, devices: int) -> list[Result]:
     return [one, gossip | {"is_grouped": False}, gossip | {"is_grouped": True}, all_with_ddp]
 
 
-def _seeds(case: Result, seeds: int) -> int:
-    """Return the seeds of a case. Many workers that gossip separately take too long for all of them."""
-    return seeds if case.get("is_grouped", True) else {8: seeds, 16: 1}.get(case["workers"], 0)
-
-
 def table(results: Sequence[Result]) -> str:
     """Return a row for each task and shape, with the mean of the seeds and their range."""
     rows = []
@@ -76,7 +71,7 @@ def main() -> None:
         repr(case) + str(seed): case | {"seed": seed}
         for row in ROWS
         for case in cases(*row)
-        for seed in range(_seeds(case, options.seeds))
+        for seed in range(options.seeds)
     }
     with ProcessPoolExecutor(options.together, multiprocessing.get_context("forkserver")) as pool:
         results = measure_all(
