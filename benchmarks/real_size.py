@@ -9,8 +9,8 @@ The reference case has 70 M parameters, two Adam optimizers, a moving average of
     troubles    A slower friend joins. Its line fails for 15 s during the copy, and after a validation it sleeps.
     ddp         The script trains a few steps under DDP, for its peak memory.
     devices     A friend joins, trains a minute and ends, once with one device in each home and once with two.
-                Four such workers overload two cores, and their gossip then does not fill the line.
-    uplink, loss, gpu    See `line_use.py`.
+                Steps take 2 s in both runs, as four workers with shorter steps would overload two cores.
+    uplink, loss    See `line_use.py`.
 
 "The wire alone" is the time that the busier uplink needs for the bytes that were sent. A silence is a time within `fit`
 in which a machine neither ends a batch nor prints a line. Two homes do not share a disk, so the friend's folder is in
@@ -43,27 +43,27 @@ from harness import Result, WorkerFailed, make_parser, markdown_table, measure_a
 from shaped_network import HOME, ShapedNetwork, why_unavailable
 
 SCRIPT = str(Path(__file__).resolve().with_name("real_size_script.py"))
-STEP_SECONDS, SLOWER_SECONDS, OUTAGE_SECONDS, SLEEP_SECONDS = 0.4, 0.6, 15.0, 25.0
-PATIENCE_SECONDS, SETTLING_SECONDS = 200.0, 20.0
+STEP_SECONDS, SLOWER_SECONDS, DEVICES_SECONDS = 0.4, 0.6, 2.0
+OUTAGE_SECONDS, SLEEP_SECONDS = 15.0, 25.0
+PATIENCE_SECONDS, SETTLING_SECONDS = 200.0, 40.0
 MEMORY = "/dev/shm"
 ROWS = {
-    "join": ("from joining to the first batch", "60 s"),
-    "break": ("a copy that breaks at 80 %", "1.1 copies"),
-    "sleep": ("a sleep of 25 s", "no new copy"),
-    "uplink": ("gossip's share of the uplink", "0.85, ping +50 ms"),
-    "loss": ("0.5 % loss, round trip of 100 ms", "15 Mbit/s"),
-    "pause": ("pause at a validation and its checkpoint, with a slower friend", "4 s"),
-    "end": ("from the last batch until `fit` returns", "45 s"),
-    "silence": ("longest silence while somebody waits", "5 s"),
-    "broken silence": ("the same, with the broken copy and the slower friend", "5 s"),
-    "gpu": ("GPU steps of 15 ms, 11 M (modelled)", "25 % of the model a step"),
-    "batches": ("batches of two machines, to those of one", "1.6"),
-    "weights": ("final weights of the two machines", "the same"),
-    "devices join": ("bytes for joining with 2 x 2 devices, to those with 2 x 1", "1.1"),
-    "devices train": ("the same for a second of training", "1.1"),
-    "devices end": ("the same for the last mean", "1.1"),
-    "memory 0": ("peak memory of the first machine, beyond DDP's rank 0", "1 model"),
-    "memory 1": ("peak memory of the friend, beyond DDP's rank 1", "1 model"),
+    "join": "from joining to the first batch",
+    "break": "a copy that breaks at 80 %",
+    "sleep": "a sleep of 25 s",
+    "uplink": "gossip's share of the uplink",
+    "loss": "0.5 % loss, round trip of 100 ms",
+    "pause": "pause at a validation and its checkpoint, with a slower friend",
+    "end": "from the last batch until `fit` returns",
+    "silence": "longest silence while somebody waits",
+    "broken silence": "the same, with the broken copy and the slower friend",
+    "batches": "batches of two machines, to those of one",
+    "weights": "final weights of the two machines",
+    "devices join": "bytes for joining with 2 x 2 devices, to those with 2 x 1",
+    "devices train": "the same for a second of training",
+    "devices end": "the same for the last mean",
+    "memory 0": "peak memory of the first machine, beyond DDP's rank 0",
+    "memory 1": "peak memory of the friend, beyond DDP's rank 1",
 }
 
 
@@ -169,41 +169,40 @@ class Table:
 
     def text(self) -> str:
         """The table in Markdown."""
-        rows = [[title, *self.found.get(name, ["not measured", ""]), goal] for name, (title, goal) in ROWS.items()]
-        return markdown_table([f"{self._options.millions:g} M parameters", "measured", "the wire alone", "goal"], rows)
+        rows = [[title, *self.found.get(name, ["not measured", ""])] for name, title in ROWS.items()]
+        return markdown_table([f"{self._options.millions:g} M parameters", "measured", "the wire alone"], rows)
 
     def _add(self, name: str, measured: str, sent_bytes: float | None = None, wire: str = "") -> None:
         if sent_bytes is not None:
             wire = f"{8e-6 * sent_bytes / HOME['mbit']:.1f} s for {sent_bytes / 1e6:.1f} MB"
         self.found[name] = [measured, wire]
-        title, goal = ROWS[name]
-        print(f"{title}: {measured} ({wire and f'the wire alone: {wire}; '}goal: {goal})", flush=True)
+        print(f"{ROWS[name]}: {measured}{wire and f' (the wire alone: {wire})'}", flush=True)
 
     @contextmanager
     def _homes(
-        self, alone_seconds: float, friends_seconds: float, validate_every: int, devices: int = 1
+        self, alone_seconds: float, step_seconds: tuple[float, float], validate_every: int, devices: int = 1
     ) -> Iterator[tuple[Any, ...]]:
         """Yield the network, a machine that has trained alone for a time, and its friend, which has just started."""
         with ShapedNetwork(2, **HOME) as network, ExitStack() as stack:
 
-            def start(node: int, name: str, step_seconds: float, *flags: str) -> Machine:
+            def start(node: int, name: str, *flags: str) -> Machine:
                 inside = "ip", "netns", "exec", Path(network.namespace(node)).name
                 flags += "--workers", str(devices), "--group-devices"
                 words = [*inside, sys.executable, "-m", "lightning_decgan.cli.main", "run", *flags, SCRIPT]
                 settings = {"millions": self._options.millions, "val_check_interval": validate_every}
                 return stack.enter_context(
-                    Machine(name, words, self._options.verbose, step_seconds=step_seconds, **settings)
+                    Machine(name, words, self._options.verbose, step_seconds=step_seconds[node], **settings)
                 )
 
-            first = start(0, "first", STEP_SECONDS, "--address", network.address(0))
+            first = start(0, "first", "--address", network.address(0))
             first.wait_for("batch", first.wait_for("batch")["time"] + alone_seconds)
-            yield network, first, start(1, "friend", friends_seconds, "--join", f"{network.address(0)}:7117")
+            yield network, first, start(1, "friend", "--join", f"{network.address(0)}:7117")
 
     # ---- the parts ----
 
     def together(self) -> None:
         """Two equal machines, from the friend's command to the end."""
-        with self._homes(8.0, STEP_SECONDS, validate_every=500) as (_, first, friend):
+        with self._homes(8.0, (STEP_SECONDS, STEP_SECONDS), validate_every=500) as (_, first, friend):
             alone = [event["time"] for event in first.events("batch", until=friend.started)]
             alone_seconds = statistics.median(later - earlier for earlier, later in itertools.pairwise(alone))
             called, joined = friend.wait_for("fit")["time"], friend.wait_for("batch")["time"]
@@ -232,7 +231,7 @@ class Table:
     def troubles(self) -> None:
         """A slower friend whose copy breaks, and who later sleeps."""
         copy_bytes = self._of_together("copy_bytes")
-        with self._homes(0.0, SLOWER_SECONDS, validate_every=60) as (network, first, friend):
+        with self._homes(0.0, (STEP_SECONDS, SLOWER_SECONDS), validate_every=60) as (network, first, friend):
             first.wait_for("batch", fits=lambda event: event["sent_bytes"] > 0.8 * copy_bytes)
             network.split([1])
             time.sleep(OUTAGE_SECONDS)
@@ -266,9 +265,12 @@ class Table:
 
     def _bytes(self, devices: int) -> tuple[float, float, float]:
         """Return the bytes for joining, for a second of training, and for the end."""
-        with self._homes(8.0, STEP_SECONDS, validate_every=500, devices=devices) as (_, *machines):
+        with self._homes(8.0, (DEVICES_SECONDS, DEVICES_SECONDS), validate_every=500, devices=devices) as (
+            _,
+            *machines,
+        ):
             joined = machines[1].wait_for("batch")["time"]
-            copy_bytes = machines[0].sent_bytes(joined - 2 * STEP_SECONDS)
+            copy_bytes = machines[0].sent_bytes(joined - 2 * DEVICES_SECONDS)
             settled = [machine.wait_for("batch", joined + SETTLING_SECONDS) for machine in machines]
             machines[1].wait_for("batch", joined + SETTLING_SECONDS + 60.0)
             (machines[0].folder / "stop").touch()
@@ -300,9 +302,6 @@ class Table:
         found, _ = line_use.gossip_on(line_use.LOSSY, math.ceil(self._options.millions))
         self._add("loss", f"{found['mbit']:.1f} Mbit/s", wire=f"{HOME['mbit']:g} Mbit/s")
 
-    def gpu(self) -> None:
-        self._add("gpu", f"{100 * line_use.short_steps_part():.0f} %")
-
     def _of_together(self, name: str) -> Any:
         if name not in self.found:
             raise WorkerFailed(f"this part needs {name} from the part 'together'")
@@ -311,7 +310,7 @@ class Table:
 
 def main() -> None:
     """Measure, and write the table even if the benchmark is interrupted."""
-    parts = ["together", "ddp", "troubles", "devices", "uplink", "loss", "gpu"]
+    parts = ["together", "ddp", "troubles", "devices", "uplink", "loss"]
     parser = make_parser(__doc__, "real_size")
     parser.add_argument("--millions", type=float, default=70.0, help="of parameters")
     parser.add_argument("--minutes", type=float, default=10.0, help="from the friend's command to the end")

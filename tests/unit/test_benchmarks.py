@@ -195,11 +195,11 @@ def test_every_machine_of_a_whole_run_is_counted(run: Any) -> None:
 
 def test_a_part_that_fails_leaves_the_rest_of_the_table_for_real_size(run: Any, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(real_size, "why_unavailable", lambda: None)
-    monkeypatch.setattr(real_size.line_use, "short_steps_part", lambda: 0.37)
-    failed, _ = run(real_size.main, "--parts troubles gpu", "real_size")
+    monkeypatch.setattr(real_size.line_use, "gossip_on", lambda *_: [{"mbit": 13.7}, {}])
+    failed, _ = run(real_size.main, "--parts troubles loss", "real_size")
     table = (tmp_path / "real_size.md").read_text()
     assert "needs copy_bytes from the part 'together'" in failed["error"]
-    assert (table.count("37 %"), table.count("not measured")) == (1, len(real_size.ROWS) - 1)
+    assert (table.count("13.7 Mbit/s"), table.count("not measured")) == (1, len(real_size.ROWS) - 1)
 
 
 # ---- the paper's comparison ----
