@@ -20,7 +20,6 @@ import fcntl
 import gc
 import heapq
 import itertools
-import json
 import os
 import random
 import select
@@ -77,7 +76,6 @@ class ShapedNetwork:
         down_mbit: Mbit/s of each downlink, if that differs from `mbit`.
         queue_ms: how long a packet may wait for an uplink or a downlink before it is dropped.
         bystanders: the number of further nodes, which run nothing and answer pings.
-        uplinks: Mbit/s of the first nodes' uplinks, if they differ from `mbit`.
 
     Raises:
         NetworkUnavailable: this machine cannot make one; the message says what is missing.
@@ -94,14 +92,13 @@ class ShapedNetwork:
         down_mbit: float | None = None,
         queue_ms: float = _QUEUE_MS,
         bystanders: int = 0,
-        uplinks: Sequence[float] = (),
     ) -> None:
         if (reason := why_unavailable()) is not None:
             raise NetworkUnavailable(reason)
         serial = next(_serials)
         self._names = [f"{_PREFIX}-{os.getpid()}-{serial}-{node}" for node in range(workers + bystanders)]
         self.mbit, self.delay_ms, self.loss = mbit, delay_ms, loss
-        self.down_mbit, self.queue_ms, self.uplinks = down_mbit, queue_ms, uplinks
+        self.down_mbit, self.queue_ms = down_mbit, queue_ms
         self._undo = contextlib.ExitStack()
 
     @staticmethod
@@ -112,11 +109,6 @@ class ShapedNetwork:
     def namespace(self, node: int) -> str:
         """The path by which a process can `enter` a node."""
         return f"/run/netns/{self._names[node]}"
-
-    def sent_bytes(self, node: int) -> int:
-        """The bytes of all IP packets that a node has sent."""
-        path = f"/sys/class/net/{self.interface}/statistics/tx_bytes"
-        return int(subprocess.check_output(["ip", "netns", "exec", self._names[node], "cat", path]))
 
     @staticmethod
     def enter(namespace: str) -> None:
@@ -130,7 +122,7 @@ class ShapedNetwork:
             _remove_leftovers()
             devices = [self._make_node(node) for node in range(len(self._names))]
             settings = self.mbit or 0, self.delay_ms, self.loss, self.down_mbit or 0, self.queue_ms
-            command = [sys.executable, __file__, *map(str, [*settings, json.dumps(self.uplinks), *devices])]
+            command = [sys.executable, __file__, *map(str, [*settings, *devices])]
             # It ends when its standard input does, also when this process is killed.
             switch = subprocess.Popen(command, pass_fds=devices, stdin=subprocess.PIPE, start_new_session=True)
             assert switch.stdin is not None
@@ -247,12 +239,10 @@ class Switch:
         loss: float = 0.0,
         down_mbit: float = 0.0,
         queue_ms: float = _QUEUE_MS,
-        uplinks: Sequence[float] = (),
     ) -> None:
         self._loss, self._random = loss, random.Random(0)
-        seconds_a_byte, self._delay = 8e-6 / mbit if mbit else 0.0, delay_ms / 1e3
-        self._up_seconds_a_byte = [8e-6 / each for each in uplinks] + [seconds_a_byte] * (nodes - len(uplinks))
-        self._down_seconds_a_byte = 8e-6 / down_mbit if down_mbit else seconds_a_byte
+        self._up_seconds_a_byte, self._delay = 8e-6 / mbit if mbit else 0.0, delay_ms / 1e3
+        self._down_seconds_a_byte = 8e-6 / down_mbit if down_mbit else self._up_seconds_a_byte
         self._queue_seconds = queue_ms / 1e3
         self._uplink_free, self._downlink_free = [0.0] * nodes, [0.0] * nodes
         self._queue: list[tuple[float, int, int, int, bytes]] = []
@@ -266,7 +256,7 @@ class Switch:
         is_full = free > now + self._queue_seconds
         if is_full or {source, destination} in self.apart or self._random.random() < self._loss:
             return
-        left = max(self._uplink_free[source], now) + wire_bytes * self._up_seconds_a_byte[source]
+        left = max(self._uplink_free[source], now) + wire_bytes * self._up_seconds_a_byte
         self._uplink_free[source] = left
         heapq.heappush(self._queue, (left + self._delay, next(self._serial), destination, wire_bytes, packet))
 
@@ -340,5 +330,5 @@ if __name__ == "__main__":
     gc.disable()  # a pause here would be a pause of the network
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(50))  # a wire does not wait for a processor
-    settings, devices = map(float, sys.argv[1:6]), [*map(int, sys.argv[7:])]
-    carry(devices, Switch(len(devices), *settings, json.loads(sys.argv[6])))
+    settings, devices = map(float, sys.argv[1:6]), [*map(int, sys.argv[6:])]
+    carry(devices, Switch(len(devices), *settings))

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from lightning.pytorch import LightningModule
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import Dataset
 
 from lightning_decgan import DecentralizedGANModule
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator
@@ -62,8 +62,3 @@ def make_module(width: int, slowly: float = 1) -> LightningModule:
         ema_decay=None,
     )
     return ComputesElsewhere(gan, 0.1 * slowly)
-
-
-def make_batches(workers: int, batch: int, steps: int) -> DataLoader:
-    """Images for so many steps of so many workers."""
-    return DataLoader(Images(workers * batch * steps), batch_size=batch)
