@@ -20,7 +20,7 @@ export OMP_NUM_THREADS ?= 1
 # Without stored bytecode, each worker would compile torch, the package and its test again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo test test-all test-slow test-fidelity test-old coverage lint format docs wheel generator clean help
+.PHONY: install demo test test-all test-slow test-fidelity test-old coverage lint format reference docs wheel generator clean help
 
 help:  ## what can be made
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -80,6 +80,9 @@ lint: $(READY)  ## ruff, mypy, import-linter
 format: $(READY)  ## let ruff mend what it can
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
+
+reference: $(READY)  ## copy the signatures and docstrings into docs/reference/
+	$(BIN)/python docs/make_reference.py
 
 docs: $(READY)  ## build the documentation into site/ and check its links
 	$(BIN)/zensical build --clean --strict

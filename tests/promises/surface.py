@@ -53,7 +53,7 @@ def _names() -> Iterator[str]:
     modules = [f"lightning_decgan{part}" for part in PARTS]
     paths = {f"{module}.{name}" for module in modules for name in importlib.import_module(module).__all__}
     for page in ROOT.glob("docs/reference/*.md"):
-        paths.update(re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE))
+        paths.update(re.findall(r"^<!-- docstring: (\S+)", page.read_text("utf-8"), re.MULTILINE))
     things = {path: pkgutil.resolve_name(path) for path in sorted(paths)}
     described: list[object] = []
     for path, thing in things.items():
