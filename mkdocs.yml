@@ -2,7 +2,7 @@ site_name: lightning_decgan
 site_description: Decentralized training for PyTorch Lightning, made for GANs and slow networks.
 
 use_directory_urls: false  # the built pages can be opened without a server
-exclude_docs: docstrings.py
+exclude_docs: make_reference.py
 
 theme:
   name: material
@@ -27,37 +27,32 @@ theme:
     - toc.follow
 
 nav:
-  - Start: index.md
-  - How do I …:
-      - train on my own images?: own-images.md
-      - train the GAN I have?: existing-gan.md
-      - train on tables, sound or pairs?: beyond-images.md
-      - train a tokenizer or a codec?: tokenizers.md
-      - use it with Fabric?: fabric.md
-      - use it without Lightning?: plain-loop.md
-      - run a script for torchrun?: torchrun.md
-      - use several machines?: machines.md
-      - train with a friend in another home?: two-homes.md
-      - tell whether a second machine helps?: does-it-pay.md
-      - train on data that stays at each site?: own-data.md
-      - keep a site's data confidential?: confidential-data.md
-      - train a GAN with friends?: friends.md
-      - use machines of different speed?: pace.md
-      - start workers on a cluster?: launchers.md
-      - choose settings for a slow network?: slow-networks.md
-      - train on a GPU?: gpu.md
-      - use several GPUs in a machine?: groups.md
-      - evaluate a GAN?: evaluating.md
-  - Good to know:
-      - How it works: how-it-works.md
-      - Is it as good as DDP?: quality.md
-      - How does it compare with hivemind and torchft?: rivals.md
-      - Which optimizers can I use?: optimizers.md
-      - When a worker is lost: lost-workers.md
-      - What the key protects: keys.md
-  - Contributing:
-      - Architecture: architecture.md
-      - Adding a part: adding-a-part.md
+  - Install and first run: index.md
+  - Your code:
+      - Lightning Trainer: trainer.md
+      - Plain loops and Fabric: loops.md
+      - Scripts for torchrun: torchrun.md
+      - Optimizers and learning rates: optimizers.md
+      - State in your program: state.md
+  - Machines:
+      - Connecting: machines.md
+      - Clusters: clusters.md
+      - Speed and bandwidth: speed.md
+      - Joining and failures: joining.md
+      - Checkpoints and resuming: checkpoints.md
+      - GPUs and platforms: gpu.md
+  - Data:
+      - Different data on each machine: own-data.md
+      - Security and privacy: security.md
+  - GANs:
+      - Your images: own-images.md
+      - Other data: beyond-images.md
+      - Evaluating: evaluating.md
+      - Sweeps: sweeps.md
+  - Background:
+      - The algorithm: how-it-works.md
+      - Results: results.md
+      - Architecture and extending: architecture.md
   - Reference:
       - Strategy: reference/strategy.md
       - Node: reference/node.md
@@ -71,32 +66,9 @@ nav:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          options:
-            extensions: [docs/docstrings.py]
-            docstring_style: google
-            docstring_options: { warnings: false }  # types stand in the signatures
-            docstring_section_style: list
-            heading_level: 3
-            merge_init_into_class: true
-            separate_signature: true
-            show_bases: false
-            show_root_heading: true
-            show_root_full_path: false
-            show_root_toc_entry: true
-            members: false
-            show_signature_annotations: true
-            show_source: false
-            show_symbol_type_toc: false
 
 markdown_extensions:
-  - admonition
-  - attr_list
   - pymdownx.highlight
-  - pymdownx.snippets:
-      check_paths: true
   - pymdownx.superfences
   - toc:
       permalink: true

@@ -13,7 +13,7 @@ _SHORTEST_KEY = 16
 # Python's `is_private` also counts loopback and documentation addresses, and not those of providers and Tailscale.
 _PRIVATE = "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16", "fc00::/7", "fe80::/10"
 
-GUIDE = "docs/two-homes.md"
+GUIDE = "docs/machines.md"
 """The page about machines behind routers."""
 
 MOST_WORKERS = 256

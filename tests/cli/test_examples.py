@@ -158,9 +158,8 @@ def test_links_to_files_lead_somewhere(page):
     assert not broken
 
 
-@pytest.mark.parametrize("page", ["architecture", "adding-a-part"])
-def test_files_that_a_page_names_exist(page):
-    names = re.findall(r"`([a-z_/]+(?:\.py|/))`", (ROOT / f"docs/{page}.md").read_text())
+def test_files_that_the_architecture_names_exist():
+    names = re.findall(r"`([a-z_/]+(?:\.py|/))`", (ROOT / "docs/architecture.md").read_text())
     missing = [name for name in names if not any((ROOT / place / name).exists() for place in ("lightning_decgan", "."))]
     assert names
     assert not missing

@@ -206,7 +206,7 @@ def test_a_part_that_fails_leaves_the_rest_of_the_table_for_real_size(run: Any, 
 
 
 def test_the_manual_shows_the_lines_that_the_papers_comparison_runs() -> None:
-    page = (BENCHMARKS.parent / "docs" / "how-it-works.md").read_text()
+    page = (BENCHMARKS.parent / "docs" / "sweeps.md").read_text()
     assert all(f"\n{line}\n" in page for line in paper.LINES.values())
 
 
