@@ -5,12 +5,13 @@ from __future__ import annotations
 import argparse
 import math
 import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NoReturn
 
-from lightning_decgan.launch.invitation import Invitation
+from lightning_decgan.launch.invitation import Invitation, is_open_run
 
 SMALL_GENERATOR = Path(__file__).with_name("clothes.ckpt")
 """What is drawn from where no run is named; `make generator` makes it anew."""
@@ -39,6 +40,12 @@ def as_usage_error(*kinds: type[Exception], prefix: str = "") -> Iterator[None]:
         yield
     except kinds as error:
         raise UsageError(prefix + one_line(error)) from error
+
+
+def announce_torch(command: str) -> None:
+    """Say why the command will be silent for some seconds. Call this before anything imports torch."""
+    if "torch" not in sys.modules and not is_open_run():  # `decgan run` has spoken for its workers
+        print(f"decgan {command}: loading torch ...", file=sys.stderr, flush=True)
 
 
 class Parser(argparse.ArgumentParser):

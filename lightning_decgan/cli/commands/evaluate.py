@@ -15,7 +15,16 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lightning_decgan.cli.arguments import Parser, UsageError, as_usage_error, file, integer, one_line, picture
+from lightning_decgan.cli.arguments import (
+    Parser,
+    UsageError,
+    announce_torch,
+    as_usage_error,
+    file,
+    integer,
+    one_line,
+    picture,
+)
 from lightning_decgan.cli.run_folder.runs import run_folder
 
 if TYPE_CHECKING:
@@ -31,6 +40,7 @@ LOWER_IS_BETTER = ("frechet_distance", "kernel_distance", "fid", "kid")
 def main(argv: Sequence[str]) -> int:
     """Runs `decgan evaluate`."""
     arguments = _parse(argv)
+    announce_torch("evaluate")
     from lightning_decgan.cli.checkpoint import load_trained
     from lightning_decgan.utils.files import write_json_atomically
 

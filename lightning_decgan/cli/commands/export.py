@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lightning_decgan.cli.arguments import Parser, UsageError, as_usage_error
+from lightning_decgan.cli.arguments import Parser, UsageError, announce_torch, as_usage_error
 from lightning_decgan.cli.run_folder.runs import find_checkpoint, run_folder
 
 if TYPE_CHECKING:
@@ -34,6 +34,7 @@ def main(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(argv)
     path = arguments.output or run_folder(arguments.run) / "generator.onnx"
     ending = path.suffix.lower()
+    announce_torch("export")
     if ending == ".onnx":
         _check_installed()
     import torch

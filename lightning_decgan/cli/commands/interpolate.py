@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from lightning_decgan.cli.arguments import Parser, UsageError, integer
+from lightning_decgan.cli.arguments import Parser, UsageError, announce_torch, integer
 from lightning_decgan.cli.run_folder.runs import run_folder
 
 if TYPE_CHECKING:
@@ -49,6 +49,7 @@ def main(argv: Sequence[str]) -> int:
     points = arguments.points or (5 if moves else 2)
     if points * arguments.steps > MOST_FRAMES:
         raise UsageError(f"points * steps must be at most {MOST_FRAMES}, found {points * arguments.steps}")
+    announce_torch("interpolate")
     import torch
 
     from lightning_decgan.callbacks.sample_grid import image_grid, save_png, to_pil

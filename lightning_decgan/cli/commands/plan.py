@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from lightning_decgan.cli.arguments import Parser, UsageError, as_usage_error, number
+from lightning_decgan.cli.arguments import Parser, UsageError, announce_torch, as_usage_error, number
 from lightning_decgan.cli.launch.inviting import hide_key, invite, printed
 from lightning_decgan.launch.invitation import Invitation
 
@@ -72,7 +72,7 @@ def main(argv: Sequence[str]) -> int:
         )
     if arguments.join:
         hide_key(arguments.join)
-    # argparse answers --help without it: torch takes seconds to import
+    announce_torch("plan")
     from lightning_decgan.peers.transport.speed import Speed
 
     if arguments.mbit is not None:

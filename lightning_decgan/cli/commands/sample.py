@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from lightning_decgan.cli.arguments import Parser, UsageError, integer
+from lightning_decgan.cli.arguments import Parser, UsageError, announce_torch, integer
 from lightning_decgan.cli.run_folder.runs import run_folder
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def main(argv: Sequence[str]) -> int:
         parser.error("--by-class draws all classes, --class one: use one of them")
     if (arguments.site is not None) + arguments.by_site + (arguments.label is not None) > 1:
         parser.error("--site, --by-site and --class each say what to draw: use one of them")
-    # argparse answers --help without it: torch takes seconds to import
+    announce_torch("sample")
     import torch
 
     from lightning_decgan.callbacks.sample_grid import image_grid, row_names, save_png

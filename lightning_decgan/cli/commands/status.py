@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -24,6 +25,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("run", type=invitation, metavar="ADDRESS:PORT/KEY", help="as the run has printed it")
     arguments = parser.parse_args(argv)
     hide_key(arguments.run)
+    print(f"decgan status: calling {arguments.run.address} ...", file=sys.stderr, flush=True)
     print("\n".join(describe(*look(arguments.run))))
     return 0
 
