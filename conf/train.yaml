@@ -40,6 +40,9 @@ hydra:
   sweep:
     dir: ${new_folder:multirun/${now:%Y-%m-%d}/${now:%H-%M-%S}}
     subdir: ${hydra.job.num}
+  callbacks:
+    sweep_folder:           # so that a sweep gets its page with any launcher
+      _target_: lightning_decgan.cli.sweep.SweepFolder
   job:
     name: train
     chdir: false

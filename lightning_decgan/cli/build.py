@@ -5,7 +5,9 @@ Bad input ends here, in one line that names the section, before any worker is st
 
 from __future__ import annotations
 
+import copy
 import logging
+import math
 import os
 import re
 import shlex
@@ -24,10 +26,12 @@ from torch.nn import Module
 
 from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.cli.arguments import UsageError, as_usage_error, one_line
+from lightning_decgan.cli.callbacks.log_file import LogFile
 from lightning_decgan.cli.callbacks.own_curves import OwnCurves
 from lightning_decgan.cli.callbacks.sites import OwnResults, SharedClasses
 from lightning_decgan.cli.callbacks.stopping import SaveAndStop
 from lightning_decgan.cli.checkpoint import CLASSES_KEY, EmbedConfig, version_advice
+from lightning_decgan.cli.contradictions import contradictions
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.config import check_keys, is_referred_to, trained_steps
 from lightning_decgan.cli.options.words import nearest
@@ -86,7 +90,7 @@ def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Tr
     _check_model(config, model, datamodule)
     named = {name: make(config, f"callbacks.{name}") for name, entry in config.callbacks.items() if entry is not None}
     last = Path(config.run_dir, "checkpoints", "last.ckpt")
-    callbacks = [*for_sites, *named.values(), EmbedConfig(config), SaveAndStop(last)]
+    callbacks = [*for_sites, *named.values(), EmbedConfig(config), LogFile(), SaveAndStop(last)]
     callbacks += [OwnResults(last), OwnCurves(Path(config.run_dir, OWN_CURVES))] * is_open_run()
     loggers = [make(config, f"logger.{name}") for name, entry in config.logger.items() if entry is not None]
     trainer = make(
@@ -108,7 +112,9 @@ def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Tr
             "strategy must start its workers with start_method=spawn or fork, found one that runs this command again, "
             "which would begin another run in another folder"
         )
-    _check_amount(config, trainer.num_devices * trainer.num_nodes, named)
+    if line := next(contradictions(config, trainer, model, datamodule), None):
+        raise UsageError(line)
+    _check_amount(config, trainer, named)
     return trainer, model, datamodule
 
 
@@ -143,7 +149,8 @@ def make(config: DictConfig, key: str, **arguments: Any) -> Any:
         Traceback (most recent call last):
         lightning_decgan.cli.arguments.UsageError: delay: unsupported type for timedelta seconds component: str
     """
-    section = OmegaConf.select(config, key)
+    # Hydra resolves the sections that this one links to in place, and config.yaml must keep their ${...}.
+    section = OmegaConf.select(copy.deepcopy(config), key)
     if not isinstance(section, DictConfig) or "_target_" not in section:
         group, _, name = key.rpartition(".")
         hint = nearest(name, set(OmegaConf.select(config, group)) - {name}) if group else ""
@@ -277,20 +284,31 @@ def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
             )
 
 
-def _check_amount(config: DictConfig, workers: int, callbacks: dict[str, Any]) -> None:
+def _check_amount(config: DictConfig, trainer: Trainer, callbacks: dict[str, Any]) -> None:
     """Refuses fewer images than the workers' batches and the scores need."""
     data = make(config, "data")  # a copy reads them, so that what travels to the workers stays as small as it was
     if not isinstance(data, ImageDataModule) or getattr(data, "download", False):  # yet to be fetched
         return
     if isinstance(data, ImageFolderDataModule) and is_open_run():
         return  # to read photographs may take minutes, and others can join only after this
-    where = "data"
+    where, workers = "data", trainer.num_devices * trainer.num_nodes
     try:
         data.setup("fit")
         data.check_workers(workers)
+        epoch_steps = math.ceil(len(data.train_dataset) / workers) // data.batch_size
+        is_by_epoch = trainer.check_val_every_n_epoch is not None and data.partition == "iid" and not is_open_run()
+        if is_by_epoch and isinstance(steps := trainer.val_check_interval, int) and steps > epoch_steps:
+            raise UsageError(
+                f"validate_every_steps must be at most the {epoch_steps} steps of an epoch with"
+                f" trainer.check_val_every_n_epoch, found {steps}"
+            )
         for name, callback in callbacks.items():
             if isinstance(callback, FidelityCallback):
                 where = f"callbacks.{name}"
                 callback.check_real_images(len(data.val_dataset))
+                # Others may join a run of `decgan run`, and validate further batches.
+                if isinstance(batches := trainer.limit_val_batches, int) and batches and not is_open_run():
+                    where = f"callbacks.{name} with trainer.limit_val_batches={batches}"
+                    callback.check_real_images(min(len(data.val_dataset), batches * data.batch_size * workers))
     except (ValueError, OSError) as error:
         raise UsageError(f"{where}: {one_line(error)}") from error

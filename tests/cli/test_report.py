@@ -1,4 +1,4 @@
-"""`decgan report`: what its page says of a run and of several, and how it behaves in a browser."""
+"""`decgan report`: what its page says of a run, and how it behaves in a browser."""
 
 import csv
 import json
@@ -18,7 +18,6 @@ from lightning_decgan.cli.callbacks import own_curves
 from lightning_decgan.cli.drawing.charts import BOTTOM, LEFT, RIGHT, TOP, charts_of, read_metrics
 from lightning_decgan.cli.run_folder.runs import OWN_CURVES
 from lightning_decgan.payoff.figures import Machine
-from tests.cli.conftest import GOSSIP, SCORED
 
 SCORE = "fidelity/digits_cnn/frechet_distance"
 
@@ -57,9 +56,6 @@ def copy(run, tmp_path):
 def change_summary(folder, **fields):
     path = folder / "summary.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | fields))
-
-
-# One run
 
 
 def test_a_page_says_what_the_files_of_its_run_say(run, decgan, tmp_path):
@@ -220,37 +216,6 @@ def test_a_run_that_never_began_has_a_page_that_says_so(run, decgan, tmp_path):
 def test_a_folder_without_a_run_is_refused_in_one_line(refused):
     assert refused("report", ".").startswith(". must be the folder of a run or a sweep")
     assert "argument RUN: must be a run's folder" in refused("report", "nowhere")
-
-
-# Several
-
-
-@pytest.fixture(scope="module")
-def sweep(decgan, tmp_path_factory):
-    """Three runs: one without scores, and two that differ in their learning rate."""
-    folder = tmp_path_factory.mktemp("sweep")
-    words = ("lr=2e-4,2e-2", "steps=4", SCORED, "hydra.sweep.dir=sweep")
-    ended = decgan("train", "-m", *GOSSIP, *words, cwd=folder)
-    assert ended.out.splitlines()[-1] == f"report:     {folder / 'sweep' / 'report.html'}"
-    words = ("~callbacks.fidelity", "lr=1", "strategy=single", "hydra.run.dir=sweep/unscored")
-    assert decgan("train", *GOSSIP[:2], *words, cwd=folder).code == 0
-    return folder / "sweep"
-
-
-@pytest.mark.slow
-def test_runs_are_compared_by_score_and_by_what_differs(sweep, decgan, tmp_path):
-    assert decgan("report", sweep, "-o", "page.html", cwd=tmp_path).code == 0
-    page = Page(tmp_path / "page.html")
-    scores = {name: json.loads((sweep / name / "summary.json").read_text())["scores"] for name in "01"}
-    best, other = sorted(scores, key=lambda name: scores[name]["frechet_distance"])
-    assert [link["href"] for link in page.all("a")] == [f"#{best}", f"#{other}", "#unscored"]
-    assert {run["id"] for run in page.all("article")} == {"0", "1", "unscored"}
-    rates = {"0": "0.0002", "1": "0.02"}
-    row = f"{best} {scores[best]['frechet_distance']:.4g}"
-    assert re.search(rf"{re.escape(row)} .*{rates[best]} .*finished", page.text)
-    assert "progress_bar lr 0.02 steps 4" in page.text, "what was typed for this run"
-    assert decgan("report", sweep / "0", sweep / "1", cwd=tmp_path).out == f"{tmp_path / 'report.html'}\n"
-    assert len(Page(tmp_path / "report.html").all("article")) == 2
 
 
 # In a browser

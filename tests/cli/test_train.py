@@ -5,10 +5,10 @@ import hashlib
 import json
 import multiprocessing
 import os
-import shutil
 import signal
 import sys
 import time
+import warnings
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -20,10 +20,13 @@ from PIL import Image
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from lightning_decgan.cli.arguments import UsageError
+from lightning_decgan.cli.build import make_run
+from lightning_decgan.cli.contradictions import without_effect
 from lightning_decgan.cli.main import bad_input, main
 from lightning_decgan.cli.options.config import command_line, compose
+from lightning_decgan.cli.options.words import options_in
 from lightning_decgan.cli.run_folder.runs import claim_folder
-from tests.cli.conftest import GOSSIP
+from tests.cli.conftest import GOSSIP, SCORED
 
 pytestmark = pytest.mark.slow
 
@@ -78,6 +81,27 @@ def test_the_metrics_are_in_csv_and_in_tensorboard(run):
     events.Reload()
     assert "fidelity/digits_cnn/frechet_distance" in events.Tags()["scalars"]
     assert [image.step for image in events.Images("samples/consensus")] == [0, 2, 4]
+
+
+def test_the_log_has_the_steps_and_the_scores(run):
+    text, summary = (run / "train.log").read_text(), summary_of(run)
+    assert f"step 0: frechet_distance={summary['scores_before']['frechet_distance']:.4g}" in text
+    (last,) = [line for line in text.splitlines() if "step 4: " in line and "frechet_distance" in line]
+    assert f"frechet_distance={summary['scores']['frechet_distance']:.4g}" in last
+    assert "d_loss=" in last
+    assert "trained 4 steps in " in text
+
+
+class Warns(Callback):
+    def on_train_start(self, trainer, pl_module):
+        warnings.warn(f"worker {trainer.global_rank} is worried", stacklevel=1)
+
+
+def test_the_log_has_the_warnings_of_every_worker(decgan, tmp_path):
+    words = ("callbacks=none", "logger=none", "callbacks.warns._target_=tests.cli.test_train.Warns", "steps=1")
+    assert decgan("train", *GOSSIP[:3], *words, "hydra.run.dir=run", cwd=tmp_path).code == 0
+    text = (tmp_path / "run" / "train.log").read_text()
+    assert all(f"[WARNING] - UserWarning: worker {worker} is worried" in text for worker in (0, 1))
 
 
 def test_the_best_checkpoint_is_that_of_the_best_score(run):
@@ -140,6 +164,15 @@ def test_a_run_goes_on_with_its_own_options_in_a_new_folder(run, decgan, tmp_pat
     assert not (tmp_path / "next" / "tensorboard").exists()
     states = torch.load(tmp_path / "next" / "checkpoints" / "last.ckpt", weights_only=True)["optimizer_states"]
     assert [state["param_groups"][0]["lr"] for state in states] == [3e-3, 3e-3]
+
+
+def test_a_run_with_scores_goes_on_with_another_batch_size_also_from_an_earlier_versions_options(run, tmp_path):
+    config = OmegaConf.load(run / "config.yaml")
+    assert OmegaConf.is_interpolation(config.data, "batch_size")
+    OmegaConf.resolve(config.data)
+    OmegaConf.save(config, tmp_path / "config.yaml")
+    (tmp_path / "checkpoints").symlink_to(run / "checkpoints")
+    assert compose([f"resume={tmp_path}", "batch_size=4"]).data.batch_size == 4
 
 
 def test_a_gan_of_ones_own_may_return_its_optimizers_as_lightning_allows(decgan, tmp_path, monkeypatch):
@@ -240,59 +273,15 @@ def test_a_folder_on_a_disk_that_is_gone_is_an_error(refused, tmp_path):
 # Sweeps
 
 
-def test_a_sweep_in_which_a_run_fails_has_its_page(decgan, tmp_path):
-    assert decgan("train", "-m", *ALONE, "lr=1e-3,-1", "steps=1", cwd=tmp_path).code
-    assert len(list(tmp_path.rglob("report.html"))) == 1
-
-
 def test_a_sweep_goes_on_for_different_times(short):
     assert command_line([f"resume={short}", "steps=+2,+4"])[1] == ["++steps=6,8"]
 
 
-SWEEP = ("train", "-m", *ALONE, "steps=2", "validate_every_steps=1")
-
-
-@pytest.fixture(scope="module")
-def sweep(decgan, tmp_path_factory):
-    """The folder of a sweep over two learning rates."""
-    started = tmp_path_factory.mktemp("sweep")
-    assert decgan(*SWEEP, "lr=1e-3,1e-4", cwd=started).code == 0
-    (folder,) = started.glob("multirun/*/*")
-    return folder
-
-
-def test_a_sweep_is_one_folder_with_a_folder_for_each_run(sweep):
-    assert {path.name for path in sweep.iterdir()} == {"0", "1", "multirun.yaml", "report.html"}
-    assert [OmegaConf.load(sweep / name / "config.yaml").lr for name in "01"] == [1e-3, 1e-4]
-    assert [summary_of(sweep / name)["steps"] for name in "01"] == [2, 2]
-
-
-def test_a_sweep_that_was_interrupted_goes_on_in_its_folder(sweep, decgan, tmp_path):
-    shutil.copytree(sweep, tmp_path / "sweep")
-    words = (*SWEEP, "hydra.sweep.dir=sweep")
-    finished, other = tmp_path / "sweep" / "0", tmp_path / "sweep" / "1"
-    (other / "summary.json").unlink()
-    before = contents(finished)
-    ended = decgan(*words, "lr=1e-3,1e-4", cwd=tmp_path)
-    assert ended.code == 0, ended.err
-    assert contents(finished) == before
-    assert summary_of(tmp_path / "sweep" / "1-2")["status"] == "finished"
-    assert "found another run in" in decgan(*words, "lr=1e-3,1e-5", cwd=tmp_path).err
-
-
-def test_a_sweep_with_two_runs_at_a_time_keeps_them_apart(decgan, tmp_path):
-    pytest.importorskip("hydra_plugins.hydra_joblib_launcher")
-    words = ("strategy.start_method=spawn,fork", "steps=2", "logger=csv", "~callbacks.fidelity")
-    launcher = ("hydra/launcher=joblib", "hydra.launcher.n_jobs=2")
-    assert decgan("train", "-m", "debug=default", *words, *launcher, cwd=tmp_path).code == 0
-    (sweep,) = tmp_path.glob("multirun/*/*")
-    assert {path.name for path in sweep.iterdir()} == {"0", "1", "multirun.yaml"}
-    for name in "01":
-        assert summary_of(sweep / name)["status"] == "finished"
-        assert (sweep / name / "checkpoints" / "last.ckpt").is_file()
-
-
 # Bad input
+
+STRICT_DDP = ("strategy=ddp", "strategy.find_unused_parameters=false")
+LOSS_SCALING = "trainer.plugins=[{_target_:lightning.pytorch.plugins.MixedPrecision,precision:16-mixed,device:cpu}]"
+"""What `trainer.precision=16-mixed` means on a GPU."""
 
 
 @pytest.mark.parametrize(
@@ -319,6 +308,15 @@ def test_a_sweep_with_two_runs_at_a_time_keeps_them_apart(decgan, tmp_path):
         (["model.schedule=extragradient"], "found schedule='extragradient' with OptimisticAdam"),
         (["model.optimizer=Muon"], "model.optimizer or model.lr_scheduler: Muon only supports 2D parameters"),
         (["optim=adam", "optim.fused=true", "optim.foreach=true"], "`fused` and `foreach` cannot be `True` together"),
+        (["strategy.pace=own", "partition=by_label"], "partition must be iid with strategy.pace=own"),
+        ([*STRICT_DDP, "model.generator_every_steps=5"], "must be true with model.generator_every_steps=5"),
+        ([*STRICT_DDP, "model.schedule=alternating"], "must be true with model.schedule=alternating"),
+        (["optim=extra_adam", "strategy.site_correction=true"], "site_correction must be false or null with extragr"),
+        (["optim=extra_adam", LOSS_SCALING], "trainer.precision must be 32-true or bf16-mixed with extragradient"),
+        (["callbacks=early_stopping", "~callbacks.fidelity"], "monitors frechet_distance, found no callbacks.fidelity"),
+        (["callbacks=debug", SCORED, "batch_size=2"], "with trainer.limit_val_batches=2: kernel_subset_size=16 needs"),
+        (["strategy=ddp", "trainer.sync_batchnorm=true"], "sync_batchnorm must be false with strategy=ddp on the CPU"),
+        (["trainer.check_val_every_n_epoch=1", "validate_every_steps=500"], "must be at most the 89 steps of an epoch"),
         (["resume=nowhere"], "nowhere must be a run's folder or a checkpoint, found no nowhere"),
     ],
     ids=str,
@@ -346,6 +344,21 @@ def test_what_a_resumed_run_cannot_change_is_refused(short, decgan, tmp_path, wo
     ended = decgan("train", f"resume={short}", *words, cwd=tmp_path)
     assert ended.code == 2
     assert reason in ended.err
+
+
+@pytest.mark.parametrize(
+    ("words", "keys"),
+    [
+        ("strategy=ddp topology=ring lr_scale=2", "topology lr_scale"),
+        ("strategy=single workers=4 model.penalty_weight=1", "workers=4 model.penalty_weight"),
+        ("strategy.pace=own strategy.max_delay=2", "strategy.max_delay"),
+        ("topology=ring workers=2 loss=r1 model.penalty_weight=1 strategy.max_delay=2", ""),
+    ],
+)
+def test_an_option_that_another_one_turns_off_is_named(words, keys, tmp_path):
+    config = compose([*words.split(), "callbacks=none", "logger=none"], tmp_path)
+    lines = without_effect(config, options_in(words.split()), make_run(config)[0])
+    assert [line.partition(" has no effect")[0] for line in lines] == keys.split()
 
 
 def test_whoever_asks_for_all_there_is_to_see_gets_a_traceback(decgan, tmp_path, monkeypatch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import sys
 import time
 from collections.abc import Sequence
 from datetime import datetime, timedelta
@@ -12,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from lightning_decgan.cli.arguments import Parser
 from lightning_decgan.cli.drawing.charts import Chart, Series, score_chart
-from lightning_decgan.cli.run_folder.runs import find_runs, run_folder
+from lightning_decgan.cli.run_folder.comparison import Setting, differing_options, group_by_setting, label_runs, option
+from lightning_decgan.cli.run_folder.runs import failed_jobs, find_runs, run_folder
 from lightning_decgan.utils.files import write_bytes_atomically
 
 if TYPE_CHECKING:
@@ -22,7 +24,7 @@ REFRESH_SECONDS = 10
 MOST_GRIDS = 40
 """Pictures of samples on a page, of all its runs together; but each has its last."""
 MOST_COMPARED = 6
-"""Runs whose scores are drawn in one chart: as many as there are colours."""
+"""Settings whose scores are drawn in one chart: as many as there are colours."""
 
 
 def main(argv: Sequence[str]) -> int:
@@ -36,6 +38,7 @@ def main(argv: Sequence[str]) -> int:
     output = arguments.output or folder / "report.html"
     # a sweep needs a while between two of its runs
     pause_seconds = 60 if any((path / "multirun.yaml").is_file() for path in arguments.run) else 0
+    print("decgan report: reading the runs ...", file=sys.stderr, flush=True)
     runs = write_report(arguments.run, output, arguments.live)
     print(output, flush=True)
     try:
@@ -78,15 +81,14 @@ def write_report(paths: Sequence[Path], output: Path, live: bool = False) -> lis
         lstrip_blocks=True,
     )
     pages.filters |= {"number": number, "duration": duration, "quoted": shlex.quote, "clock": clock, "option": option}
-    differing = differing_options(runs)
-    # Runs of a sweep are numbered; others have names that tell them apart.
-    told = differing[:3] if all(run.name.isdigit() for run in runs) else []
-    labels = {run.name: ", ".join([run.name, *(option(run.options.get(key)) for key in told)]) for run in runs}
+    settings = group_by_setting(runs)
     page = pages.get_template("report.html").render(
-        runs=runs,
-        differing=differing,
-        labels=labels,
-        comparisons=compare(runs, labels),
+        runs=[run for setting in settings for run in setting.runs],
+        settings=settings,
+        failed_jobs=[job for path in paths for job in failed_jobs(path)],
+        differing=differing_options([setting.runs[0] for setting in settings]),
+        labels=label_runs(settings),
+        comparisons=compare(settings),
         refresh_seconds=REFRESH_SECONDS if live else None,
         now=time.time(),
     )
@@ -94,21 +96,15 @@ def write_report(paths: Sequence[Path], output: Path, live: bool = False) -> lis
     return runs
 
 
-def differing_options(runs: Sequence[Run]) -> list[str]:
-    """The options that are not the same in all runs; those that were typed come first."""
-    typed = [key for run in runs for key in run.typed or ()]
-    keys = dict.fromkeys([*typed, *(key for run in runs for key in run.options if key != "run_dir")])
-    return [key for key in keys if any(run.options.get(key) != runs[0].options.get(key) for run in runs)]
-
-
-def compare(runs: Sequence[Run], labels: dict[str, str]) -> list[Chart]:
-    """A chart of the best runs' Frechet distances for each network of features."""
-    last_step = max(run.last_step for run in runs)
+def compare(settings: Sequence[Setting]) -> list[Chart]:
+    """A chart of the best settings' Frechet distances for each network of features."""
+    last_step = max(run.last_step for setting in settings for run in setting.runs)
     curves: dict[str, dict[str, Series]] = {}
-    for run in runs:
-        for name, series in run.metrics.items():
-            if name.endswith("/frechet_distance") and len(curves.setdefault(name, {})) < MOST_COMPARED:
-                curves[name][labels[run.name]] = series
+    for setting in settings:
+        names = {name for run in setting.runs for name in run.metrics if name.endswith("/frechet_distance")}
+        for name in sorted(names):
+            if (curve := setting.curve(name))[0] and len(curves.setdefault(name, {})) < MOST_COMPARED:
+                curves[name][setting.name] = curve
     return [score_chart(name, lines, last_step) for name, lines in curves.items()]
 
 
@@ -122,16 +118,6 @@ def number(value: Any) -> str:
     if value is None:
         return "-"
     return f"{value:,.0f}" if isinstance(value, int) or abs(value) >= 1000 else f"{value:.4g}"
-
-
-def option(value: Any) -> str:
-    """An option as it is written in a configuration file.
-
-    Example:
-        >>> option(None), option(True), option(0.002)
-        ('null', 'true', '0.002')
-    """
-    return "null" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def duration(seconds: float) -> str:

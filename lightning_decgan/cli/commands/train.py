@@ -16,8 +16,9 @@ import warnings
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any
 
 import hydra
 from hydra.core.hydra_config import HydraConfig
@@ -25,31 +26,34 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from lightning_decgan.cli.arguments import UsageError, as_usage_error, usable_cores
+from lightning_decgan.cli import sweep
+from lightning_decgan.cli.arguments import UsageError, announce_torch, as_usage_error, usable_cores
 from lightning_decgan.cli.commands import run
 from lightning_decgan.cli.commands.report import write_report
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.config import command_line, trained_steps
+from lightning_decgan.cli.options.config import command_line, hidden_files
 from lightning_decgan.cli.options.own_images import with_recipe
-from lightning_decgan.cli.options.words import asks_for_sweep, options_in, plain_words
+from lightning_decgan.cli.options.own_networks import drop_recipe_settings
+from lightning_decgan.cli.options.words import asks_for_sweep, only_asks, options_in, plain_words
 from lightning_decgan.cli.run_folder.runs import (
     BEFORE_SITE_LEFT,
-    CONFIG,
     claim_folder,
+    failed_jobs,
     find_checkpoint,
-    leaves,
+    holds_run,
     path_option,
-    read_summary,
+    runs_below,
 )
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import WORKERS_LOST, is_open_run
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.utils.temporary import changed, restored_environment
 
-log = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    from lightning_decgan.cli.run_folder.run_facts import Run
 
-_HYDRA_FORMAT = "[%(asctime)s][%(name)s][%(levelname)s] - %(message)s"
+log = logging.getLogger(__name__)
 
 
 def main(argv: Sequence[str]) -> int:
@@ -60,58 +64,77 @@ def main(argv: Sequence[str]) -> int:
             `--join ADDRESS:PORT/KEY` this machine joins a run, as by `decgan run --join ADDRESS:PORT/KEY train`.
 
     Returns:
-        The exit code: 0 done, 75 done without workers that were lost on the way, unless they may come and go.
+        The exit code: 0 done, 75 done without workers that were lost on the way, unless they may come and go. A sweep
+        ends with 1 if a job has failed, or else with 2 if one was refused.
     """
     if "--join" in argv:
         at = argv.index("--join")
         return run.main([*argv[at : at + 2], "train", *argv[:at], *argv[at + 2 :]])
     refused: list[UsageError] = []
-    lost_workers: list[int] = []
-    folders: dict[Path, Path] = {}  # of runs, and where a page about them belongs
+    folders: list[Path] = []  # of the jobs that ran in this process
 
     def job(config: DictConfig) -> float | None:
-        """One run; returns its last Frechet distance, for Hydra's sweepers to minimize."""
-        _quiet_lightning()
-        _shorten_progress()
+        """One run. In a sweep it returns the score for Hydra's sweeper."""
+        from lightning_decgan.cli.callbacks.log_file import tidy_terminal
+
+        tidy_terminal()
         is_sweep = HydraConfig.get().mode == RunMode.MULTIRUN
-        finished = _go_on_with_sweep(config) if is_sweep else None
-        folder = Path(config.run_dir).absolute()
-        place = folder.parent if is_sweep else folder
+        swept = sweep.swept_options(typed) if is_sweep else {}
+        for line in drop_recipe_settings(config, typed | swept):
+            print(line, file=sys.stderr)
+        train_here = partial(train, config, typed | swept, chosen, offer)
         try:
-            summary = finished or train(config, _in_this_run(typed) if is_sweep else typed, chosen, offer) or {}
+            if is_sweep:
+                sweep.SweepFolder.path = sweep.SweepFolder.path or Path(HydraConfig.get().sweep.dir).absolute()
+                return sweep.run_job(config, swept, train_here)
+            train_here()
         except UsageError as error:
-            _remove_unused(folder)
             if is_sweep:
                 raise
+            _remove_unused(Path(HydraConfig.get().runtime.output_dir))
             refused.append(error)  # Hydra would print a line of its own about it
-            return None
-        except BaseException:  # a run that was interrupted has a page too
-            if (folder / CONFIG).is_file():
-                folders[folder] = place
-            raise
-        folders[folder] = place
-        lost_workers.extend(summary.get("lost_workers") or ())
-        return (summary.get("scores") or {}).get("frechet_distance")
+        finally:  # a run that was interrupted has a page too
+            with suppress(OmegaConfBaseException):
+                folders.append(Path(config.run_dir).absolute())
+        return None
 
     argv = plain_words(argv)
+    if not only_asks(argv):
+        announce_torch("train")
     typed = options_in(argv)
     offer = None if asks_for_sweep(argv) or {"-h", "--help"} & {*argv} else joining.fetch_offer()
     argv, chosen = with_recipe(argv, offer)
     name, words = command_line(argv)
-    if chosen:
-        print(chosen, file=sys.stderr)
+    for text in filter(None, (chosen, *hidden_files(argv))):
+        print(text, file=sys.stderr)
     application = hydra.main(version_base="1.3", config_path=str(config_dir()), config_name=name)(job)
+    sweep.SweepFolder.path = None
     try:
         _run_hydra(application, words)
-    finally:  # also if one run of a sweep has failed
-        if folders:
-            page = Path(os.path.commonpath(folders.values())) / "report.html"
-            write_report(list(folders), page)
-            print(f"report:     {page}")
+    finally:
+        runs = [] if refused else _write_page(folders, sweep.SweepFolder.path)
     if refused:
         raise refused[0]
+    failed = failed_jobs(sweep.SweepFolder.path) if sweep.SweepFolder.path else []
+    for each in failed:
+        print(f"decgan train: error: job {each['job']} ({each['options']}): {each['error']}", file=sys.stderr)
+    if failed:
+        return 2 if all(each["is_refused"] for each in failed) else 1
     comes_and_goes = is_open_run()  # with `decgan run`, where that is no fault
-    return WORKERS_LOST if lost_workers and not comes_and_goes else 0
+    return WORKERS_LOST if any(run.summary["lost_workers"] for run in runs) and not comes_and_goes else 0
+
+
+def _write_page(folders: Sequence[Path], sweep_folder: Path | None) -> list[Run]:
+    """Write the page of a run or a sweep, if any run has begun, and return the runs."""
+    paths = [folder for folder in folders if holds_run(folder)]
+    if sweep_folder and runs_below(sweep_folder):
+        paths.append(sweep_folder)
+    if not paths:
+        return []
+    page = (sweep_folder or paths[0]) / "report.html"
+    runs = write_report(paths, page)
+    print(f"report:     {page}")
+    return runs
 
 
 def _run_hydra(application: Callable[[], Any], words: Sequence[str]) -> None:
@@ -149,7 +172,9 @@ def train(
     from lightning_decgan.callbacks.run_summary import RunSummary, cause_of, mark_failed
     from lightning_decgan.callbacks.sample_grid import REAL, SampleGrid
     from lightning_decgan.cli.build import check_numbers, make_run, warnings_logged_once
+    from lightning_decgan.cli.callbacks.log_file import warnings_in_file, write_to_file
     from lightning_decgan.cli.callbacks.stopping import SaveAndStop, stops_on_signals
+    from lightning_decgan.cli.contradictions import without_effect
     from lightning_decgan.compat.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
     from lightning_decgan.data import ImageDataModule
     from lightning_decgan.strategy.launchers import let_parametrized_layers_travel
@@ -176,6 +201,8 @@ def train(
         seed_everything(config.seed, workers=True, **({"verbose": False} if takes(seed_everything, "verbose") else {}))
         with warnings_logged_once(told):
             trainer, model, datamodule = make_run(config, offer)
+        for line in without_effect(config, typed or {}, trainer):
+            log.warning("%s", line)
         run_dir = claim_folder(config, typed)
         if is_open_run():
             _note_folder(run_dir)
@@ -188,7 +215,7 @@ def train(
         # The gossip strategy's launcher does so too; those of Lightning, which strategy=ddp has, do not.
         let_parametrized_layers_travel(model)
         try:
-            with stops_on_signals(find_callback(trainer, SaveAndStop), summary_path) as signals:
+            with warnings_in_file(), stops_on_signals(find_callback(trainer, SaveAndStop), summary_path) as signals:
                 call_loading(trainer.fit, model, datamodule=datamodule, ckpt_path=config.ckpt_path, weights_only=True)
         except BaseException as error:
             # Lightning turns Ctrl-C into an exit
@@ -208,16 +235,13 @@ def train(
                 raise KeyboardInterrupt from error
             raise
     summary = json.loads(summary_path.read_text()) if summary_path is not None and summary_path.is_file() else None
-    print("\n".join(report(summary, run_dir) if summary else [f"results:    {run_dir}"]), flush=True)
+    lines = report(summary, run_dir) if summary else [f"results:    {run_dir}"]
+    for line in lines:
+        write_to_file(line)
+    print("\n".join(lines), flush=True)
     if signals and HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN:
         raise KeyboardInterrupt  # this run was at its end already; those that would follow are not begun
     return summary
-
-
-def _in_this_run(typed: Mapping[str, str]) -> dict[str, str]:
-    """The options of a sweep's command line, with this run's value where there are several."""
-    own = options_in(cast(list, OmegaConf.to_container(cast(Any, HydraConfig.get().overrides.task))))
-    return {key: own.get(key, value) if "," in value or "(" in value else value for key, value in typed.items()}
 
 
 def _note_folder(run_dir: Path) -> None:
@@ -237,39 +261,6 @@ def _last_checkpoint_here() -> str | None:
     from lightning_decgan.peers.rendezvous.restart import Restart
 
     return Restart(Launch.read().journal).own_checkpoint()
-
-
-def _go_on_with_sweep(config: DictConfig) -> dict[str, Any] | None:
-    """Where a sweep is started again: the summary of a finished run; None if the run goes on, in a new folder."""
-    first, own = Path(config.run_dir), ""
-    if is_open_run():  # all workers look at the same folders, and each trains in one of its own
-        config.workers = 1  # as `train` has written there
-        if (place := os.environ.get("LOCAL_RANK", "0")) != "0":
-            own = f"-worker-{place}"
-    if not (first / CONFIG).is_file():
-        config.run_dir = f"{first}{own}"
-        return None
-    if _options(OmegaConf.load(first / CONFIG)) != _options(config):
-        raise UsageError(f"hydra.sweep.dir must be new or the folder of the same sweep, found another run in {first}")
-    folders = [first]
-    while (following := first.with_name(f"{first.name}-{len(folders) + 1}")).exists():
-        folders.append(following)
-    for folder in folders:
-        if (summary := read_summary(folder)).get("status") == "finished":
-            config.run_dir = str(folder)
-            return summary
-    saved = [path for folder in folders if (path := folder / "checkpoints" / "last.ckpt").is_file()]
-    if saved and trained_steps(str(saved[-1])) < config.steps:  # else it begins again
-        config.ckpt_path = str(saved[-1])
-    config.run_dir = f"{following}{own}"
-    return None
-
-
-def _options(config: Any) -> dict[str, Any]:
-    """What a run was asked for, wherever it writes; its file has the absolute path of the data."""
-    options = dict(leaves(OmegaConf.to_container(config)))
-    del options["run_dir"]
-    return options | {"data.root": os.path.abspath(os.path.expanduser(str(options.get("data.root"))))}
 
 
 def _remove_unused(folder: Path) -> None:
@@ -319,29 +310,6 @@ def _name_kept(run_dir: Path) -> list[str]:
     """Return a line for each checkpoint that was kept because a site left."""
     kept = sorted((run_dir / "checkpoints").glob(BEFORE_SITE_LEFT.format(step="*")))
     return [f"before a site left, with its classes: {path}" for path in kept]
-
-
-def _quiet_lightning() -> None:
-    """Leaves Lightning's warnings and errors, to Hydra's log file too, and drops notes and advertisements."""
-    from lightning_decgan.compat.lightning_api import PACKAGE
-
-    logger = logging.getLogger(PACKAGE)
-    logger.setLevel(logging.WARNING)
-    if logging.getLogger().hasHandlers():
-        logger.handlers.clear()
-        logger.propagate = True
-
-
-def _shorten_progress() -> None:
-    """Leaves Hydra's prefix, which takes half a line, to warnings and to the log file."""
-    for handler in logging.getLogger().handlers:
-        if handler.name == "console" and getattr(handler.formatter, "_fmt", None) == _HYDRA_FORMAT:
-            handler.setFormatter(_PlainProgress(_HYDRA_FORMAT))
-
-
-class _PlainProgress(logging.Formatter):
-    def format(self, record: logging.LogRecord) -> str:
-        return record.getMessage() if record.levelno == logging.INFO else super().format(record)
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import itertools
 import json
 import math
 from collections.abc import Iterable, Iterator
@@ -118,7 +119,7 @@ def draw(title: str, curves: dict[str, Series], last_step: int, note: str = "") 
 
     Args:
         title: above the chart.
-        curves: by name, none of them empty.
+        curves: by name, none of them empty. Several values at one step are drawn as their mean and range.
         last_step: at the right side.
         note: below the title.
     """
@@ -157,10 +158,12 @@ def draw(title: str, curves: dict[str, Series], last_step: int, note: str = "") 
 
 def _thin(steps: list[int], values: list[float]) -> list[tuple[int, float, float, float]]:
     """Steps, means, smallest and largest values; of few values, themselves."""
-    size = math.ceil(len(values) / MEANS) if len(values) > MOST_VALUES else 1
-    groups = [values[start : start + size] for start in range(0, len(values), size)]
-    ends = [*steps[size - 1 :: size], steps[-1]]
-    return [(step, sum(group) / len(group), min(group), max(group)) for step, group in zip(ends, groups, strict=False)]
+    by_step = itertools.groupby(zip(steps, values, strict=True), key=lambda point: point[0])
+    columns = [(step, [value for _, value in points]) for step, points in by_step]
+    size = math.ceil(len(columns) / MEANS) if len(columns) > MOST_VALUES else 1
+    parts = [columns[start : start + size] for start in range(0, len(columns), size)]
+    groups = [(part[-1][0], [value for _, column in part for value in column]) for part in parts]
+    return [(step, sum(group) / len(group), min(group), max(group)) for step, group in groups]
 
 
 def _ticks(lowest: float, highest: float) -> list[float]:

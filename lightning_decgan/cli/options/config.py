@@ -20,7 +20,7 @@ from omegaconf import DictConfig, OmegaConf
 from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.own_images import with_recipe
-from lightning_decgan.cli.options.words import nearest, plain_words
+from lightning_decgan.cli.options.words import FOLDER_FLAGS, is_flag, nearest, own_folders, plain_words
 from lightning_decgan.cli.run_folder.migration import read_options
 from lightning_decgan.cli.run_folder.runs import CONFIG, find_checkpoint, leaves, path_option, run_folder
 from lightning_decgan.launch.invitation import is_open_run
@@ -62,8 +62,8 @@ def command_line(words: Sequence[str]) -> tuple[str, list[str]]:
         >>> command_line(["-m", "strategy.rounds=1,3", "loss=hinge", "hydra.job.chdir=true"])
         ('train', ['-m', '++strategy.rounds=1,3', 'loss=hinge', 'hydra.job.chdir=true'])
     """
-    own_groups = any(word.startswith(("--config-dir", "-cd")) for word in words)
-    words = [_force(word, own_groups) for word in words]
+    folders = own_folders(words)
+    words = [_force(word, folders) for word in _with_folders(words, folders)]
     if is_open_run():  # each worker of `decgan run` writes into a folder of its own
         words = [_OUTPUT.sub(_in_new_folder, word) for word in words]
     pairs = (word.lstrip("+").partition("=") for word in words)
@@ -82,6 +82,40 @@ def command_line(words: Sequence[str]) -> tuple[str, list[str]]:
         steps = "++steps=" + ",".join(str(done + int(one)) for one in more.split(","))
         words = [steps if word.lstrip("+").startswith("steps=") else word for word in words]
     return name, list(map(_quoted, words))
+
+
+def _with_folders(words: Sequence[str], folders: Mapping[str, str]) -> list[str]:
+    """Let `--config-path` be relative to the current folder, and have the package's files behind the user's.
+
+    Hydra would look for it beside this package's code, and use no other files.
+    """
+    path = folders.get("--config-path")
+    if path is None or "://" in path:
+        return list(words)
+    folder = Path(path).expanduser().absolute()
+    if not folder.is_dir():
+        raise UsageError(f"--config-path must be a folder of config files, found no {path}")
+    words = list(words)
+    for at, word in enumerate(words):
+        flag, equals, _ = word.partition("=")
+        if is_flag(word, FOLDER_FLAGS["--config-path"]):
+            words[at + (not equals)] = f"{flag}={folder}" if equals else str(folder)
+    if "--config-dir" in folders and not any(folder.glob(f"{CONFIG_NAME}.yaml")):
+        raise UsageError(f"say either --config-path or --config-dir, found both: {path} and {folders['--config-dir']}")
+    return words if "--config-dir" in folders else [f"--config-dir={config_dir()}", *words]
+
+
+def hidden_files(words: Sequence[str]) -> list[str]:
+    """Return a warning for each file in `--config-dir` that Hydra ignores, because the package has one of its name."""
+    folders = own_folders(words)
+    if folders.keys() != {"--config-dir"} or (folder := Path(folders["--config-dir"])).resolve() == config_dir():
+        return []
+    names = sorted(file.relative_to(config_dir()) for file in config_dir().rglob("*.yaml"))
+    return [
+        f"{folder / name} is not used, because the package has a file of that name: rename it, or say --config-path"
+        for name in names
+        if (folder / name).is_file()
+    ]
 
 
 def _in_new_folder(found: re.Match[str]) -> str:
@@ -108,10 +142,12 @@ def _quoted(word: str) -> str:
     return match[1] + "'" + path.replace("'", "\\'") + "'"
 
 
-def _force(word: str, own_groups: bool) -> str:
+def _force(word: str, folders: Mapping[str, str]) -> str:
     """`++key=value` for a value; a group's option stays as it is."""
     match = _VALUE.match(word)
-    if match is None or (config_dir() / match[1]).is_dir() or (own_groups and "." not in match[1]):
+    if match is None or any(Path(folder, match[1]).is_dir() for folder in (config_dir(), *folders.values())):
+        return word
+    if "--config-dir" in folders and "." not in match[1]:  # its files may name further folders of groups
         return word
     return f"++{word.lstrip('+')}"
 
@@ -175,17 +211,23 @@ def check_keys(config: DictConfig) -> None:
     places = (place.rpartition(".") for place, _ in leaves(OmegaConf.to_container(config)))
     for where in (where for where, _, key in places if key == "_target_"):
         section = OmegaConf.select(config, where)
-        arguments: Mapping[str, inspect.Parameter] = {}
-        with suppress(Exception):  # what cannot be imported is refused by name when it is made
-            arguments = _arguments(get_object(section._target_))
-        if arguments and not any(argument.kind is argument.VAR_KEYWORD for argument in arguments.values()):
-            for key in map(str, section):
-                if not key.startswith("_") and key not in arguments:
-                    player = where.removeprefix("model.")
-                    is_players = player != where and key in own.get(player, ())
-                    hint = f"; did you mean '{player}.{key}'?" if is_players else nearest(key, arguments)
-                    hint = hint or (f"; did you mean '{key}' alone?" if key in own else "")
-                    raise UsageError(f"nothing reads {where}.{key}{hint}")
+        for key in unread_keys(section):
+            player = where.removeprefix("model.")
+            is_players = player != where and key in own.get(player, ())
+            hint = nearest(key, _arguments(get_object(section._target_)))
+            hint = f"; did you mean '{player}.{key}'?" if is_players else hint
+            hint = hint or (f"; did you mean '{key}' alone?" if key in own else "")
+            raise UsageError(f"nothing reads {where}.{key}{hint or f': {section._target_} has no such argument'}")
+
+
+def unread_keys(section: DictConfig) -> list[str]:
+    """Return the keys of a section that its `_target_` does not take as arguments."""
+    arguments: Mapping[str, inspect.Parameter] = {}
+    with suppress(Exception):  # what cannot be imported is refused by name when it is made
+        arguments = _arguments(get_object(section._target_))
+    if not arguments or any(argument.kind is argument.VAR_KEYWORD for argument in arguments.values()):
+        return []
+    return [key for key in map(str, section) if not key.startswith("_") and key not in arguments]
 
 
 def is_referred_to(key: str, config: DictConfig) -> bool:

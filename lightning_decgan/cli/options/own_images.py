@@ -17,7 +17,7 @@ from omegaconf import OmegaConf
 from lightning_decgan.cli.arguments import UsageError, as_usage_error, usable_cores
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.joining import SHARED, Offer
-from lightning_decgan.cli.options.words import asks_for_sweep, nearest
+from lightning_decgan.cli.options.words import asks_for_sweep, nearest, own_folders
 from lightning_decgan.cli.run_folder.runs import holds_run, path_option
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.checks import check_integer
@@ -136,7 +136,9 @@ def with_recipe(words: Sequence[str], offer: Offer | None = None) -> tuple[list[
     value = typed.get("data", "")
     known = sorted(path.stem for path in (config_dir() / "data").glob("*.yaml"))
     root = Path(os.path.expanduser(value)).absolute()  # Path's own minds ~photos, where no user has that name
-    if not value or "resume" in typed or typed.keys() & {"--config-dir", "-cd"} or ("," in value and not root.exists()):
+    folders = own_folders(words).values()
+    is_own_option = any(Path(folder, "data", f"{value}.yaml").is_file() for folder in folders)
+    if not value or "resume" in typed or is_own_option or ((folders or "," in value) and not root.exists()):
         return list(words), ""
     if value in known:
         hint = f"data={value} comes with the package; the folder is data=./{value}"

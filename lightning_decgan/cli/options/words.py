@@ -17,6 +17,7 @@ _FLAGS_WITH_VALUE = (
 )  # fmt: skip
 _FLAGS = ("--help", "--hydra-help", "--version", "--resolve", "--run", "--multirun", "--shell-completion")
 """Hydra's own. It takes the long ones by their beginnings too."""
+FOLDER_FLAGS = {"--config-dir": ("--config-dir", "-cd"), "--config-path": ("--config-path", "-cp")}
 
 _SAME_AS = {"resolution": "image_size", "img_size": "image_size", "size": "image_size", "dataset": "data"}
 _WHOLE_NUMBERS = {"steps", "validate_every_steps", "batch_size", "image_size", "workers", "num_classes", "seed"}
@@ -51,9 +52,28 @@ def plain_words(words: Sequence[str]) -> list[str]:
 
 def asks_for_sweep(words: Sequence[str]) -> bool:
     """Whether a command line is that of several runs."""
-    return any(
-        word == "-m" or _is_flag(word, ["--multirun"]) or word.upper() == "HYDRA.MODE=MULTIRUN" for word in words
-    )
+    return any(word == "-m" or is_flag(word, ["--multirun"]) or word.upper() == "HYDRA.MODE=MULTIRUN" for word in words)
+
+
+def only_asks(words: Sequence[str]) -> bool:
+    """Whether Hydra answers a command line by itself, and nothing is trained."""
+    flags = ("--help", "-h", "--hydra-help", "--version", "--cfg", "-c", "--info", "-i", "--shell-completion", "-sc")
+    return any(is_flag(word, flags) for word in words)
+
+
+def own_folders(words: Sequence[str]) -> dict[str, str]:
+    """Return the user's config folders, by the long name of their flag.
+
+    Example:
+        >>> own_folders(["-cd", "mine", "--config-path=other", "steps=4"])
+        {'--config-dir': 'mine', '--config-path': 'other'}
+    """
+    return {
+        name: word.partition("=")[2] or following
+        for word, following in zip(words, [*words[1:], ""], strict=False)
+        for name, flags in FOLDER_FLAGS.items()
+        if is_flag(word, flags) and ("=" in word or following)
+    }
 
 
 def options_in(words: Sequence[str]) -> dict[str, str]:
@@ -76,7 +96,8 @@ def nearest(name: str, known: Iterable[str]) -> str:
     return f"; did you mean {names[found[0]]!r}?" if found else ""
 
 
-def _is_flag(word: str, flags: Sequence[str]) -> bool:
+def is_flag(word: str, flags: Sequence[str]) -> bool:
+    """Whether a word is one of these flags, or the beginning of a long one."""
     name = word.partition("=")[0]
     return any(flag == name or (name.startswith("--") and flag.startswith(name)) for flag in flags)
 
@@ -88,9 +109,9 @@ def _paired(words: Sequence[str]) -> Iterator[str]:
         word = rest.pop(0)
         has_next = bool(rest) and not rest[0].startswith("--")
         is_path = os.path.exists(os.path.expanduser(word))
-        if _is_flag(word, _FLAGS_WITH_VALUE + _FLAGS):
+        if is_flag(word, _FLAGS_WITH_VALUE + _FLAGS):
             yield word
-            if has_next and "=" not in word and _is_flag(word, _FLAGS_WITH_VALUE):
+            if has_next and "=" not in word and is_flag(word, _FLAGS_WITH_VALUE):
                 yield rest.pop(0)
         elif word.startswith("--"):
             name, equals, value = word[2:].partition("=")

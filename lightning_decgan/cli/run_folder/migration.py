@@ -1,7 +1,7 @@
 """The options and the summary in a run's folder, as today's version would have written them.
 
 Version 0.1.0 wrote its options with every `${...}` resolved. A run that went on from them would write into the old
-folder, and `steps=+2000` would change nothing.
+folder, and `steps=+2000` would change nothing. Later versions resolved the section `data` of a run with scores.
 """
 
 from __future__ import annotations
@@ -30,7 +30,13 @@ def read_options(file: Path) -> DictConfig:
     """The options in a run's `config.yaml`."""
     config = cast(DictConfig, OmegaConf.load(file))
     is_resolved = "${" not in OmegaConf.to_yaml(config) and "topology" in config and "generator" not in config
-    return OmegaConf.create(_linked(cast(dict, OmegaConf.to_container(config)))) if is_resolved else config
+    if is_resolved:
+        return OmegaConf.create(_linked(cast(dict, OmegaConf.to_container(config))))
+    plain: Any = OmegaConf.to_container(config)
+    for key in ("alpha", "batch_size", "channels", "image_size", "partition"):
+        if key in plain and isinstance(plain.get("data"), dict) and plain["data"].get(key, ...) == plain[key]:
+            config.data[key] = f"${{{key}}}"
+    return config
 
 
 def with_members(summary: dict[str, Any]) -> dict[str, Any]:

@@ -101,6 +101,23 @@ class Run:
         return (self.summary["scores"] or {}).get("frechet_distance")
 
     @property
+    def seed(self) -> str:
+        """The option `seed`, as text."""
+        return str(self.options.get("seed"))
+
+    @property
+    def training_seconds(self) -> float | None:
+        """The time that it has trained, without validations."""
+        seconds = self.summary["seconds"]
+        return None if seconds is None else seconds - (self.summary["validation_seconds"] or 0)
+
+    @property
+    def megabytes_sent(self) -> float | None:
+        """What all workers together have sent; None if the strategy does not count it."""
+        counts = self.summary["bytes_sent_per_worker"]
+        return sum(counts) / 1e6 if counts else None
+
+    @property
     def charts(self) -> tuple[list[Chart], list[Chart]]:
         """The curves of all that was logged: those to look at first, and the others."""
         return charts_of(self.metrics, self.last_step)

@@ -21,6 +21,8 @@ OWN_CURVES = "own_curves.jsonl"
 """What a worker of `decgan run` has logged while another one had the loggers."""
 TYPED = "typed.json"
 """The options that were on its command line."""
+JOB_ERROR = "job_error.json"
+"""Why a job of a sweep has no result: its number, its options, the error, and whether it was refused at the start."""
 
 BEFORE_SITE_LEFT = "before-site-left-step-{step}.ckpt"
 """The name of a checkpoint that is kept because a site has left the run after it."""
@@ -50,13 +52,25 @@ def find_runs(path: Path) -> list[Path]:
         UsageError: if there is none.
     """
     folder = run_folder(path)
-    runs = [folder] if holds_run(folder) or not path.is_dir() else sorted(file.parent for file in folder.rglob(CONFIG))
+    runs = [folder] if holds_run(folder) or not path.is_dir() else runs_below(folder)
     if not any(map(holds_run, runs)):
         raise UsageError(
             f"{path} must be the folder of a run or a sweep, or a run's checkpoint; found no {CONFIG}, "
             "which a run writes when it begins"
         )
     return list(filter(holds_run, runs))
+
+
+def runs_below(folder: Path) -> list[Path]:
+    """Return the folders of all runs in a folder and its subfolders."""
+    return sorted(file.parent for file in folder.rglob(CONFIG) if holds_run(file.parent))
+
+
+def failed_jobs(folder: Path) -> list[dict[str, Any]]:
+    """Return the content of each `JOB_ERROR` in a sweep's folder, in the order of the jobs."""
+    return sorted(
+        (json.loads(file.read_text()) for file in folder.glob(f"*/**/{JOB_ERROR}")), key=lambda job: job["job"]
+    )
 
 
 def sample_grids(folder: Path) -> dict[int, Path]:

@@ -1,0 +1,144 @@
+"""Compares runs: groups those that differ only in their seed, and names each group by what sets it apart."""
+
+from __future__ import annotations
+
+import itertools
+import statistics
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from lightning_decgan.cli.drawing.charts import Series
+from lightning_decgan.cli.options.conf_folder import config_dir
+
+if TYPE_CHECKING:
+    from lightning_decgan.cli.run_folder.run_facts import Run
+
+
+class Spread(NamedTuple):
+    """The mean and the range of a figure over seeds."""
+
+    mean: float
+    low: float
+    high: float
+
+
+@dataclass
+class Setting:
+    """Runs with the same options but for the seed."""
+
+    runs: list[Run]
+    name: str = ""
+
+    @property
+    def seeds(self) -> int:
+        """How many seeds were started."""
+        return len({run.seed for run in self.runs})
+
+    @property
+    def finished(self) -> list[Run]:
+        """One finished run for each seed. A run whose last score is not finite does not count."""
+        good = [
+            run for run in self.runs if run.state == "finished" and (run.score is not None or not run.summary["scores"])
+        ]
+        return _one_for_each_seed(good)
+
+    @property
+    def features(self) -> str:
+        """The feature network of the scores; empty without scores."""
+        return next((run.summary["features"] for run in self.finished if run.summary["features"]), "")
+
+    def spread(self, figure: str) -> Spread | None:
+        """Return the mean and range of an attribute of the finished runs; None unless all of them have it."""
+        values = [getattr(run, figure) for run in self.finished]
+        return Spread(statistics.fmean(values), min(values), max(values)) if values and None not in values else None
+
+    def curve(self, name: str) -> Series:
+        """Return a metric of all seeds, at the steps where each of them has a value."""
+        runs = self.finished or _one_for_each_seed(self.runs)
+        curves = [dict(zip(*run.metrics.get(name, ([], [])), strict=True)) for run in runs]
+        points = [(step, curve[step]) for step in curves[0] if all(step in its for its in curves) for curve in curves]
+        return [step for step, _ in points], [value for _, value in points]
+
+
+def _one_for_each_seed(runs: Iterable[Run]) -> list[Run]:
+    """A job that was started again has several folders, and so has one of `decgan run`."""
+    return list({run.seed: run for run in sorted(runs, key=lambda run: run.name, reverse=True)}.values())
+
+
+def group_by_setting(runs: Sequence[Run]) -> list[Setting]:
+    """Return the settings of these runs with their names, the best first."""
+    groups: dict[str, list[Run]] = {}
+    for run in runs:
+        groups.setdefault(repr(sorted(options_of(run).items())), []).append(run)
+    settings = [Setting(its) for its in groups.values()]
+    firsts = [setting.runs[0] for setting in settings]
+    keys = _telling_keys(firsts)
+    for setting, run in zip(settings, firsts, strict=True):
+        words = [key if key.startswith("~") else f"{key}={value}" for key in keys if (value := _value(run, key))]
+        setting.name = " ".join(words) or "defaults" * (len(settings) > 1)
+
+    def rank(setting: Setting) -> tuple[bool, str, float]:
+        score = setting.spread("score")
+        return score is None, setting.features, score.mean if score else 0.0
+
+    return sorted(settings, key=rank)
+
+
+def label_runs(settings: Sequence[Setting]) -> dict[str, str]:
+    """Return a label such as `topology=ring seed=1` for each run, by the name of its folder."""
+    has_seeds = len({run.seed for setting in settings for run in setting.runs}) > 1
+    return {
+        run.name: f"{setting.name} {f'seed={run.seed}' * has_seeds}".strip() or run.name
+        for setting in settings
+        for run in setting.runs
+    }
+
+
+def differing_options(runs: Sequence[Run]) -> list[str]:
+    """Return the options that are not the same in all of these runs, apart from the seed."""
+    options = [options_of(run) for run in runs]
+    keys = dict.fromkeys(key for its in options for key in its)
+    return [key for key in keys if any(its.get(key, ...) != options[0].get(key, ...) for its in options)]
+
+
+def options_of(run: Run) -> dict[str, Any]:
+    """Return the options that make a run's setting."""
+    options = {key: value for key, value in run.options.items() if key not in ("seed", "run_dir")}
+    if run.typed is not None and not run.typed.keys() & {"ckpt_path", "resume"}:
+        options["ckpt_path"] = None  # a sweep that is started again sets it by itself
+    return options
+
+
+def _telling_keys(runs: Sequence[Run]) -> list[str]:
+    """Return the typed options that differ, and as many others as it takes to tell all runs apart."""
+    typed = dict.fromkeys(key for run in runs for key in run.typed or () if not key.startswith("hydra"))
+    keys = [key for key in typed if key not in ("seed", "run_dir") and len({_value(run, key) for run in runs}) > 1]
+    for key in differing_options(runs):
+        alike = (
+            pair
+            for pair in itertools.combinations(runs, 2)
+            if all(_value(pair[0], known) == _value(pair[1], known) for known in keys)
+        )
+        if any(_value(one, key) != _value(other, key) for one, other in alike):
+            keys.append(key)
+    return keys
+
+
+def _value(run: Run, key: str) -> str:
+    """Return an option for a name; empty if the run lacks it."""
+    typed = run.typed or {}
+    if key in typed and (key not in run.options or (config_dir() / key).is_dir()):  # loss=hinge, ~callbacks.fidelity
+        return typed[key] or key
+    value = run.options.get(key, "")
+    return f"{value:.6g}" if isinstance(value, float) else option(value)
+
+
+def option(value: Any) -> str:
+    """An option as it is written in a configuration file.
+
+    Example:
+        >>> option(None), option(True), option(0.002)
+        ('null', 'true', '0.002')
+    """
+    return "null" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
