@@ -7,7 +7,8 @@ import logging
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.averaging.weighing import Lag
-from lightning_decgan.gossip.exchange.drift import Drift
+from lightning_decgan.gossip.exchange.drift import FAR, Drift
+from lightning_decgan.gossip.model.inventory import find_sources
 from lightning_decgan.gossip.run.freshness import STALE_MASS, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
@@ -81,7 +82,12 @@ class Averager:
         if not has_rounds:
             swaps.open(has_rounds)
         if world.is_first and is_new:
-            distances = self._consensus.distances()
-            not_gossiped = distances.keys() - {*self._gossiper.vector.names, *self._layout.names_of_codebooks()}
-            self._drift.see_average(steps, self._consensus.relative_distance or 0.0, distances, not_gossiped)
+            self._report_distances(steps)
         self._consensus.settle()
+
+    def _report_distances(self, steps: int) -> None:
+        distances, tensors = self._consensus.distances(), self._consensus.inventory.tensors()
+        not_gossiped = distances.keys() - {*self._gossiper.vector.names, *self._layout.names_of_codebooks()}
+        # Gossip reaches a moving average through the weight that it follows.
+        averages = find_sources({name: tensors[name] for name in not_gossiped}, self._layout.tensors(), within=FAR)
+        self._drift.see_average(steps, self._consensus.relative_distance or 0.0, distances, not_gossiped - {*averages})

@@ -109,7 +109,7 @@ class Engine:
         # What is reported to the user.
         self.events = EventLog(mesh.worker)
         self.recorder = Recorder(mesh)
-        self.drift = Drift(self.events)
+        self.drift = Drift(self.events, has_sites=lambda: bool(self.correction.share))
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
 
         # Who takes part, and how far each has come.

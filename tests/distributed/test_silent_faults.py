@@ -161,6 +161,27 @@ class LearnsWithoutOptimizer(Plain):
         return torch.optim.Adam(self.net.parameters(), lr=0.02)
 
 
+class HasOtherData(PullsApart):
+    settings = (("site_correction", True),)
+
+
+class TriesTwoSteps(LearnsWithoutOptimizer):
+    def on_train_batch_end(self, outputs, batch, batch_idx):
+        super().on_train_batch_end()
+        self.trainer.should_stop = self.global_step >= 2
+
+
+class KeepsAnAverage(Plain):
+    """The workers' weights stay a little apart, as on a slow line, and so do their moving averages."""
+
+    def __init__(self):
+        super().__init__()
+        self.average = nn.Parameter(self.net[2].weight.detach().clone(), requires_grad=False)
+
+    def on_train_batch_end(self, *_):
+        self.average.copy_(self.net[2].weight.detach() * (1.2 - 0.4 * self.global_rank))
+
+
 class CallsAnother(Plain):
     batches = 4
 
@@ -173,7 +194,12 @@ def fit(cls, *arguments):
     inputs = torch.randn(1024, 4)
     targets = inputs[:, :1] * inputs[:, 1:2] + inputs[:, 2:3]
     module = cls(*arguments)
-    trainer = make_trainer(DecentralizedGossipStrategy(), 2, max_epochs=4, limit_train_batches=cls.batches)
+    trainer = make_trainer(
+        DecentralizedGossipStrategy(**dict(getattr(cls, "settings", ()))),
+        2,
+        max_epochs=4,
+        limit_train_batches=cls.batches,
+    )
     try:
         trainer.fit(module, DataLoader(TensorDataset(inputs, targets), 16))
     except RuntimeError as error:
@@ -191,6 +217,7 @@ def fit(cls, *arguments):
 @pytest.fixture(scope="module")
 def found():
     modules = Plain, KeepsAnOptimizer, BeginsAnew, SetsBuffers, LogsAlone, PullsApart, LearnsWithoutOptimizer
+    modules += HasOtherData, TriesTwoSteps, KeepsAnAverage
     cases = {cls.__name__: (fit, cls) for cls in modules}
     cases |= {cls.__name__: (fit, WithCopies, cls) for cls in (CopyInState, CopyInList, CopyOutOfReach)}
     return run_cases(2, cases | {"CallsAnother": (fit, CallsAnother)})
@@ -230,6 +257,15 @@ def test_the_log_says_once_that_workers_stay_apart_and_again_at_the_end(found, c
     assert first.startswith("the workers' models do not converge to each other")
     assert last.startswith("the final model may be poor, as it is the average of models that differ widely")
     assert all(tensor in text and "Likely causes" in text for text in (first, last))
+
+
+def test_sites_that_drift_apart_are_told_early_which_setting_helps(found):
+    assert "lr_scale=0.5" in found["HasOtherData"][0]["warnings"][0]
+
+
+@pytest.mark.parametrize("case", ["TriesTwoSteps", "KeepsAnAverage"])
+def test_neither_a_trial_of_two_steps_nor_a_moving_average_counts_as_drift(found, case):
+    assert [its["warnings"] for its in found[case]] == [[], []]
 
 
 def test_two_different_collectives_are_an_error_that_names_both(found):

@@ -12,10 +12,10 @@ from tests.distributed.workers import run_cases
 
 pytestmark = pytest.mark.processes
 
-# Both begin after the first validation: until then their copies keep the weights that the module was made with.
+# Both begin after the validation at step 64: until then their copies keep the weights that the module was made with.
 CALLBACKS = {
-    "SWA": lambda: StochasticWeightAveraging(1e-3, swa_epoch_start=2),
-    "EMA": lambda: EMAWeightAveraging(update_starting_at_step=3),
+    "SWA": lambda: StochasticWeightAveraging(1e-3, swa_epoch_start=3),
+    "EMA": lambda: EMAWeightAveraging(update_starting_at_step=70),
 }
 
 
@@ -27,8 +27,8 @@ class Model(BoringModel):
 def train(name):
     torch.manual_seed(int(os.environ["RANK"]))
     trainer = Trainer(
-        strategy="decentralized_gossip", accelerator="cpu", devices=2, callbacks=[CALLBACKS[name]()], max_epochs=2,
-        limit_train_batches=2, limit_val_batches=1, logger=False, enable_checkpointing=False, enable_progress_bar=False,
+        strategy="decentralized_gossip", accelerator="cpu", devices=2, callbacks=[CALLBACKS[name]()], max_epochs=3,
+        limit_val_batches=1, logger=False, enable_checkpointing=False, enable_progress_bar=False,
     )  # fmt: skip
     trainer.fit(Model())
     return [(event.step, event.detail) for event in trainer.strategy.events if event.kind == "apart"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.tensors.fragments import Buffer
@@ -18,13 +18,22 @@ _CAUSES = (
     " without an optimizer; workers with very different data; a learning rate that is too high for so little gossip"
     " (compression, gossip_every)"
 )
+_ADVICE_FOR_SITES = (
+    "With different data at each site, most models recover from this. But a GAN may improve for a while and then get"
+    " worse for good. If yours does, start again with lr_scale=0.5 (--lr-scale 0.5), or give it the site as its class"
+)
 
 
 class Drift:
-    """Warns once if workers stay apart, and again at the end of the training if they still are."""
+    """Warns once if workers stay apart, and again at the end of the training if they still are.
 
-    def __init__(self, events: EventLog) -> None:
-        self.events = events
+    Args:
+        events: gets the warnings.
+        has_sites: returns whether this worker's gradients are corrected for its own data, which adds advice.
+    """
+
+    def __init__(self, events: EventLog, has_sites: Callable[[], bool] = lambda: False) -> None:
+        self.events, self._has_sites = events, has_sites
         self._in_a_row = Counter[int]()  # per neighbour, the consecutive swaps that were far apart or failed
         self._finding = ""  # what was wrong with the last average, if anything
 
@@ -53,11 +62,13 @@ class Drift:
             step: the number of batches so far.
             relative_distance: the workers' distance from their mean over all parameters, relative to its norm.
             distances: the distance of each of this worker's matrices from its mean, relative to the norm.
-            not_gossiped: the names of the matrices that do not gossip.
+            not_gossiped: the names of the matrices that neither gossip nor are moving averages of ones that do.
         """
+        if step < _FIRST_STEPS:
+            return
         far = {name: distance for name, distance in distances.items() if name in not_gossiped and distance > FAR / 4}
         self._finding = ""
-        if relative_distance > FAR and step >= _FIRST_STEPS:
+        if relative_distance > FAR:
             self._finding = f"they are {relative_distance:.2g} of the norm away from their mean, farthest in"
             self._finding += f" {_largest(distances.items()) or 'their vectors'}"
         elif far:
@@ -70,7 +81,7 @@ class Drift:
         """Warn if the last average, which is the result of the training, was taken of workers that were far apart."""
         if self._finding:
             detail = f"the final model may be poor, as it is the average of models that differ widely: {self._finding}"
-            self.events.add("apart", step, None, f"{detail}. {_CAUSES}")
+            self.events.add("apart", step, None, f"{detail}. {self._advice}")
 
     def _count_bad_swap(self, neighbor: int) -> bool:
         """Count a swap that was far apart or failed, and return whether it is time to warn."""
@@ -78,8 +89,12 @@ class Drift:
         # Only one of the two workers warns.
         return self._in_a_row[neighbor] == _IN_A_ROW and self.events.worker < neighbor
 
+    @property
+    def _advice(self) -> str:
+        return f"{_CAUSES}. {_ADVICE_FOR_SITES}" if self._has_sites() else _CAUSES
+
     def _warn(self, step: int, neighbor: int | None, finding: str) -> None:
-        detail = f"the workers' models do not converge to each other: {finding}. {_CAUSES}"
+        detail = f"the workers' models do not converge to each other: {finding}. {self._advice}"
         self.events.add_once("apart", step, neighbor, detail)
 
 
