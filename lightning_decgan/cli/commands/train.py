@@ -28,7 +28,6 @@ from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.cli import sweep
 from lightning_decgan.cli.arguments import UsageError, announce_torch, as_usage_error, usable_cores
-from lightning_decgan.cli.commands import run
 from lightning_decgan.cli.commands.report import write_report
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.conf_folder import config_dir
@@ -68,6 +67,8 @@ def main(argv: Sequence[str]) -> int:
         ends with 1 if a job has failed, or else with 2 if one was refused.
     """
     if "--join" in argv:
+        from lightning_decgan.cli.commands import run
+
         at = argv.index("--join")
         return run.main([*argv[at : at + 2], "train", *argv[:at], *argv[at + 2 :]])
     refused: list[UsageError] = []
@@ -115,7 +116,7 @@ def main(argv: Sequence[str]) -> int:
         runs = [] if refused else _write_page(folders, sweep.SweepFolder.path)
     if refused:
         raise refused[0]
-    failed = failed_jobs(sweep.SweepFolder.path) if sweep.SweepFolder.path else []
+    failed: list[dict[str, Any]] = failed_jobs(sweep.SweepFolder.path) if sweep.SweepFolder.path else []
     for each in failed:
         print(f"decgan train: error: job {each['job']} ({each['options']}): {each['error']}", file=sys.stderr)
     if failed:

@@ -151,7 +151,7 @@ def draw(title: str, curves: dict[str, Series], last_step: int, note: str = "") 
         note,
         f"{title}. {'; '.join(texts)}",
         lines,
-        [(x(step), f"{step:,.0f}") for step in _ticks(0, last_step) if step <= last_step],
+        [(x(step), f"{step:,.0f}") for step in _ticks(0, last_step) if step <= last_step and step % 1 == 0],
         [(y(value), f"{value:,.6g}") for value in ticks],
     )
 

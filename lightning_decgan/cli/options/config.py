@@ -145,7 +145,7 @@ def _quoted(word: str) -> str:
 def _force(word: str, folders: Mapping[str, str]) -> str:
     """`++key=value` for a value; a group's option stays as it is."""
     match = _VALUE.match(word)
-    if match is None or any(Path(folder, match[1]).is_dir() for folder in (config_dir(), *folders.values())):
+    if match is None or any(Path(folder, match[1]).is_dir() for folder in (str(config_dir()), *folders.values())):
         return word
     if "--config-dir" in folders and "." not in match[1]:  # its files may name further folders of groups
         return word

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from lightning_decgan.cli.drawing.charts import Series
-from lightning_decgan.cli.options.conf_folder import config_dir
 
 if TYPE_CHECKING:
     from lightning_decgan.cli.run_folder.run_facts import Run
@@ -71,7 +70,7 @@ def group_by_setting(runs: Sequence[Run]) -> list[Setting]:
     groups: dict[str, list[Run]] = {}
     for run in runs:
         groups.setdefault(repr(sorted(options_of(run).items())), []).append(run)
-    settings = [Setting(its) for its in groups.values()]
+    settings = [Setting(sorted(its, key=lambda run: (len(run.seed), run.seed))) for its in groups.values()]
     firsts = [setting.runs[0] for setting in settings]
     keys = _telling_keys(firsts)
     for setting, run in zip(settings, firsts, strict=True):
@@ -127,10 +126,9 @@ def _telling_keys(runs: Sequence[Run]) -> list[str]:
 
 def _value(run: Run, key: str) -> str:
     """Return an option for a name; empty if the run lacks it."""
-    typed = run.typed or {}
-    if key in typed and (key not in run.options or (config_dir() / key).is_dir()):  # loss=hinge, ~callbacks.fidelity
+    typed, value = run.typed or {}, run.options.get(key, "")
+    if key in typed and isinstance(value, str):  # only the command line has loss=hinge or ~callbacks.fidelity
         return typed[key] or key
-    value = run.options.get(key, "")
     return f"{value:.6g}" if isinstance(value, float) else option(value)
 
 
