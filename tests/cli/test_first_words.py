@@ -23,6 +23,7 @@ main(sys.argv[1:])
     "line",
     [
         "train",
+        "train --help",
         "sample",
         "interpolate",
         "evaluate",

@@ -191,10 +191,12 @@ def test_config_path_puts_ones_own_files_before_those_of_the_package(own_files, 
     (own_files / "loss").mkdir()
     (own_files / "loss" / "r1.yaml").write_text("# @package model\nloss: least_squares\n")
     first = decgan("train", "--config-path", "my_conf", "experiment=mine", "--cfg", "job", cwd=tmp_path)
-    assert ("loss: least_squares" in first.out, "my_networks.Generator" in first.out, first.err) == (True, True, "")
+    assert "loss: least_squares" in first.out
+    assert "my_networks.Generator" in first.out
+    assert "is not used" not in first.err
     behind = decgan("train", "--config-dir", "my_conf", "experiment=mine", "--cfg", "job", cwd=tmp_path)
     assert "loss: non_saturating" in behind.out
-    assert behind.err.startswith("my_conf/loss/r1.yaml is not used, because the package has a file of that name")
+    assert "my_conf/loss/r1.yaml is not used, because the package has a file of that name" in behind.err
     assert refused("train", "-cp", "nowhere") == "--config-path must be a folder of config files, found no nowhere"
 
 
@@ -248,5 +250,5 @@ def test_the_papers_three_methods_train_and_share_a_page(decgan, tmp_path):
         assert ended.code == 0, ended.err
     assert decgan(*command("report"), cwd=tmp_path).code == 0
     text = Page(tmp_path / "multirun" / "report.html").text
-    for name in ("strategy=ddp", "strategy=gossip_exact topology=ring", "strategy=gossip_exact topology=random_ring"):
-        assert re.search(rf"{name}( \S+=\S+)* 1 \d", text), name
+    assert "strategy=ddp strategy.find_unused_parameters=false 1 " in text
+    assert all(f"strategy=gossip_exact topology={name} 1 " in text for name in ("ring", "random_ring"))

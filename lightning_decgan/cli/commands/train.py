@@ -34,7 +34,7 @@ from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.config import command_line, hidden_files
 from lightning_decgan.cli.options.own_images import with_recipe
 from lightning_decgan.cli.options.own_networks import drop_recipe_settings
-from lightning_decgan.cli.options.words import asks_for_sweep, only_asks, options_in, plain_words
+from lightning_decgan.cli.options.words import COMPLETION_FLAGS, asks_for_sweep, only_asks, options_in, plain_words
 from lightning_decgan.cli.run_folder.runs import (
     BEFORE_SITE_LEFT,
     claim_folder,
@@ -102,6 +102,8 @@ def main(argv: Sequence[str]) -> int:
     argv = plain_words(argv)
     if not only_asks(argv):
         announce_torch("train")
+    elif not {*COMPLETION_FLAGS} & {*argv}:
+        print("decgan train: reading the config files ...", file=sys.stderr, flush=True)
     typed = options_in(argv)
     offer = None if asks_for_sweep(argv) or {"-h", "--help"} & {*argv} else joining.fetch_offer()
     argv, chosen = with_recipe(argv, offer)

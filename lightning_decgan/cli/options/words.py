@@ -17,6 +17,7 @@ _FLAGS_WITH_VALUE = (
 )  # fmt: skip
 _FLAGS = ("--help", "--hydra-help", "--version", "--resolve", "--run", "--multirun", "--shell-completion")
 """Hydra's own. It takes the long ones by their beginnings too."""
+COMPLETION_FLAGS = ("--shell-completion", "-sc")
 FOLDER_FLAGS = {"--config-dir": ("--config-dir", "-cd"), "--config-path": ("--config-path", "-cp")}
 
 _SAME_AS = {"resolution": "image_size", "img_size": "image_size", "size": "image_size", "dataset": "data"}
@@ -57,7 +58,7 @@ def asks_for_sweep(words: Sequence[str]) -> bool:
 
 def only_asks(words: Sequence[str]) -> bool:
     """Whether Hydra answers a command line by itself, and nothing is trained."""
-    flags = ("--help", "-h", "--hydra-help", "--version", "--cfg", "-c", "--info", "-i", "--shell-completion", "-sc")
+    flags = ("--help", "-h", "--hydra-help", "--version", "--cfg", "-c", "--info", "-i", *COMPLETION_FLAGS)
     return any(is_flag(word, flags) for word in words)
 
 

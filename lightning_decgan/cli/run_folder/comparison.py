@@ -129,6 +129,8 @@ def _value(run: Run, key: str) -> str:
     typed, value = run.typed or {}, run.options.get(key, "")
     if key in typed and isinstance(value, str):  # only the command line has loss=hinge or ~callbacks.fidelity
         return typed[key] or key
+    if key == "topology" and "${topology}" not in run.options.values():  # DDP has none
+        return ""
     return f"{value:.6g}" if isinstance(value, float) else option(value)
 
 
