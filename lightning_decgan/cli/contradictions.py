@@ -42,11 +42,8 @@ def contradictions(config: DictConfig, trainer: Trainer, model: Any, data: Any) 
                 f"strategy.find_unused_parameters must be true with model.{name}={getattr(model, name)}, where one"
                 " player moves without the other, found false"
             )
-    if model.schedule == "extragradient":
-        if OmegaConf.select(config, "strategy.site_correction"):
-            yield "strategy.site_correction must be false or null with extragradient steps, which it cannot correct"
-        if getattr(trainer.precision_plugin, "scaler", None) is not None:
-            yield f"trainer.precision must be 32-true or bf16-mixed with extragradient steps, found {trainer.precision}"
+    if model.schedule == "extragradient" and getattr(trainer.precision_plugin, "scaler", None) is not None:
+        yield f"trainer.precision must be 32-true or bf16-mixed with extragradient steps, found {trainer.precision}"
     for name in config.callbacks if find_callback(trainer, FidelityCallback) is None else ():
         monitor = OmegaConf.select(config, f"callbacks.{name}.monitor")
         if monitor == "frechet_distance" and config.callbacks[name]._target_.endswith("EarlyStopping"):

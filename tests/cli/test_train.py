@@ -311,7 +311,6 @@ LOSS_SCALING = "trainer.plugins=[{_target_:lightning.pytorch.plugins.MixedPrecis
         (["strategy.pace=own", "partition=by_label"], "partition must be iid with strategy.pace=own"),
         ([*STRICT_DDP, "model.generator_every_steps=5"], "must be true with model.generator_every_steps=5"),
         ([*STRICT_DDP, "model.schedule=alternating"], "must be true with model.schedule=alternating"),
-        (["optim=extra_adam", "strategy.site_correction=true"], "site_correction must be false or null with extragr"),
         (["optim=extra_adam", LOSS_SCALING], "trainer.precision must be 32-true or bf16-mixed with extragradient"),
         (["callbacks=early_stopping", "~callbacks.fidelity"], "monitors frechet_distance, found no callbacks.fidelity"),
         (["callbacks=debug", SCORED, "batch_size=2"], "with trainer.limit_val_batches=2: kernel_subset_size=16 needs"),
