@@ -3,7 +3,7 @@
     sudo .venv/bin/python benchmarks/paper.py
 
 CP-OAdam is DDP with optimistic Adam, DP-OAdam gossips on a ring, and Rand-DP-OAdam on a new random ring in every step.
-Each is one line of Hydra's multirun, which this script runs as docs/how-it-works.md shows it; it only adds the folder
+Each is one line of Hydra's multirun, which this script runs as docs/sweeps.md shows it; it only adds the folder
 of the sweep. Four workers train a small WGAN-GP on Fashion-MNIST. The score is the Frechet distance of the workers'
 mean, on the features of a small classifier; lower is better.
 
