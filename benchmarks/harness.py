@@ -206,6 +206,18 @@ def mean_and_deviation(values: Sequence[float], digits: int = 2) -> str:
     return f"{statistics.mean(values):.{digits}f}{deviation}"
 
 
+def mean_and_range(values: Sequence[float], digits: int = 2) -> str:
+    """The mean of several seeds and their range, as text.
+
+    Example:
+        >>> mean_and_range([1.0, 2.0, 6.0], digits=1), mean_and_range([1.0]), mean_and_range([])
+        ('3.0 (1.0 to 6.0)', '1.00 (one seed)', 'not measured')
+    """
+    if len(values) < 2:
+        return f"{values[0]:.{digits}f} (one seed)" if values else "not measured"
+    return f"{statistics.fmean(values):.{digits}f} ({min(values):.{digits}f} to {max(values):.{digits}f})"
+
+
 def markdown_table(heading: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """A Markdown table, the first column aligned to the left and the others to the right.
 
@@ -237,6 +249,7 @@ def run_workers(
     network: Mapping[str, float] | None = None,
     devices: int = 1,
     is_open: bool = False,
+    min_workers: int | None = None,
     survivors: bool = False,
     seconds: float = 3600.0,
 ) -> dict[int, Any]:
@@ -250,6 +263,7 @@ def run_workers(
             without them they meet over loopback.
         devices: how many workers share a machine of that network, and its uplink.
         is_open: as if `decgan run` had started them instead: the first begins a run, and the others join it.
+        min_workers: that command's flag `--min-workers`.
         survivors: some workers are expected to be lost or to raise; the others go on.
         seconds: the time after which they are ended.
 
@@ -273,7 +287,7 @@ def run_workers(
         for worker in range(workers):
             namespace = None if nodes is None else nodes.namespace(worker // devices)
             notes = Path(folder, str(worker)) if is_open else None
-            place = (results, worker, workers, devices, meeting, namespace, notes)
+            place = (results, worker, workers, devices, meeting, namespace, notes, min_workers)
             processes.append(_CONTEXT.Process(target=_main, args=(place, function, args)))
             processes[-1].start()
         try:
@@ -302,26 +316,8 @@ def run_workers(
     return dict(sorted(answers.items()))
 
 
-def start_process(function: Callable[..., Any], args: tuple[Any, ...], namespace: str) -> Any:
-    """Call a function in a new process on a node of an emulated network."""
-    process = _CONTEXT.Process(target=_begin, args=(namespace, function, args))
-    process.start()
-    # Or starting the next one asks whether this one has ended. Of two threads that ask at once, one gets the code 255.
-    multiprocessing.process._children.discard(process)  # type: ignore[attr-defined]
-    return process
-
-
-def _begin(namespace: str, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
-    ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG: end with the benchmark
-    ShapedNetwork.enter(namespace)
-    os.environ["OMP_NUM_THREADS"] = "1"
-    torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    function(*args)
-
-
 def _main(place: Any, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
-    results, worker, workers, devices, (address, port), namespace, folder = place
+    results, worker, workers, devices, (address, port), namespace, folder, min_workers = place
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG: end with the benchmark
     if namespace is not None:
@@ -337,7 +333,7 @@ def _main(place: Any, function: Callable[..., Any], args: tuple[Any, ...]) -> No
             GROUP_RANK=str(worker // here), MASTER_ADDR=address, MASTER_PORT=str(port), TORCHELASTIC_RUN_ID="benchmark",
         )  # fmt: skip
     else:
-        invite(folder, address, port, may_begin=worker == 0)
+        _invite(folder, address, port, may_begin=worker == 0, min_workers=min_workers)
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
     for name in ("lightning.pytorch", "lightning.fabric", "lightning_decgan"):
@@ -350,12 +346,13 @@ def _main(place: Any, function: Callable[..., Any], args: tuple[Any, ...]) -> No
     results.join_thread()
 
 
-def invite(folder: Path, address: str, port: int, may_begin: bool) -> None:
+def _invite(folder: Path, address: str, port: int, may_begin: bool, min_workers: int | None) -> None:
     """Make this process a worker of `decgan run`, whose machine keeps its notes in this folder."""
     folder.mkdir(exist_ok=True)
     if not (file := folder / "invitations").exists():
         file.write_text(f"{Invitation(address, port, 'the-key-of-a-benchmark')}\n")
-    os.environ.update(Launch(str(file), wait=600, may_begin=may_begin).variables())
+    options = {"min_workers": min_workers} if min_workers else {}
+    os.environ.update(Launch(str(file), options=options, wait=600, may_begin=may_begin).variables())
     os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", WORLD_SIZE="1")
 
 

@@ -15,7 +15,7 @@ import statistics
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 
-from harness import Result, make_parser, markdown_table, measure_all, write_report
+from harness import Result, make_parser, markdown_table, mean_and_range, measure_all, write_report
 from quality import HOME_BITS, measure
 from quality_simulation import DDP, GOSSIP, TASKS
 from quality_tasks import STEPS
@@ -39,7 +39,7 @@ def table(results: Sequence[Result]) -> str:
         runs = ([it for it in results if case.items() <= it.items()] for case in cases(task, machines, devices))
         columns = [[run["scores"][-1][1] for run in seeds] for seeds in runs]
         one, _, grouped, ddp = (statistics.fmean(scores or [float("nan")]) for scores in columns)
-        cells = (_describe(scores, digits=3 if task == "transformer" else 2) for scores in columns)
+        cells = (mean_and_range(scores, digits=3 if task == "transformer" else 2) for scores in columns)
         rows.append([task, f"{machines} x {devices}", *cells, f"{(one - grouped) / (one - ddp):.2f}"])
     heading = [
         "task",
@@ -51,14 +51,6 @@ def table(results: Sequence[Result]) -> str:
         "gain",
     ]
     return markdown_table(heading, rows)
-
-
-def _describe(scores: Sequence[float], digits: int) -> str:
-    if not scores:
-        return "not measured"
-    if len(scores) == 1:
-        return f"{scores[0]:.{digits}f} (one seed)"
-    return f"{statistics.fmean(scores):.{digits}f} ({min(scores):.{digits}f} to {max(scores):.{digits}f})"
 
 
 def main() -> None:
