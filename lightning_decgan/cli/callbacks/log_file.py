@@ -36,7 +36,7 @@ class LogFile(Callback):
     def __init__(self) -> None:
         super().__init__()
         self._job_logging: Any = None
-        if HydraConfig.initialized():
+        if HydraConfig.initialized() and OmegaConf.select(HydraConfig.get(), "runtime.output_dir"):  # in a job
             self._job_logging = OmegaConf.to_container(HydraConfig.get().job_logging, resolve=True)
         self._logged_at = time.perf_counter()
 
