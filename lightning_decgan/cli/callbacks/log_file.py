@@ -36,8 +36,9 @@ class LogFile(Callback):
     def __init__(self) -> None:
         super().__init__()
         self._job_logging: Any = None
-        if HydraConfig.initialized() and OmegaConf.select(HydraConfig.get(), "runtime.output_dir"):  # in a job
-            self._job_logging = OmegaConf.to_container(HydraConfig.get().job_logging, resolve=True)
+        hydra: Any = HydraConfig.get() if HydraConfig.initialized() else None
+        if hydra and OmegaConf.select(hydra, "runtime.output_dir"):  # only a job has a folder
+            self._job_logging = OmegaConf.to_container(hydra.job_logging, resolve=True)
         self._logged_at = time.perf_counter()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
