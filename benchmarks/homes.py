@@ -1,0 +1,136 @@
+"""Trains a LightningModule on one machine, under DDP, or with gossip between emulated homes, and keeps the time.
+
+Two cores cannot compute for several machines at full speed. So every step counts as a fixed time, as if a GPU took that
+long for it:
+
+    one machine, DDP    Time is steps x the step's time. For DDP, that assumes an infinitely fast network.
+    gossip              Each step sleeps until its time is over. The wall clock runs from the call of `fit` until it has
+                        returned on all machines. So connecting, gossip, Lightning's own work and the last mean count.
+
+Gossip has its defaults, as under `decgan run --min-workers N`. A machine's uplink carries 0.15 bit for each weight and
+step, all headers included, as 20 Mbit/s does for 70 M weights and steps of 0.5 s.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import tempfile
+import time
+from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import chdir
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import torch
+from harness import Result, group, make_trainer, measure_all, own_number, run_workers
+from lightning.pytorch import Callback, LightningModule, Trainer
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+ALONE, DDP, GOSSIP = "one machine", "DDP", "gossip"
+BITS = 0.15
+_STRATEGIES = {ALONE: "auto", DDP: "ddp", GOSSIP: "decentralized_gossip"}
+
+
+class Paced(LightningModule):
+    """Makes the steps of a module with manual optimization last at least `step_seconds`. List it as the first base."""
+
+    step_seconds = 0.0
+
+    def training_step(self, batch: Any, batch_idx: int) -> None:
+        end = time.perf_counter() + self.step_seconds
+        super().training_step(batch, batch_idx)
+        time.sleep(max(end - time.perf_counter(), 0.0))
+
+
+class Task(Protocol):
+    """What is trained, with how many optimizers, and how long a step counts."""
+
+    optimizers: int
+    step_seconds: float
+
+    def module(self, rate: float, steps: int) -> Paced:
+        """Return the module for a run of this many steps."""
+
+    def loader(self) -> DataLoader:
+        """Return the training data."""
+
+    def result(self, module: Any) -> nn.Module:
+        """Return the network that is scored."""
+
+
+class Snapshot(NamedTuple):
+    """The first machine's network at a moment of a run. `weights` is its `state_dict`."""
+
+    steps: int
+    seconds: float
+    weights: dict[str, Tensor]
+
+
+class _Snapshots(Callback):
+    """Saves the first machine's network after each of the steps in `moments`."""
+
+    def __init__(self, task: Task, moments: Container[int], folder: Path) -> None:
+        self._task, self._moments, self._folder = task, moments, folder
+        self.began = time.perf_counter()
+
+    def on_train_batch_end(self, trainer: Trainer, module: LightningModule, *_: Any) -> None:
+        if (steps := trainer.fit_loop.total_batch_idx + 1) in self._moments:
+            self.save(module, steps, name=f"{steps:09}")
+
+    def save(self, module: LightningModule, steps: int, name: str) -> None:
+        if own_number() == 0:
+            snapshot = steps, time.perf_counter() - self.began, self._task.result(module).state_dict()
+            torch.save(snapshot, self._folder / name)
+
+
+def _fit(task: Task, case: Result, moments: Container[int], folder: Path) -> float:
+    """Be one machine. Return the seconds that `fit` took."""
+    torch.set_flush_denormal(True)
+    torch.manual_seed(case["seed"])
+    module, loader = task.module(case["rate"], case["steps"]), task.loader()
+    module.step_seconds = task.step_seconds if case["form"] == GOSSIP else 0.0
+    os.environ["PL_GLOBAL_SEED"] = str(case["seed"])  # Lightning's samplers read it
+    torch.manual_seed(1000 * case["seed"] + own_number())  # each machine draws its own noise
+    snapshots = _Snapshots(task, moments, folder)
+    strategy, max_steps = _STRATEGIES[case["form"]], task.optimizers * case["steps"]
+    with tempfile.TemporaryDirectory() as own_disk, chdir(own_disk):
+        make_trainer(strategy, max_steps=max_steps, callbacks=[snapshots]).fit(module, loader)
+    snapshots.save(module, case["steps"], name="result")
+    return time.perf_counter() - snapshots.began
+
+
+def train(task: Task, case: Result, machines: int, moments: Container[int] = ()) -> Iterator[Snapshot]:
+    """Train a case, which has a `form`, `rate`, `steps` and `seed`. Yield each moment's snapshot, then the result."""
+    is_gossip, machines = case["form"] == GOSSIP, 1 if case["form"] == ALONE else machines
+    mbit = BITS * count_weights(task.module(case["rate"], case["steps"])) / task.step_seconds / 1e6
+    # A home has five times the downlink, and a delay of 25 ms at steps of 0.5 s.
+    line = {"mbit": mbit, "down_mbit": 5 * mbit, "delay_ms": 50 * task.step_seconds}
+    homes = {"network": line, "is_open": True, "min_workers": machines} if is_gossip else {}
+    with tempfile.TemporaryDirectory() as folder:
+        fit_seconds = run_workers(machines, _fit, task, case, moments, Path(folder), seconds=4 * 3600, **homes)
+        for file in sorted(Path(folder).iterdir()):
+            steps, seconds, weights = torch.load(file)
+            if file.name == "result":
+                seconds = max(fit_seconds.values())
+            yield Snapshot(steps, round(seconds if is_gossip else steps * task.step_seconds, 1), weights)
+
+
+def measure_at_better_rate(
+    cases: Sequence[Result], rates: Sequence[float], measure: Callable[[Result], Result], options: argparse.Namespace
+) -> list[Result]:
+    """Try each rate on each case with seed 0, and measure the other seeds at the rate whose `score` was lowest."""
+    trials = [case | {"rate": rate, "seed": 0} for case in cases for rate in rates]
+    by_form = group([run for run in measure_all(trials, measure, options, "steps") if run["seed"] == 0], "form")
+    best = {form: min(runs, key=lambda run: run["score"])["rate"] for form, runs in by_form.items()}
+    seeds = [case | {"rate": best[case["form"]], "seed": seed} for seed in range(1, options.seeds) for case in cases]
+    options.resume = True
+    return [
+        run | {"is_best": run["rate"] == best[run["form"]]} for run in measure_all(seeds, measure, options, "steps")
+    ]
+
+
+def count_weights(module: nn.Module) -> int:
+    """Return the number of weights that a module trains."""
+    return sum(parameter.numel() for parameter in module.parameters() if parameter.requires_grad)

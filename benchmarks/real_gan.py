@@ -1,0 +1,209 @@
+"""How soon do four homes train a real GAN, beside one machine and DDP?
+
+    sudo .venv/bin/python benchmarks/real_gan.py
+
+`DecentralizedGANModule` trains the package's DCGAN, with 1.1 M weights, on Fashion-MNIST at 28 x 28 pixels without
+classes: the hinge loss, spectral normalization, simultaneous steps of optimistic Adam at a constant rate, and 16
+pictures in each machine's batch. `homes.py` says how the line is emulated and the time is counted. Each form tries two
+learning rates on the first seed, and keeps the better one.
+
+The score is the Frechet distance between 5,000 pictures of the averaged generator and the test pictures, on the
+features of a classifier of clothes; lower is better. During a run, gossip is scored by the first machine's own
+generator. Its last score is that of the mean of all machines.
+
+DDP on the homes' line is not run. It would learn the same in each step, but send 48 bits for each weight.
+"""
+
+from __future__ import annotations
+
+import base64
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from harness import Result, group, make_parser, markdown_table, mean_and_range, write_report
+from homes import ALONE, BITS, DDP, GOSSIP, Paced, measure_at_better_rate, train
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+from lightning_decgan import DecentralizedGANModule
+from lightning_decgan.data import FashionMNISTDataModule
+from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator
+from lightning_decgan.metrics import extract, real_features, score, train_classifier_features
+
+MACHINES, RATES, LATENT, BATCH_SIZE = 4, (5e-4, 2e-3), 128, 16
+SCORES, SCORED_PICTURES, SHOWN_PICTURES, SIDE = 20, 5000, 16, 28
+SHOWN_AT = 0.2
+"""The pictures show each form after this part of one machine's time."""
+
+SLOW_DDP = "DDP on the same line"
+DDP_SLOWDOWN = 2 * (MACHINES - 1) / MACHINES * 32 / BITS
+"""How many steps' time a ring all-reduce in single precision takes on the line."""
+
+STYLES = {
+    ALONE: ("#444444", "-", "one machine"),
+    GOSSIP: ("#d9722e", "-", "four homes, gossip"),
+    SLOW_DDP: ("#3b6ea5", "-", "four homes, DDP"),
+    DDP: ("#a9bfd6", "--", "four machines, DDP on an infinitely fast network"),
+}
+
+
+class PacedGAN(Paced, DecentralizedGANModule):
+    """The package's module, with steps of a fixed length."""
+
+
+@dataclass
+class Clothes:
+    """The task, for `homes.train`."""
+
+    step_seconds: float
+    optimizers = 2
+
+    def module(self, rate: float, steps: int) -> PacedGAN:
+        generator = DCGANGenerator(LATENT, image_size=SIDE)
+        discriminator = DCGANDiscriminator(image_size=SIDE, spectral_norm=True)
+        return PacedGAN(
+            generator, discriminator, loss="hinge", generator_lr=rate, discriminator_lr=rate, ema_decay=0.995
+        )
+
+    def loader(self) -> DataLoader:
+        return DataLoader(FashionMNISTDataModule().load(), BATCH_SIZE, shuffle=True, drop_last=True)
+
+    def result(self, module: Any) -> nn.Module:
+        return module.ema_generator
+
+
+@cache
+def _judge() -> tuple[nn.Module, Tensor]:
+    """Return the feature network, and the features of the test pictures."""
+    data = FashionMNISTDataModule()
+    network = train_classifier_features(data)
+    return network, real_features(data, network, "test")
+
+
+@torch.no_grad()
+def _draw(weights: dict[str, Tensor], count: int) -> Tensor:
+    generator = DCGANGenerator(LATENT, image_size=SIDE).eval()
+    generator.load_state_dict(weights)
+    latents = torch.randn(count, LATENT, generator=torch.Generator().manual_seed(0))
+    return torch.cat([generator(batch) for batch in latents.split(50)])
+
+
+def _distance(weights: dict[str, Tensor]) -> float:
+    network, real = _judge()
+    fake = torch.cat([extract(network, batch, real=False) for batch in _draw(weights, SCORED_PICTURES).split(250)])
+    return round(score(real, fake, network)["frechet_distance"], 3)
+
+
+def _as_text(pictures: Tensor) -> str:
+    return base64.b64encode(pictures.add(1).mul(127.5).round().byte().numpy().tobytes()).decode()
+
+
+def measure(case: Result, task: Clothes, alone_steps: int) -> Result:
+    """Train, and return the `curve` of steps, seconds and scores, the last `score`, and the first seed's `pictures`."""
+    every = alone_steps // SCORES // (1 if case["form"] == ALONE else 2)
+    moments = {*range(every, case["steps"] + 1, every)}
+    if case["form"] == DDP:  # this is how far it would come on the homes' line
+        moments |= {max(int(part * alone_steps / DDP_SLOWDOWN), 1) for part in (SHOWN_AT, 0.5, 1)}
+    snapshots = [*train(task, case, MACHINES, moments)]
+    curve = [[each.steps, each.seconds, _distance(each.weights)] for each in snapshots]
+    pictures = {}
+    if case["seed"] == 0:
+        for form, slowdown in [(case["form"], 1), *[(SLOW_DDP, DDP_SLOWDOWN)] * (case["form"] == DDP)]:
+            in_time = [
+                each for each in snapshots if slowdown * each.seconds <= SHOWN_AT * alone_steps * task.step_seconds
+            ]
+            pictures[form] = _as_text(_draw((in_time or snapshots[:1])[-1].weights, SHOWN_PICTURES))
+    return {"curve": curve, "score": curve[-1][2], "pictures": pictures}
+
+
+def seconds_to(target: float, curve: Sequence[Sequence[float]]) -> float | None:
+    """Return when a run would have ended with a score of `target`, or None if it never had one that low.
+
+    The curve's last point is the result, and the one before it the last step. The time between them is the last mean's.
+
+    Example:
+        >>> curve = [[10, 5.0, 8.0], [20, 10.0, 4.0], [20, 11.0, 3.0]]
+        >>> [seconds_to(target, curve) for target in (6.0, 3.5, 2.0)]
+        [8.5, 11.0, None]
+    """
+    *during, (_, whole_seconds, last_score) = curve
+    mean_seconds = whole_seconds - during[-1][1]
+    for before, (_, seconds, reached) in zip([None, *during], during, strict=False):
+        if reached <= target:
+            crossing = np.interp(target, [reached, before[2]], [seconds, before[1]]) if before else seconds
+            return float(crossing) + mean_seconds
+    return whole_seconds if last_score <= target else None
+
+
+def table(results: Sequence[Result]) -> str:
+    """Return a row for each form and rate."""
+    alone = [run for run in results if run["form"] == ALONE and run["is_best"]]
+    target, alone_seconds = statistics.fmean(run["score"] for run in alone), alone[0]["curve"][-1][1]
+    rows = []
+    for (form, rate), runs in group(results, "form", "rate").items():
+        reached = [seconds_to(target, run["curve"]) for run in runs]
+        rows.append(
+            [form, f"{rate:g}", f"{runs[0]['steps']:,}", mean_and_range([run["curve"][-1][1] for run in runs], 0),
+             mean_and_range([run["score"] for run in runs]),
+             ", ".join("never" if each is None else f"{each / alone_seconds:.2f}" for each in reached)]
+        )  # fmt: skip
+    last = f"each seed reaches {target:.2f} in this part of one machine's time"
+    return markdown_table(["form", "rate", "steps", "whole time (s)", "last score", last], rows)
+
+
+def draw(results: Sequence[Result], path: Path) -> None:
+    """Draw the scores against time, and each form's pictures at the same moment."""
+    from matplotlib.figure import Figure
+
+    runs_of = group([run for run in results if run["is_best"]], "form")
+    alone_minutes = runs_of[ALONE][0]["curve"][-1][1] / 60
+    figure = Figure(figsize=(7, 7), layout="constrained")
+    chart, *rows = figure.subplots(1 + len(STYLES), height_ratios=[7, *[1] * len(STYLES)])
+    for (form, (color, line, label)), row in zip(STYLES.items(), rows, strict=True):
+        runs = runs_of[DDP if form == SLOW_DDP else form]
+        _, seconds, scores = np.array([run["curve"] for run in runs]).T
+        minutes = seconds.mean(1) / 60 * (DDP_SLOWDOWN if form == SLOW_DDP else 1)
+        chart.plot(minutes, scores.mean(1), line, color=color, label=label)
+        chart.fill_between(minutes, scores.min(1), scores.max(1), color=color, alpha=0.2, linewidth=0)
+        pixels = np.frombuffer(base64.b64decode(runs[0]["pictures"][form]), np.uint8)
+        row.imshow(np.hstack(pixels.reshape(-1, SIDE, SIDE)), cmap="gray", vmin=0, vmax=255)
+        row.set_title(f"{label}, after {SHOWN_AT * alone_minutes:.0f} minutes", fontsize=9, loc="left", pad=2)
+        row.set_axis_off()
+    chart.set(xlim=(0, alone_minutes), yscale="log", xlabel="minutes", ylabel="Frechet distance (lower is better)")
+    chart.yaxis.set_major_formatter("{x:g}")
+    chart.spines[["top", "right"]].set_visible(False)
+    chart.legend(frameon=False, fontsize=9, loc="center right")
+    chart.set_title("A DCGAN learns Fashion-MNIST (bands: the range of the seeds)", fontsize=11)
+    figure.savefig(path, dpi=130)
+
+
+def main() -> None:
+    """Measure, and write the table and the chart."""
+    parser = make_parser(__doc__, "real_gan")
+    parser.add_argument("--steps", type=int, default=8000, help="of one machine; four machines train half as many")
+    parser.add_argument(
+        "--step-seconds", type=float, default=0.35, help="the cores must manage four steps in this time"
+    )
+    parser.add_argument("--rates", type=float, nargs="+", default=RATES)
+    parser.add_argument("--seeds", type=int, default=3)
+    options = parser.parse_args()
+    if options.steps <= 0 or options.steps % (2 * SCORES):
+        parser.error(f"--steps must be a positive multiple of {2 * SCORES}, found {options.steps}")
+    task = Clothes(options.step_seconds)
+    cases = [
+        {"form": form, "steps": options.steps // (1 if form == ALONE else 2), "step_seconds": task.step_seconds}
+        for form in (ALONE, GOSSIP, DDP)
+    ]
+    results = measure_at_better_rate(cases, options.rates, lambda case: measure(case, task, options.steps), options)
+    write_report(table(results), options)
+    draw(results, options.output / f"{options.name}.png")
+
+
+if __name__ == "__main__":
+    main()
