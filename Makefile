@@ -50,7 +50,7 @@ generator: $(READY)  ## train the small generator that comes with the package an
 	$(BIN)/decgan train experiment=fashion_mnist_conditional callbacks=no_scores hydra.run.dir=outputs/clothes
 	$(BIN)/decgan export outputs/clothes -o lightning_decgan/cli/clothes.ckpt
 
-test: $(READY)  ## the tests, in about eleven minutes on two slow cores
+test: $(READY)  ## the tests, in about twelve minutes on two slow cores
 	$(PYTEST_PARALLEL) -n 2 -m "not slow"
 
 test-all: test-old test-slow test-fidelity  ## all that `make test` leaves out
