@@ -116,7 +116,8 @@ def measure(case: Result, task: FineTuning) -> Result:
     batches = DataLoader(FashionMNISTDataModule().load_test(), 250)
     logits, labels = map(torch.cat, zip(*((network(pictures), labels) for pictures, labels in batches), strict=True))
     loss, accuracy = functional.cross_entropy(logits, labels), 100 * (logits.argmax(1) == labels).float().mean()
-    return {"score": round(float(loss), 4), "accuracy": round(float(accuracy), 2), "seconds": result.seconds}
+    scores = {"score": round(float(loss), 4), "accuracy": round(float(accuracy), 2)}
+    return scores | {"seconds": result.seconds, "bits": result.bits}
 
 
 def table(results: Sequence[Result]) -> str:

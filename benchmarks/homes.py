@@ -22,9 +22,11 @@ from contextlib import chdir
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+import psutil
 import torch
 from harness import Result, group, make_trainer, measure_all, own_number, run_workers
 from lightning.pytorch import Callback, LightningModule, Trainer
+from shaped_network import ShapedNetwork
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
@@ -61,10 +63,14 @@ class Task(Protocol):
 
 
 class Snapshot(NamedTuple):
-    """The first machine's network at a moment of a run. `weights` is its `state_dict`."""
+    """The first machine's network at a moment of a run. `weights` is its `state_dict`.
+
+    `bits` is what that machine has sent over its emulated line until then, for each weight and step.
+    """
 
     steps: int
     seconds: float
+    bits: float
     weights: dict[str, Tensor]
 
 
@@ -81,7 +87,9 @@ class _Snapshots(Callback):
 
     def save(self, module: LightningModule, steps: int, name: str) -> None:
         if own_number() == 0:
-            snapshot = steps, time.perf_counter() - self.began, self._task.result(module).state_dict()
+            line = psutil.net_io_counters(pernic=True).get(ShapedNetwork.interface)
+            bits = round(8 * line.bytes_sent / count_weights(module) / steps, 4) if line else 0.0
+            snapshot = steps, time.perf_counter() - self.began, bits, self._task.result(module).state_dict()
             torch.save(snapshot, self._folder / name)
 
 
@@ -111,10 +119,10 @@ def train(task: Task, case: Result, machines: int, moments: Container[int] = ())
     with tempfile.TemporaryDirectory() as folder:
         fit_seconds = run_workers(machines, _fit, task, case, moments, Path(folder), seconds=4 * 3600, **homes)
         for file in sorted(Path(folder).iterdir()):
-            steps, seconds, weights = torch.load(file)
+            steps, seconds, bits, weights = torch.load(file)
             if file.name == "result":
                 seconds = max(fit_seconds.values())
-            yield Snapshot(steps, round(seconds if is_gossip else steps * task.step_seconds, 1), weights)
+            yield Snapshot(steps, round(seconds if is_gossip else steps * task.step_seconds, 1), bits, weights)
 
 
 def measure_at_better_rate(

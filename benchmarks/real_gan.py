@@ -2,7 +2,7 @@
 
     sudo .venv/bin/python benchmarks/real_gan.py
 
-`DecentralizedGANModule` trains the package's DCGAN, with 1.1 M weights, on Fashion-MNIST at 28 x 28 pixels without
+`DecentralizedGANModule` trains a DCGAN with 1.1 M weights on Fashion-MNIST at 28 x 28 pixels without
 classes: the hinge loss, spectral normalization, simultaneous steps of optimistic Adam at a constant rate, and 16
 pictures in each machine's batch. `homes.py` says how the line is emulated and the time is counted. Each form tries two
 learning rates on the first seed, and keeps the better one.
@@ -29,15 +29,18 @@ import torch
 from harness import Result, group, make_parser, markdown_table, mean_and_range, write_report
 from homes import ALONE, BITS, DDP, GOSSIP, Paced, measure_at_better_rate, train
 from torch import Tensor, nn
+from torch.nn.utils.parametrizations import spectral_norm
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGANModule
 from lightning_decgan.data import FashionMNISTDataModule
-from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator
 from lightning_decgan.metrics import extract, real_features, score, train_classifier_features
 
 MACHINES, RATES, LATENT, BATCH_SIZE = 4, (5e-4, 2e-3), 128, 16
-SCORES, SCORED_PICTURES, SHOWN_PICTURES, SIDE = 20, 5000, 16, 28
+SCORES, SCORED_PICTURES, SHOWN_PICTURES, SIDE = 50, 5000, 16, 28
+SHORTER = 0.4
+"""Four machines train this part of one machine's steps."""
+
 SHOWN_AT = 0.2
 """The pictures show each form after this part of one machine's time."""
 
@@ -53,6 +56,26 @@ STYLES = {
 }
 
 
+def make_generator() -> nn.Module:
+    """Return a generator whose maps have 4, 7, 14 and 28 pixels on a side."""
+    return nn.Sequential(
+        nn.Linear(LATENT, 320 * 4 * 4, bias=False), nn.Unflatten(1, (320, 4, 4)), nn.BatchNorm2d(320), nn.ReLU(),
+        nn.ConvTranspose2d(320, 64, 3, 2, 1, bias=False), nn.BatchNorm2d(64), nn.ReLU(),
+        nn.ConvTranspose2d(64, 32, 4, 2, 1, bias=False), nn.BatchNorm2d(32), nn.ReLU(),
+        nn.ConvTranspose2d(32, 1, 4, 2, 1), nn.Tanh(),
+    )  # fmt: skip
+
+
+def make_discriminator() -> nn.Module:
+    """Return the generator's mirror image."""
+    return nn.Sequential(
+        spectral_norm(nn.Conv2d(1, 32, 4, 2, 1)), nn.LeakyReLU(0.2),
+        spectral_norm(nn.Conv2d(32, 64, 4, 2, 1)), nn.LeakyReLU(0.2),
+        spectral_norm(nn.Conv2d(64, 320, 3, 2, 1)), nn.LeakyReLU(0.2),
+        nn.Flatten(), spectral_norm(nn.Linear(320 * 4 * 4, 1)),
+    )  # fmt: skip
+
+
 class PacedGAN(Paced, DecentralizedGANModule):
     """The package's module, with steps of a fixed length."""
 
@@ -65,10 +88,9 @@ class Clothes:
     optimizers = 2
 
     def module(self, rate: float, steps: int) -> PacedGAN:
-        generator = DCGANGenerator(LATENT, image_size=SIDE)
-        discriminator = DCGANDiscriminator(image_size=SIDE, spectral_norm=True)
+        rates = {"generator_lr": rate, "discriminator_lr": rate}
         return PacedGAN(
-            generator, discriminator, loss="hinge", generator_lr=rate, discriminator_lr=rate, ema_decay=0.995
+            make_generator(), make_discriminator(), latent_dim=LATENT, loss="hinge", ema_decay=0.995, **rates
         )
 
     def loader(self) -> DataLoader:
@@ -88,7 +110,7 @@ def _judge() -> tuple[nn.Module, Tensor]:
 
 @torch.no_grad()
 def _draw(weights: dict[str, Tensor], count: int) -> Tensor:
-    generator = DCGANGenerator(LATENT, image_size=SIDE).eval()
+    generator = make_generator().eval()
     generator.load_state_dict(weights)
     latents = torch.randn(count, LATENT, generator=torch.Generator().manual_seed(0))
     return torch.cat([generator(batch) for batch in latents.split(50)])
@@ -106,7 +128,7 @@ def _as_text(pictures: Tensor) -> str:
 
 def measure(case: Result, task: Clothes, alone_steps: int) -> Result:
     """Train, and return the `curve` of steps, seconds and scores, the last `score`, and the first seed's `pictures`."""
-    every = alone_steps // SCORES // (1 if case["form"] == ALONE else 2)
+    every = alone_steps // SCORES * (2 if case["form"] == ALONE else 1)
     moments = {*range(every, case["steps"] + 1, every)}
     if case["form"] == DDP:  # this is how far it would come on the homes' line
         moments |= {max(int(part * alone_steps / DDP_SLOWDOWN), 1) for part in (SHOWN_AT, 0.5, 1)}
@@ -119,7 +141,7 @@ def measure(case: Result, task: Clothes, alone_steps: int) -> Result:
                 each for each in snapshots if slowdown * each.seconds <= SHOWN_AT * alone_steps * task.step_seconds
             ]
             pictures[form] = _as_text(_draw((in_time or snapshots[:1])[-1].weights, SHOWN_PICTURES))
-    return {"curve": curve, "score": curve[-1][2], "pictures": pictures}
+    return {"curve": curve, "score": curve[-1][2], "bits": snapshots[-1].bits, "pictures": pictures}
 
 
 def seconds_to(target: float, curve: Sequence[Sequence[float]]) -> float | None:
@@ -186,20 +208,16 @@ def draw(results: Sequence[Result], path: Path) -> None:
 def main() -> None:
     """Measure, and write the table and the chart."""
     parser = make_parser(__doc__, "real_gan")
-    parser.add_argument("--steps", type=int, default=8000, help="of one machine; four machines train half as many")
-    parser.add_argument(
-        "--step-seconds", type=float, default=0.35, help="the cores must manage four steps in this time"
-    )
+    parser.add_argument("--steps", type=int, default=5000, help=f"of one machine; four train {SHORTER} times as many")
+    parser.add_argument("--step-seconds", type=float, default=0.3, help="the cores must manage four steps in this time")
     parser.add_argument("--rates", type=float, nargs="+", default=RATES)
     parser.add_argument("--seeds", type=int, default=3)
     options = parser.parse_args()
-    if options.steps <= 0 or options.steps % (2 * SCORES):
-        parser.error(f"--steps must be a positive multiple of {2 * SCORES}, found {options.steps}")
+    if options.steps <= 0 or options.steps % SCORES:
+        parser.error(f"--steps must be a positive multiple of {SCORES}, found {options.steps}")
     task = Clothes(options.step_seconds)
-    cases = [
-        {"form": form, "steps": options.steps // (1 if form == ALONE else 2), "step_seconds": task.step_seconds}
-        for form in (ALONE, GOSSIP, DDP)
-    ]
+    steps = {ALONE: options.steps} | dict.fromkeys((GOSSIP, DDP), round(SHORTER * options.steps))
+    cases = [{"form": form, "steps": count, "step_seconds": task.step_seconds} for form, count in steps.items()]
     results = measure_at_better_rate(cases, options.rates, lambda case: measure(case, task, options.steps), options)
     write_report(table(results), options)
     draw(results, options.output / f"{options.name}.png")
