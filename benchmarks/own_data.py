@@ -31,7 +31,7 @@ from torch import Tensor, nn
 from lightning_decgan import Node
 
 SEEDS, SCORES = 3, 16
-WIDE, THIN = 1.2, 0.15  # bits for each weight and step; the first carries the whole model in one bit a number
+WIDE, THIN = 1.0, 0.15  # bits for each weight and step
 KEYS = "task", "data", "line", "correction", "lr_scale"
 
 

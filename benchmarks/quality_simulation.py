@@ -11,7 +11,7 @@ from contextlib import closing
 import quality_tasks
 import site_tasks
 import torch
-from simulated_sites import Site
+from simulated_sites import Site, message
 from site_tasks import LATENT, Weights
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -21,11 +21,12 @@ from lightning_decgan.gossip.compression.line import Size
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.tensors.fragments import Blocks
 from lightning_decgan.optim import OptimisticAdam
 from lightning_decgan.utils.temporary import changed
 
 ALONE, DDP, GOSSIP = "one machine", "DDP", "gossip"
-_MESSAGE_BITS = 0.6  # for each weight of the model
+_MOST_PART = 0.5  # of the model in one message, as in real runs
 _AVERAGE_EVERY = 5  # steps between two updates of a generator's moving average
 
 
@@ -110,10 +111,10 @@ def _step(optimizer: Optimizer, gradients: Weights, rate: float) -> None:
 
 
 class Line:
-    """Lets each worker send at most `bits` for each weight and step. A message takes effect a step later.
+    """Lets each worker send what a real run does at `bits` for each weight and step. A message takes a step.
 
     Encoding a tiny message costs more than training these models. So if `is_bundled`, the messages of several steps
-    go as one, which holds about half of the model. Each weight is still swapped as often, and as late.
+    go as one, which holds up to half of the model. Each weight is still swapped as often, and as late.
     The `sharing` workers of one machine divide the `bits`, and swap whole models with each other.
     """
 
@@ -131,9 +132,9 @@ class Line:
             Site(worker, len(modules), module, optimizers, boxes, momentum or Momentum())
             for worker, module in enumerate(modules)
         ]
-        self._every, self._sharing = max(round(_MESSAGE_BITS / bits), 1) if is_bundled and sharing == 1 else 1, sharing
-        room_bytes = self._every * bits / sharing * sum(map(Tensor.numel, modules[0].parameters())) / 8
-        self.size = Size(int(room_bytes / Size(blocks=1, bits=1).bytes), bits=1)
+        part, number_bits = message(bits / sharing)
+        self._every, self._sharing = max(int(_MOST_PART / part), 1) if is_bundled and sharing == 1 else 1, sharing
+        self.size = Size(round(self._every * part * Blocks(self._sites[0].vector).count), number_bits)
 
     def _choose(self, room_bytes: float, blocks: int, exact_bits: int) -> Size:
         return Size(blocks, exact_bits) if math.isinf(room_bytes) and self._sharing > 1 else self.size

@@ -1,6 +1,7 @@
 """Sites in one thread, with the package's own exchange, codec, correction and factor on the learning rates.
 
-Only the network is imitated. In each step a site swaps one message of a fixed size, which takes effect a step later.
+Only the network is imitated. In each step a site swaps one message, which takes effect a step later. Its size is what
+the package chooses for a large model on a GPU.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from torch.optim import Optimizer
 
 from lightning_decgan.gossip import FlatVector, Neighborhood
 from lightning_decgan.gossip.compression import Auto, auto
-from lightning_decgan.gossip.compression.line import Line, Size
+from lightning_decgan.gossip.compression.line import Line, Size, choose, choose_streamed
 from lightning_decgan.gossip.exchange.corrected import CorrectedExchange
 from lightning_decgan.gossip.exchange.correction import Correction
 from lightning_decgan.gossip.model.origin import Origin
@@ -31,8 +32,24 @@ from lightning_decgan.peers.protocols.swaps import Arrived
 from lightning_decgan.topology import build_topology
 from lightning_decgan.utils.temporary import changed
 
-BLOCK_BITS = BLOCK + 16 + 16
-"""A block at one bit a number, with its quantization step and the number for the correction."""
+_PAYLOAD_PART = 0.95  # of a line's bytes; the rest are headers and acknowledgements
+_LARGE_BLOCKS = 100_000  # a model this large is not affected by the least size of a message
+_CORRECTED_PART = (BLOCK + 16) / (BLOCK + 16 + 16)  # with the correction, each block is followed by one more number
+
+
+def message(bits: float) -> tuple[float, int]:
+    """Return the part of the model that a real run sends in a step, and its bits a number.
+
+    The line carries `bits` for each weight and step. A real run leaves some of it free, and a message holds at most
+    half of the model unless nearly all of it fits.
+
+    Example:
+        >>> [(round(part, 3), bits) for part, bits in map(message, (0.15, 1.0, 3.0))]
+        [(0.129, 1), (0.442, 2), (1.0, 2)]
+    """
+    room_bytes = Line(_PAYLOAD_PART * bits * BLOCK * _LARGE_BLOCKS / 8, latency_seconds=0, step_seconds=1).room_bytes
+    size = choose_streamed(room_bytes, _LARGE_BLOCKS, _LARGE_BLOCKS, 32) or choose(room_bytes, _LARGE_BLOCKS, 32)
+    return size.blocks / _LARGE_BLOCKS, size.bits
 
 
 class _Mail:
@@ -104,7 +121,7 @@ class Site:
 def gossiping(
     modules: Sequence[Module], optimizers: Sequence[Any], bits: float, is_corrected: bool, lr_scale: Setting = None
 ) -> Iterator[Any]:
-    """Yield the function to call after each step of all sites; a site sends at most `bits` a weight and step."""
+    """Yield the function to call after each step of all sites; a line carries `bits` a weight and step."""
     count, boxes = len(modules), defaultdict[Any, Any](deque)
     scale = LearningRateScale(lr_scale)
     scale.steps = 0
@@ -114,7 +131,7 @@ def gossiping(
         for worker, hooks in enumerate(all_hooks)
     ]
 
-    @changed(auto, choose=lambda *_, **__: Size(blocks, 1))
+    @changed(auto, choose=lambda *_, **__: size)
     def gossip() -> None:
         for site in sites:
             site.correction.end_batch(is_corrected / count, range(count))
@@ -124,8 +141,8 @@ def gossiping(
             hooks.momentum.end_batch()
         scale.steps += 1
 
-    vector = sites[0].vector
-    blocks = min(int(bits * sum(map(Tensor.numel, vector.tensors)) / BLOCK_BITS), Blocks(vector).count)
+    part, number_bits = message(_CORRECTED_PART * bits)
+    size = Size(round(part * Blocks(sites[0].vector).count), number_bits)
     with ExitStack() as stack:
         for site, hooks in zip(sites, all_hooks, strict=True):
             stack.callback(hooks.close)

@@ -55,15 +55,22 @@ def test_a_workers_transformer_does_not_see_the_others():
     torch.testing.assert_close(quality_tasks.loss(weights, batches), sum(apart) / 2)
 
 
-@pytest.mark.parametrize(("bits", "steps", "is_bundled"), [(0.05, 12, True), (0.15, 4, True), (0.15, 4, False)])
-def test_the_line_carries_its_bits_and_keeps_the_mean(bits, steps, is_bundled):
+@pytest.mark.parametrize(("bits", "steps", "is_bundled"), [(0.05, 11, True), (0.15, 3, True), (0.15, 3, False)])
+def test_the_line_carries_what_a_real_one_does_and_keeps_the_mean(bits, steps, is_bundled):
     rows = torch.zeros(2, 51_200)
     line = quality_simulation.Line(nn.ModuleList(nn.ParameterList([row]) for row in rows), [], bits, is_bundled)
     rows += torch.tensor([[1.0], [-1.0]])
     for step in range(1, steps + 2):
         line.end_step(step)
-    assert (rows[0] != 1).float().mean() * (256 + 16) / 256 == pytest.approx(bits * steps, rel=0.02)
+    sent_bits = (rows[0] != 1).float().mean() * (256 + 16) / 256
+    assert sent_bits == pytest.approx(0.91 * bits * steps, rel=0.02)
     assert not rows.sum(0).any()
+
+
+@pytest.mark.parametrize("bits", [0.05, 0.15, 0.3, 0.7, 1.0])
+def test_a_message_holds_at_most_half_of_the_model(bits):
+    modules = nn.ModuleList(nn.ParameterList([torch.zeros(200 * 256)]) for _ in range(2))
+    assert 50 < quality_simulation.Line(modules, [], bits).size.blocks <= 100
 
 
 @pytest.mark.slow
