@@ -7,6 +7,9 @@ is the package's own exchange, codec and factor on learning rates, with their de
 (`quality_simulation.py`). A line is given in the bits that a worker may send for each weight and step. DDP is one model
 with all workers' batches. A run is "worth" 2 if one machine, at the same rate, needs twice the steps for its score.
 
+Machines with several devices have one line for them all. They train in groups, or "separately" as with
+`group_devices=False`: the devices of a machine then divide its line, and swap whole models with each other.
+
 `quality_rivals.py` is the other part of this benchmark: it trains the transformer in real processes.
 """
 
@@ -19,11 +22,10 @@ from typing import Any
 
 import torch
 from harness import Result, make_parser, measure_all, write_report
-from quality_report import draw, tables
+from quality_report import HOME_BITS, SEVERAL_DEVICES, draw, tables
 from quality_simulation import ALONE, DDP, GOSSIP, TASKS, train
 from quality_tasks import STEPS
 
-HOME_BITS = 0.15
 NOT_FITTED = [("transformer", 4, 0.075), ("transformer", 8, 0.3), ("optimistic GAN", 2, 0.1)]
 """The task, workers and bits of the runs that check `decgan plan`."""
 
@@ -46,6 +48,12 @@ def cases(task: str, seed: int, steps: int) -> Iterator[Result]:
         yield from (run(GOSSIP, 4, bits) for bits in (0.05, 1))
         yield run(GOSSIP, 4, HOME_BITS, part="changes", has_forecast=False)
     yield from (run(GOSSIP, *setup, part="plan", seed=100 + seed) for name, *setup in NOT_FITTED if name == task)
+    shapes = SEVERAL_DEVICES.get(task, [])
+    for machines, devices in shapes:
+        for is_grouped in (True, False):
+            yield run(GOSSIP, machines * devices, HOME_BITS, part="devices", devices=devices, is_grouped=is_grouped)
+    for workers in sorted({count for machines, devices in shapes for count in (devices, machines * devices)} - {4, 16}):
+        yield run(DDP, workers, part="devices")  # the main part has the other two
     if seed:
         return
     for rate in sorted({round(best / 3, 4), round(best * 3, 4)} - {usual}):

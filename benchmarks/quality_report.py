@@ -9,12 +9,16 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
-from harness import Result, group, markdown_table
+from harness import Result, group, markdown_table, mean_and_range
 from quality_simulation import ALONE, DDP, GOSSIP, TASKS
 from quality_tasks import STEPS
 
 from lightning_decgan.cli.commands import plan
 from lightning_decgan.peers.transport.speed import Speed
+
+HOME_BITS = 0.15
+SEVERAL_DEVICES = {"transformer": [(2, 4), (2, 8), (4, 4), (8, 8)], "DCGAN": [(2, 4)]}
+"""For each task, the machines and the devices of each."""
 
 _PLAN_WEIGHTS, _PLAN_STEP_SECONDS = 80e6, 0.3  # the model for which `decgan plan` is asked
 _CHANGES = {"lr_scale": "`lr_scale={}`", "has_forecast": "no forecast", "is_bundled": "a message in every step"}
@@ -84,6 +88,18 @@ def main_cells(results: Sequence[Result]) -> list[Cell]:
     return [Cell(same, results) for same in group(runs, "task", "rate", "workers", "bits").values()]
 
 
+def _devices_row(results: Sequence[Result], task: str, machines: int, devices: int) -> list[str]:
+    """Return the scores of one machine, of all separately, in groups and under DDP, and the groups' gain."""
+    runs = group(results, "task", "rate")[task, TASKS[task].rates["best"]]
+    gossip = {"form": GOSSIP, "workers": machines * devices, "devices": devices}
+    one, with_ddp = ({"form": DDP, "workers": count} for count in (devices, machines * devices))
+    forms = one, gossip | {"is_grouped": False}, gossip | {"is_grouped": True}, with_ddp
+    columns = [[run["scores"][-1][1] for run in runs if form.items() <= run.items()] for form in forms]
+    alone, _, grouped, ddp = (statistics.fmean(scores or [math.nan]) for scores in columns)
+    cells = (mean_and_range(scores, digits=3 if task == "transformer" else 2) for scores in columns)
+    return [task, f"{machines} x {devices}", *cells, f"{(alone - grouped) / (alone - ddp):.2f}"]
+
+
 def tables(results: Sequence[Result]) -> str:
     """Return all tables, in Markdown."""
     main, changes, plans, alone = [], [], [], []
@@ -105,6 +121,9 @@ def tables(results: Sequence[Result]) -> str:
         points = [{"steps": steps, "score": score} for run in runs for steps, score in run["scores"] if steps >= STEPS]
         for steps, same in sorted(group(points, "steps").items()):
             alone.append([task, str(rate), f"{steps:,}", ", ".join(f"{each['score']:.3f}" for each in same)])
+    tasks = group(results, "task")
+    devices = [_devices_row(results, task, *shape) for task in tasks for shape in SEVERAL_DEVICES.get(task, [])]
+    forms = ["one machine, DDP", "all, separately", "all, in groups", "all, DDP"]
     return "\n\n".join(
         [
             f"After {STEPS:,} steps; lower scores are better. In brackets is the range of the seeds.",
@@ -114,6 +133,9 @@ def tables(results: Sequence[Result]) -> str:
             f"`decgan plan --megabytes {4e-6 * _PLAN_WEIGHTS:g} --step-ms {1e3 * _PLAN_STEP_SECONDS:g}`, beside runs"
             " at the best rate that it was not fitted to:",
             markdown_table(["task", "--workers", "--mbit", "bits", "plan says", "worth"], plans),
+            "Several devices in each machine, at the best rate and 0.15 bit for each machine. The gain is the part of"
+            " the way from one machine's score to DDP's that the groups go:",
+            markdown_table(["task", "machines x devices", *forms, "gain"], devices),
             "One machine:",
             markdown_table(["task", "rate", "steps", "score of each seed"], alone),
         ]
@@ -131,7 +153,7 @@ def draw(results: Sequence[Result], path: Path) -> None:
         DDP: (0.19, "#a9bfd6", "DDP on an infinitely fast network"),
     }
     for cell in main_cells(results):
-        if cell.case["form"] == ALONE or cell.case["bits"] not in (0, 0.15):
+        if cell.case["form"] == ALONE or cell.case["bits"] not in (0, HOME_BITS):
             continue
         shift, color, name = styles[cell.case["form"]]
         label = f"{cell.case['task']}, {cell.rate} rate, {cell.case['workers']} machines"
