@@ -122,7 +122,9 @@ def train(task: Task, case: Result, machines: int, moments: Container[int] = ())
             steps, seconds, bits, weights = torch.load(file)
             if file.name == "result":
                 seconds = max(fit_seconds.values())
-            yield Snapshot(steps, round(seconds if is_gossip else steps * task.step_seconds, 1), bits, weights)
+            yield Snapshot(
+                steps, round(seconds if is_gossip else steps * task.step_seconds, 1), bits * is_gossip, weights
+            )
 
 
 def measure_at_better_rate(

@@ -2,10 +2,10 @@
 
     sudo .venv/bin/python benchmarks/real_gan.py
 
-`DecentralizedGANModule` trains a DCGAN with 1.1 M weights on Fashion-MNIST at 28 x 28 pixels without
-classes: the hinge loss, spectral normalization, simultaneous steps of optimistic Adam at a constant rate, and 16
-pictures in each machine's batch. `homes.py` says how the line is emulated and the time is counted. Each form tries two
-learning rates on the first seed, and keeps the better one.
+`DecentralizedGANModule` trains a class-conditional DCGAN with 1.2 M weights on Fashion-MNIST at 28 x 28 pixels: the
+hinge loss, spectral normalization, simultaneous steps of optimistic Adam at a constant rate, and 16 pictures in each
+machine's batch. `homes.py` says how the line is emulated and the time is counted. Each form tries two learning rates on
+the first seed, and keeps the better one.
 
 The score is the Frechet distance between 5,000 pictures of the averaged generator and the test pictures, on the
 features of a classifier of clothes; lower is better. During a run, gossip is scored by the first machine's own
@@ -29,14 +29,19 @@ import torch
 from harness import Result, group, make_parser, markdown_table, mean_and_range, write_report
 from homes import ALONE, BITS, DDP, GOSSIP, Paced, measure_at_better_rate, train
 from torch import Tensor, nn
-from torch.nn.utils.parametrizations import spectral_norm
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGANModule
 from lightning_decgan.data import FashionMNISTDataModule
+from lightning_decgan.gan.networks.layers import (
+    ConditionalBatchNorm2d,
+    LabelledSequential,
+    ProjectionHead,
+    normalize_spectra,
+)
 from lightning_decgan.metrics import extract, real_features, score, train_classifier_features
 
-MACHINES, RATES, LATENT, BATCH_SIZE = 4, (5e-4, 2e-3), 128, 16
+MACHINES, RATES, LATENT, CLASSES, BATCH_SIZE = 4, (1.5e-3, 3e-3), 128, 10, 16
 SCORES, SCORED_PICTURES, SHOWN_PICTURES, SIDE = 50, 5000, 16, 28
 SHORTER = 0.4
 """Four machines train this part of one machine's steps."""
@@ -56,24 +61,45 @@ STYLES = {
 }
 
 
-def make_generator() -> nn.Module:
-    """Return a generator whose maps have 4, 7, 14 and 28 pixels on a side."""
-    return nn.Sequential(
-        nn.Linear(LATENT, 320 * 4 * 4, bias=False), nn.Unflatten(1, (320, 4, 4)), nn.BatchNorm2d(320), nn.ReLU(),
-        nn.ConvTranspose2d(320, 64, 3, 2, 1, bias=False), nn.BatchNorm2d(64), nn.ReLU(),
-        nn.ConvTranspose2d(64, 32, 4, 2, 1, bias=False), nn.BatchNorm2d(32), nn.ReLU(),
-        nn.ConvTranspose2d(32, 1, 4, 2, 1), nn.Tanh(),
-    )  # fmt: skip
+class Generator(nn.Module):
+    """Draws a picture of a given class. Its maps have 4, 7, 14 and 28 pixels on a side."""
+
+    latent_dim, num_classes = LATENT, CLASSES
+
+    def __init__(self) -> None:
+        super().__init__()
+
+        def activation(channels: int) -> list[nn.Module]:
+            return [ConditionalBatchNorm2d(channels, CLASSES), nn.ReLU()]
+
+        self.layers = LabelledSequential(
+            nn.Linear(LATENT, 320 * 4 * 4, bias=False), nn.Unflatten(1, (320, 4, 4)), *activation(320),
+            nn.ConvTranspose2d(320, 64, 3, 2, 1, bias=False), *activation(64),
+            nn.ConvTranspose2d(64, 32, 4, 2, 1, bias=False), *activation(32),
+            nn.ConvTranspose2d(32, 1, 4, 2, 1), nn.Tanh(),
+        )  # fmt: skip
+
+    def forward(self, latents: Tensor, labels: Tensor) -> Tensor:
+        return self.layers(latents, labels)
 
 
-def make_discriminator() -> nn.Module:
-    """Return the generator's mirror image."""
-    return nn.Sequential(
-        spectral_norm(nn.Conv2d(1, 32, 4, 2, 1)), nn.LeakyReLU(0.2),
-        spectral_norm(nn.Conv2d(32, 64, 4, 2, 1)), nn.LeakyReLU(0.2),
-        spectral_norm(nn.Conv2d(64, 320, 3, 2, 1)), nn.LeakyReLU(0.2),
-        nn.Flatten(), spectral_norm(nn.Linear(320 * 4 * 4, 1)),
-    )  # fmt: skip
+class Discriminator(nn.Module):
+    """The generator's mirror image, with spectral normalization."""
+
+    num_classes = CLASSES
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = LabelledSequential(
+            nn.Conv2d(1, 32, 4, 2, 1), nn.LeakyReLU(0.2),
+            nn.Conv2d(32, 64, 4, 2, 1), nn.LeakyReLU(0.2),
+            nn.Conv2d(64, 320, 3, 2, 1), nn.LeakyReLU(0.2),
+            nn.Flatten(), ProjectionHead(320 * 4 * 4, CLASSES),
+        )  # fmt: skip
+        normalize_spectra(self)
+
+    def forward(self, pictures: Tensor, labels: Tensor) -> Tensor:
+        return self.layers(pictures, labels)
 
 
 class PacedGAN(Paced, DecentralizedGANModule):
@@ -89,9 +115,7 @@ class Clothes:
 
     def module(self, rate: float, steps: int) -> PacedGAN:
         rates = {"generator_lr": rate, "discriminator_lr": rate}
-        return PacedGAN(
-            make_generator(), make_discriminator(), latent_dim=LATENT, loss="hinge", ema_decay=0.995, **rates
-        )
+        return PacedGAN(Generator(), Discriminator(), loss="hinge", ema_decay=0.995, **rates)
 
     def loader(self) -> DataLoader:
         return DataLoader(FashionMNISTDataModule().load(), BATCH_SIZE, shuffle=True, drop_last=True)
@@ -110,10 +134,11 @@ def _judge() -> tuple[nn.Module, Tensor]:
 
 @torch.no_grad()
 def _draw(weights: dict[str, Tensor], count: int) -> Tensor:
-    generator = make_generator().eval()
+    generator = Generator().eval()
     generator.load_state_dict(weights)
     latents = torch.randn(count, LATENT, generator=torch.Generator().manual_seed(0))
-    return torch.cat([generator(batch) for batch in latents.split(50)])
+    labels = torch.arange(count) % CLASSES
+    return torch.cat([*map(generator, latents.split(50), labels.split(50))])
 
 
 def _distance(weights: dict[str, Tensor]) -> float:
