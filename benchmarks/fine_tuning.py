@@ -136,7 +136,7 @@ def table(results: Sequence[Result]) -> str:
 def main() -> None:
     """Measure, and write the table."""
     parser = make_parser(__doc__, "fine_tuning")
-    parser.add_argument("--steps", type=int, default=1000)
+    parser.add_argument("--steps", type=int, default=800)
     parser.add_argument("--step-seconds", type=float, default=0.4, help="a core must manage a step in half this time")
     parser.add_argument("--rates", type=float, nargs="+", default=RATES)
     parser.add_argument("--seeds", type=int, default=3)
