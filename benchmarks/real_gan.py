@@ -17,17 +17,14 @@ DDP on the homes' line is not run. It would learn the same in each step, but sen
 from __future__ import annotations
 
 import base64
-import statistics
-from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
-from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
-from harness import Result, group, make_parser, markdown_table, mean_and_range, write_report
-from homes import ALONE, BITS, DDP, GOSSIP, Paced, measure_at_better_rate, train
+from harness import Result, make_parser, write_report
+from homes import ALONE, DDP, GOSSIP, Paced, measure_at_better_rate, train
+from real_gan_report import DDP_SLOWDOWN, MACHINES, SHOWN_AT, SLOW_DDP, draw, table
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
@@ -41,24 +38,10 @@ from lightning_decgan.gan.networks.layers import (
 )
 from lightning_decgan.metrics import extract, real_features, score, train_classifier_features
 
-MACHINES, RATES, LATENT, CLASSES, BATCH_SIZE = 4, (1.5e-3, 3e-3), 128, 10, 16
-SCORES, SCORED_PICTURES, SHOWN_PICTURES, SIDE = 50, 5000, 16, 28
+RATES, LATENT, CLASSES, BATCH_SIZE = (1.5e-3, 3e-3), 128, 10, 16
+SCORES, SCORED_PICTURES, SHOWN_PICTURES = 50, 5000, 16
 SHORTER = 0.4
 """Four machines train this part of one machine's steps."""
-
-SHOWN_AT = 0.2
-"""The pictures show each form after this part of one machine's time."""
-
-SLOW_DDP = "DDP on the same line"
-DDP_SLOWDOWN = 2 * (MACHINES - 1) / MACHINES * 32 / BITS
-"""How many steps' time a ring all-reduce in single precision takes on the line."""
-
-STYLES = {
-    ALONE: ("#444444", "-", "one machine"),
-    GOSSIP: ("#d9722e", "-", "four homes, gossip"),
-    SLOW_DDP: ("#3b6ea5", "-", "four homes, DDP"),
-    DDP: ("#a9bfd6", "--", "four machines, DDP on an infinitely fast network"),
-}
 
 
 class Generator(nn.Module):
@@ -167,67 +150,6 @@ def measure(case: Result, task: Clothes, alone_steps: int) -> Result:
             ]
             pictures[form] = _as_text(_draw((in_time or snapshots[:1])[-1].weights, SHOWN_PICTURES))
     return {"curve": curve, "score": curve[-1][2], "bits": snapshots[-1].bits, "pictures": pictures}
-
-
-def seconds_to(target: float, curve: Sequence[Sequence[float]]) -> float | None:
-    """Return when a run would have ended with a score of `target`, or None if it never had one that low.
-
-    The curve's last point is the result, and the one before it the last step. The time between them is the last mean's.
-
-    Example:
-        >>> curve = [[10, 5.0, 8.0], [20, 10.0, 4.0], [20, 11.0, 3.0]]
-        >>> [seconds_to(target, curve) for target in (6.0, 3.5, 2.0)]
-        [8.5, 11.0, None]
-    """
-    *during, (_, whole_seconds, last_score) = curve
-    mean_seconds = whole_seconds - during[-1][1]
-    for before, (_, seconds, reached) in zip([None, *during], during, strict=False):
-        if reached <= target:
-            crossing = np.interp(target, [reached, before[2]], [seconds, before[1]]) if before else seconds
-            return float(crossing) + mean_seconds
-    return whole_seconds if last_score <= target else None
-
-
-def table(results: Sequence[Result]) -> str:
-    """Return a row for each form and rate."""
-    alone = [run for run in results if run["form"] == ALONE and run["is_best"]]
-    target, alone_seconds = statistics.fmean(run["score"] for run in alone), alone[0]["curve"][-1][1]
-    rows = []
-    for (form, rate), runs in group(results, "form", "rate").items():
-        reached = [seconds_to(target, run["curve"]) for run in runs]
-        rows.append(
-            [form, f"{rate:g}", f"{runs[0]['steps']:,}", mean_and_range([run["curve"][-1][1] for run in runs], 0),
-             mean_and_range([run["score"] for run in runs]),
-             ", ".join("never" if each is None else f"{each / alone_seconds:.2f}" for each in reached)]
-        )  # fmt: skip
-    last = f"each seed reaches {target:.2f} in this part of one machine's time"
-    return markdown_table(["form", "rate", "steps", "whole time (s)", "last score", last], rows)
-
-
-def draw(results: Sequence[Result], path: Path) -> None:
-    """Draw the scores against time, and each form's pictures at the same moment."""
-    from matplotlib.figure import Figure
-
-    runs_of = group([run for run in results if run["is_best"]], "form")
-    alone_minutes = runs_of[ALONE][0]["curve"][-1][1] / 60
-    figure = Figure(figsize=(7, 7), layout="constrained")
-    chart, *rows = figure.subplots(1 + len(STYLES), height_ratios=[7, *[1] * len(STYLES)])
-    for (form, (color, line, label)), row in zip(STYLES.items(), rows, strict=True):
-        runs = runs_of[DDP if form == SLOW_DDP else form]
-        _, seconds, scores = np.array([run["curve"] for run in runs]).T
-        minutes = seconds.mean(1) / 60 * (DDP_SLOWDOWN if form == SLOW_DDP else 1)
-        chart.plot(minutes, scores.mean(1), line, color=color, label=label)
-        chart.fill_between(minutes, scores.min(1), scores.max(1), color=color, alpha=0.2, linewidth=0)
-        pixels = np.frombuffer(base64.b64decode(runs[0]["pictures"][form]), np.uint8)
-        row.imshow(np.hstack(pixels.reshape(-1, SIDE, SIDE)), cmap="gray", vmin=0, vmax=255)
-        row.set_title(f"{label}, after {SHOWN_AT * alone_minutes:.0f} minutes", fontsize=9, loc="left", pad=2)
-        row.set_axis_off()
-    chart.set(xlim=(0, alone_minutes), yscale="log", xlabel="minutes", ylabel="Frechet distance (lower is better)")
-    chart.yaxis.set_major_formatter("{x:g}")
-    chart.spines[["top", "right"]].set_visible(False)
-    chart.legend(frameon=False, fontsize=9, loc="center right")
-    chart.set_title("A DCGAN learns Fashion-MNIST (bands: the range of the seeds)", fontsize=11)
-    figure.savefig(path, dpi=130)
 
 
 def main() -> None:
