@@ -30,7 +30,7 @@ from torch.utils.data import DataLoader
 
 from lightning_decgan.data import FashionMNISTDataModule
 
-MACHINES, RATES, BATCH_SIZE, WARMUP_STEPS = 2, (3e-4, 1e-3), 16, 50
+MACHINES, RATES, BATCH_SIZE, WARMUP_STEPS = 2, (1e-3, 3e-3), 16, 50
 
 
 class Block(nn.Module):
