@@ -132,13 +132,21 @@ def measure_at_better_rate(
 ) -> list[Result]:
     """Try each rate on each case with seed 0, and measure the other seeds at the rate whose `score` was lowest."""
     trials = [case | {"rate": rate, "seed": 0} for case in cases for rate in rates]
-    by_form = group([run for run in measure_all(trials, measure, options, "steps") if run["seed"] == 0], "form")
-    best = {form: min(runs, key=lambda run: run["score"])["rate"] for form, runs in by_form.items()}
+    best = _better_rates(measure_all(trials, measure, options, "steps"))
     seeds = [case | {"rate": best[case["form"]], "seed": seed} for seed in range(1, options.seeds) for case in cases]
     options.resume = True
-    return [
-        run | {"is_best": run["rate"] == best[run["form"]]} for run in measure_all(seeds, measure, options, "steps")
-    ]
+    return mark_better_rates(measure_all(seeds, measure, options, "steps"))
+
+
+def mark_better_rates(results: Sequence[Result]) -> list[Result]:
+    """Return the results with `is_best`, which says whether a run has its form's better rate."""
+    best = _better_rates(results)
+    return [run | {"is_best": run["rate"] == best[run["form"]]} for run in results]
+
+
+def _better_rates(results: Sequence[Result]) -> dict[str, float]:
+    by_form = group([run for run in results if run["seed"] == 0], "form")
+    return {form: min(runs, key=lambda run: run["score"])["rate"] for form, runs in by_form.items()}
 
 
 def count_weights(module: nn.Module) -> int:

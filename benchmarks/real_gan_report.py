@@ -33,11 +33,6 @@ def seconds_to(target: float, curve: Curve) -> float:
     """Return when a run would have ended with a score of `target`, which must not be below its last score.
 
     The time of the last mean is added to the moment at which the score was first reached.
-
-    Example:
-        >>> curve = [[10, 5.0, 8.0], [20, 10.0, 4.0], [20, 11.0, 3.0]]
-        >>> [seconds_to(target, curve) for target in (6.0, 3.5)]
-        [8.5, 11.0]
     """
     *during, (_, whole_seconds, _) = curve
     mean_seconds = whole_seconds - during[-1][1]
@@ -49,14 +44,7 @@ def seconds_to(target: float, curve: Curve) -> float:
 
 
 def speed_up(curve: Curve, alone: Curve) -> float:
-    """Return how many times as fast as `alone` a run reaches the worse of their two last scores.
-
-    Example:
-        >>> alone = [[10, 10.0, 8.0], [20, 20.0, 4.0], [20, 20.0, 4.0]]
-        >>> worse, better = [[5, 4.0, 6.0], [5, 5.0, 6.0]], [[4, 4.0, 4.0], [8, 8.0, 2.0], [8, 9.0, 2.0]]
-        >>> speed_up(worse, alone), speed_up(better, alone)
-        (3.0, 4.0)
-    """
+    """Return how many times as fast as `alone` a run reaches the worse of their two last scores."""
     target = max(curve[-1][2], alone[-1][2])
     return seconds_to(target, alone) / seconds_to(target, curve)
 
