@@ -14,6 +14,7 @@ from torch import Tensor
 from lightning_decgan.optim.adam import OptimisticAdam
 from lightning_decgan.optim.optimistic import Bucket, OptimisticOptimizer, TensorList
 from lightning_decgan.optim.sgd import OptimisticSGD
+from lightning_decgan.utils.look_ahead import looking_ahead
 
 
 class Extragradient(OptimisticOptimizer):
@@ -30,7 +31,8 @@ class Extragradient(OptimisticOptimizer):
             raise RuntimeError(f"{type(self).__name__}.extrapolate() was called twice without a step() in between")
         parameters = [p for group in self.param_groups for p in group["params"] if p.grad is not None]
         anchors = [parameter.clone() for parameter in parameters]
-        OptimisticOptimizer.step(self)  # torch adds hooks to the step of each class that has been made
+        with looking_ahead(self):
+            OptimisticOptimizer.step(self)  # torch adds hooks to the step of each class that has been made
         for parameter, anchor in zip(parameters, anchors, strict=True):
             self.state[parameter]["anchor"] = anchor
 

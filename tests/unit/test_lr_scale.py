@@ -5,11 +5,13 @@ import logging
 
 import pytest
 import torch
+from lightning.pytorch.core.optimizer import LightningOptimizer
 
 from lightning_decgan import DecentralizedGossipStrategy, OptimisticAdam
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.run.pace import Work, weigh
+from lightning_decgan.optim import ExtraAdam, ExtraSGD
 
 RATE = 0.01
 
@@ -77,6 +79,29 @@ def test_decoupled_weight_decay_does_not_grow(worker, kind):
 def test_an_optimistic_step_keeps_its_decay_too(worker):
     one = worker(lambda parameters: adam(parameters, OptimisticAdam, weight_decay=0.5, decoupled_weight_decay=True))
     assert one.step() == 2 * (2 + 0.5)
+
+
+@pytest.mark.parametrize("wrap", [lambda optimizer: optimizer, LightningOptimizer], ids=["plain", "wrapped"])
+def test_an_extragradient_step_looks_as_far_ahead_as_it_moves(worker, wrap, caplog):
+    one = worker(lambda parameters: adam(parameters, ExtraAdam), pace_factor=1.5)
+    (weight,) = one.module
+    weight.grad = torch.ones_like(weight)
+    wrap(one.optimizer).extrapolate()
+    assert (weight.item(), one.optimizer.param_groups[0]["lr"]) == (pytest.approx(1 - 3 * RATE, abs=1e-12), RATE)
+    one.optimizer.step()
+    assert weight.item() == pytest.approx(1 - 3 * RATE, abs=1e-12)
+    assert "has trained before" not in caplog.text
+
+
+def test_extragradient_steps_with_a_factor_still_solve_a_bilinear_game(worker):
+    """On min_x max_y xy, a step of rate r shrinks x^2 + y^2 by 1 - r^2 + r^4. With a short look-ahead it grows."""
+    one = worker(lambda parameters: ExtraSGD(parameters, 0.1), setting=3.0)
+    x, y = one.module[0], torch.ones(1, dtype=torch.float64)
+    one.optimizer.add_param_group({"params": [y], "maximize": True})
+    for move in (one.optimizer.extrapolate, one.optimizer.step) * 10:
+        x.grad, y.grad = y.clone(), x.detach().clone()
+        move()
+    assert (x**2 + y**2).item() == pytest.approx(2 * (1 - 0.3**2 + 0.3**4) ** 10, abs=1e-12)
 
 
 def test_weight_decay_that_is_a_part_of_the_gradient_stays_as_it_is(worker):

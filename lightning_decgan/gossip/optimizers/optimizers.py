@@ -6,8 +6,8 @@ torch calls `_before_step` and `_after_step` around the step of every optimizer 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -25,6 +25,7 @@ from lightning_decgan.gossip.optimizers.probe import DECAY_NAMES, is_dense, is_t
 from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.optimizers.unsharded import GroupOfOne, default_group, sharding_error
 from lightning_decgan.gossip.optimizers.weight_copies import CopyFinder, OverwriteDetector
+from lightning_decgan.utils.look_ahead import register_look_ahead_hook
 
 _WATCHED_STEP = 10  # in this step, optimizers in doubt are checked for overwriting their parameters
 _STARTS_PROPORTIONAL = (
@@ -66,6 +67,11 @@ class _Step:
         self.stretched.append(id(group))
         trained = (parameter for parameter in group["params"] if parameter.grad is not None)
         self.undo += [partial(_stretch, parameter, parameter.detach().clone(), factor) for parameter in trained]
+
+    def end(self) -> None:
+        """Undo all that was changed for this step."""
+        for undo in self.undo:
+            undo()
 
 
 def _stretch(parameter: Tensor, before: Tensor, factor: float) -> None:
@@ -127,6 +133,7 @@ class Optimizers:
         self._hooks = [
             register_optimizer_step_pre_hook(self._before_step),
             register_optimizer_step_post_hook(self._after_step),
+            register_look_ahead_hook(self._looking_ahead),
         ]
 
     @property
@@ -176,17 +183,32 @@ class Optimizers:
                 " Optimizer.__init__ in its constructor"
             )
 
-    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
-        """Scale the learning rates now, or return new arguments for `step` whose closure does so when it has run."""
+    def _is_training_with(self, optimizer: Optimizer) -> bool:
+        """Whether an optimizer's step is a part of the training. If it trains the module undeclared, it is `found`."""
         if not self.is_training:
-            return None
+            return False
         if optimizer not in self._trains_module:
             module_parameters = {*self._module.parameters()}.intersection(held([optimizer]))
             self._trains_module[optimizer] = bool(module_parameters)
             if module_parameters.difference(held([*self.given, *self.found])):
                 self.found.append(optimizer)
         # An undeclared optimizer of something else, such as a latent vector, is left alone.
-        if not self._trains_module[optimizer] and optimizer not in self.given:
+        return self._trains_module[optimizer] or optimizer in self.given
+
+    @contextmanager
+    def _looking_ahead(self, optimizer: Optimizer) -> Iterator[None]:
+        """Scale an extragradient's look-ahead like its step. If it is under half of the step, a game can diverge."""
+        step = _Step(optimizer)
+        try:
+            if self._is_training_with(optimizer):
+                self._scale_rates(step)
+            yield
+        finally:
+            step.end()
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
+        """Scale the learning rates now, or return new arguments for `step` whose closure does so when it has run."""
+        if not self._is_training_with(optimizer):
             return None
         step = _Step(optimizer)
         self._steps.append(step)
@@ -209,16 +231,24 @@ class Optimizers:
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
         if self._steps and self._steps[-1].optimizer is optimizer:
-            for undo in self._steps.pop().undo:
-                undo()
+            self._steps.pop().end()
 
     def _prepare(self, step: _Step) -> None:
-        """Scale an optimizer's learning rates for one step, and record in `step` how to undo that."""
+        """Prepare a step whose gradients are ready, and record in `step` how to undo that."""
         optimizer = step.optimizer
         step.is_prepared = True
+        self._turn_off_sharding(step)
+        self._scale_rates(step)
+        self.momentum.see_step(optimizer)
+        step.undo += self.before_update(optimizer)
+        if self.steps == _WATCHED_STEP and optimizer in self._finders:
+            self._watch_for_overwriting(step)
+
+    def _scale_rates(self, step: _Step) -> None:
+        """Multiply an optimizer's learning rates by their factors, until the step ends."""
+        optimizer = step.optimizer
         # An optimizer inside another may share its groups, or have been given its rate.
         outer_factors = {id(rate): factor for other in self._steps if other is not step for rate, factor in other.rates}
-        self._turn_off_sharding(step)
         scales = self.scale.factors(optimizer)
         for group, profile, full_scale in zip(optimizer.param_groups, profiles(optimizer), scales, strict=True):
             scale = self.scale.risen(optimizer, full_scale)
@@ -243,10 +273,6 @@ class Optimizers:
             for name in DECAY_NAMES:
                 if profile.has_decoupled_decay and group.get(name):
                     step.set(group, name, group[name] / divisor, 1 / divisor)
-        self.momentum.see_step(optimizer)
-        step.undo += self.before_update(optimizer)
-        if self.steps == _WATCHED_STEP and optimizer in self._finders:
-            self._watch_for_overwriting(step)
 
     def _turn_off_sharding(self, step: _Step) -> None:
         name = type(step.optimizer).__name__
