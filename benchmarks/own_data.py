@@ -141,7 +141,7 @@ def all_cases() -> list[Result]:
         *((("mixed", line, is_on, None), alike) for line in (THIN, WIDE) for is_on in (True, False)),
         (("sorted", "real", True, None), alike),
         (("mixed", "real", True, None), ["classifier"]),
-        (("sorted", THIN, True, 0.5), ["DCGAN"]),
+        *((("sorted", line, True, 0.5), ["DCGAN"]) for line in (THIN, WIDE)),
         (("sorted", THIN, True, None), ["GAN, site as class"]),
         (("sorted", THIN, False, None), plain),
     ]
