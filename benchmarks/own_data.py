@@ -138,7 +138,8 @@ def all_cases() -> list[Result]:
     forms = [  # the values of `KEYS` without the task, and the tasks
         (("pooled", None, False, None), plain),
         *((("sorted", line, True, None), plain) for line in (THIN, WIDE)),
-        *((("mixed", line, is_on, None), alike) for line in (THIN, WIDE) for is_on in (True, False)),
+        *((("mixed", THIN, is_on, None), plain) for is_on in (True, False)),
+        *((("mixed", WIDE, is_on, None), alike) for is_on in (True, False)),
         (("sorted", "real", True, None), alike),
         (("mixed", "real", True, None), ["classifier"]),
         *((("sorted", line, True, 0.5), ["DCGAN"]) for line in (THIN, WIDE)),
