@@ -24,8 +24,8 @@ ENOUGH_BITS = 0.15
 # The most is that of the GAN in benchmarks/results/real_gan.md, which ran at 0.15 bit. At other bits, its gain is put
 # between none and DDP's as the transformer's is. Nothing was measured below 0.05 bit.
 _BITS = (0.0, 0.05, 0.15, 1.0)
-_MOST_WASTE = (1.0, 0.79, 0.62, 0.48)
-_LEAST_WASTE = (1.0, 0.31, 0.11, 0.055)
+_MOST_WASTE = (1.0, 0.79, 0.62, 0.45)
+_LEAST_WASTE = (1.0, 0.33, 0.12, 0.045)
 # Sixteen workers were worth little more than four, so the low and the high end count at most this many others.
 _FEW_OTHERS, _MANY_OTHERS = 3.0, 8.0
 
@@ -39,7 +39,7 @@ def gain(others: float, bits: float) -> tuple[float, float]:
 
     Example:
         >>> [round(end, 2) for end in gain(others=1.0, bits=0.15)]
-        [0.23, 0.8]
+        [0.23, 0.79]
     """
 
     def added(count: float, wastes: tuple[float, ...]) -> float:
@@ -59,7 +59,7 @@ def worth(others: float, bits: float, groups: tuple[int, int] = (1, 1), own: flo
 
     Example: two machines whose four devices form a group, and two whose four devices gossip separately.
         >>> [[round(end, 2) for end in worth(others=1.0, bits=0.15, groups=(count, count))] for count in (1, 4)]
-        [[1.23, 1.8], [0.51, 1.55]]
+        [[1.23, 1.79], [0.53, 1.57]]
     """
 
     def end(index: int, waste: float) -> float:

@@ -25,7 +25,7 @@ from tests.distributed.workers import free_port
         ("--mbit 20 --megabytes 320 --step-ms 300 --workers 4", "may be worth 1.2 to 2.2 times"),
         ("--mbit 1 --megabytes 600", "Train on the fastest machine alone"),
         ("--mbit 20 --megabytes 320 --step-ms 600 --gpus 4", "2 machines may be worth 1.2 to 1.8 times"),
-        ("--mbit 20 --megabytes 320 --step-ms 600 --gpus 4", "each gossips separately: 0.5 to 1.5 times"),
+        ("--mbit 20 --megabytes 320 --step-ms 600 --gpus 4", "each gossips separately: 0.5 to 1.6 times"),
         ("--mbit 100 --gpus 1 4 4", "44 MB on each GPU to train"),
         ("--mbit 100 --gpus 1 4 4", " 88 MB for the mean"),
         ("--mbit 100 --gpus 1 16", "Train on the fastest machine alone with DDP on all its GPUs"),

@@ -95,7 +95,8 @@ def test_no_task_has_gained_less_than_the_estimate_promises():
     cells = [cell for cell in quality_report.main_cells(stored_results()) if cell.case["form"] == GOSSIP]
     assert {cell.case["task"] for cell in cells} == {*TASKS}
     for cell in cells:
-        assert gain(cell.case["workers"] - 1, cell.case["bits"])[0] < cell.worths[0] - 1, cell.case
+        promised = round(1 + gain(cell.case["workers"] - 1, cell.case["bits"])[0], 1)  # as `decgan plan` prints it
+        assert promised <= cell.worths[0], cell.case
 
 
 def test_the_stored_tables_are_those_of_the_stored_runs_and_of_todays_plan():

@@ -33,7 +33,7 @@ def main(argv: Sequence[str]) -> int:
         mean     1.32 s for the exact mean, at the end and for some validations
         memory   44 MB to train with Adam; in main memory 16.5 MB more for gossip, and 22 MB for the mean
         <BLANKLINE>
-        4 workers may be worth 1.6 to 3.4 times the fastest alone.
+        4 workers may be worth 1.7 to 3.5 times the fastest alone.
         This rests on our runs of small models, and holds only if a larger batch helps yours.
         0
     """
