@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import ctypes
 import os
+import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -40,10 +42,7 @@ class LocalBackend:
         _last_closed.clear()
         store = dist.FileStore(str(file), size)
         store.set_timeout(_CONNECT)
-        options: Any = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
-        options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
-        options._timeout = _CONNECT
-        self._gloo: Any = dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, size, options)
+        self._gloo = _connect_in_time("gloo", lambda: _connect_gloo(store, rank, size))
         self._size, self._gpu = size, gpu
         self._nccl: Any = None
         self._last_on_gpu: Any = None
@@ -85,7 +84,6 @@ class LocalBackend:
             self._last_on_gpu = getattr(nccl, name)(*tensors, options)
             self._last_on_gpu.wait()  # the current stream waits, and the host goes on
             return
-        options.timeout = _GLOO_TIMEOUT
         work = getattr(self._gloo, name)(*tensors, options)
         try:
             while not _has_ended(work):
@@ -111,6 +109,35 @@ class LocalBackend:
             time.sleep(0.01)
         self.abort()
         _last_closed.append(self._gloo)
+
+
+def _connect_gloo(store: dist.Store, rank: int, size: int) -> Any:
+    options: Any = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
+    options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
+    # In torch 2.6 a single call cannot have a timeout of its own (pytorch#158128), so the group has the long one.
+    options._timeout = _GLOO_TIMEOUT
+    return dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, size, options)
+
+
+def _connect_in_time(library: str, connect: Callable[[], Any]) -> Any:
+    """Return the result of `connect`, or raise a RuntimeError if it takes too long.
+
+    Connecting cannot be cancelled, so it runs on a thread that can be left behind.
+    """
+    result = Future[Any]()
+
+    def run() -> None:
+        try:
+            result.set_result(connect())
+        except Exception as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, name=f"connecting {library}", daemon=True).start()
+    seconds = _CONNECT.total_seconds()
+    try:
+        return result.result(seconds)
+    except TimeoutError:
+        raise RuntimeError(f"{library} has not connected within {seconds:.0f} s") from None
 
 
 def _has_ended(work: Any) -> bool:
