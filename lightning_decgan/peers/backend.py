@@ -20,7 +20,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import ProcessGroup, Work
+from torch._C._distributed_c10d import ProcessGroup, Work, _get_work_registry_size
 from torch.futures import Future
 
 from lightning_decgan.compat.patches import check_torch, patch
@@ -143,6 +143,11 @@ class _Store(dist.Store):
         return f"{self.peers.mesh.session}/{key}"
 
 
+# torch 2.6 registers only the C++ half of a functional collective's `Work`. If the Python half is freed, its wait never
+# ends. So each is kept here until it has been waited for, or torch's registry is empty.
+_unwaited = set[Work]()
+
+
 class _Done(Work):
     """The `Work` that an operation returns. A collective has already finished by then.
 
@@ -155,8 +160,12 @@ class _Done(Work):
         self._future: Future[Any] = Future()
         self._future.set_result(result)
         self._take = take
+        if not _get_work_registry_size():
+            _unwaited.clear()
+        _unwaited.add(self)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
+        _unwaited.discard(self)
         take, self._take = self._take, lambda: None
         take()
         return True
