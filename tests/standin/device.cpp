@@ -83,13 +83,13 @@ struct Guard : c10::impl::DeviceGuardImplInterface {
   void setDevice(Device) const override {}
   void uncheckedSetDevice(Device) const noexcept override {}
 
-  Stream getStream(Device) const override { return Stream(Stream::UNSAFE, kDevice, current_stream); }
+  Stream getStream(Device) const noexcept override { return Stream(Stream::UNSAFE, kDevice, current_stream); }
   Stream getDefaultStream(Device) const override { return Stream(Stream::UNSAFE, kDevice, 0); }
   Stream getNewStream(Device, int) const override {
     Lock lock(clocks);
     return Stream(Stream::UNSAFE, kDevice, 1 + streams_made++ % (kStreams - 1));
   }
-  Stream exchangeStream(Stream stream) const override {
+  Stream exchangeStream(Stream stream) const noexcept override {
     Stream before = getStream(kDevice);
     current_stream = stream.id();
     return before;
@@ -165,15 +165,15 @@ struct Allocator : c10::Allocator {
 } allocator;
 
 struct Hooks : at::PrivateUse1HooksInterface {
-  bool isBuilt() const override { return true; }
-  bool isAvailable() const override { return true; }
+  bool isBuilt() const { return true; }  // these two override nothing in torch 2.6
+  bool isAvailable() const { return true; }
   bool hasPrimaryContext(DeviceIndex) const override { return true; }
   at::Allocator* getPinnedMemoryAllocator() const override { return c10::GetCPUAllocator(); }
 };
 
 const bool is_registered = [] {
   c10::SetAllocator(kType, &allocator);
-  c10::impl::registerDeviceGuard(kType, new Guard);
+  c10::impl::DeviceGuardImplRegistrar registrar(kType, new Guard);
   at::RegisterPrivateUse1HooksInterface(new Hooks);
   return true;
 }();
