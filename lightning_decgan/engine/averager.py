@@ -39,9 +39,17 @@ class Averager:
         freshness_watch: FreshnessWatch,
         drift: Drift,
     ) -> None:
-        self._consensus, self._peers, self._settings, self._group = consensus, peers, settings, group
-        self._exchanges, self._gossiper, self._layout = exchanges, exchanges.gossiper, exchanges.layout
-        self._roster, self._pacing, self._freshness_watch, self._drift = roster, pacing, freshness_watch, drift
+        self._consensus = consensus
+        self._peers = peers
+        self._settings = settings
+        self._group = group
+        self._exchanges = exchanges
+        self._gossiper = exchanges.gossiper
+        self._layout = exchanges.layout
+        self._roster = roster
+        self._pacing = pacing
+        self._freshness_watch = freshness_watch
+        self._drift = drift
 
     @property
     def lag(self) -> Lag:
@@ -50,19 +58,23 @@ class Averager:
             return Lag.STALE
         if not self._pacing.has_skipped:
             return Lag.NONE
-        return Lag.STEADY if self._roster.skips else Lag.PAST
+        if self._roster.skips:
+            return Lag.STEADY
+        return Lag.PAST
 
     @waiting(Wait.MEANS)
     def take(self, mass: float) -> None:
         """Compute the average, in which this worker has the weight `mass`. All workers must call this."""
         steps = self._gossiper.totals.steps
-        swaps, has_rounds = self._peers.swaps, self._settings.mode.has_rounds
+        swaps = self._peers.swaps
+        has_rounds = self._settings.mode.has_rounds
         if not has_rounds:
             swaps.close()
         self._gossiper.settle()
         if not has_rounds:
             self._freshness_watch.compare(steps)
-        lag, self._pacing.has_skipped = self.lag, False
+        lag = self.lag
+        self._pacing.has_skipped = False
         if lag is Lag.STALE:
             mass *= STALE_MASS
             _log.warning(
@@ -70,7 +82,8 @@ class Averager:
                 " trained since it joined or woke does not count"
             )
         self._consensus.inventory.gossiped = {*map(id, self._layout.tensors().values())}
-        world, bytes_a_second = self._peers.world, self._roster.bandwidth_for(self._gossiper.vector.size_bytes)
+        world = self._peers.world
+        bytes_a_second = self._roster.bandwidth_for(self._gossiper.vector.size_bytes)
         with Activity("averaging the models of all workers"):
             is_new = self._consensus.take(
                 self._peers.collectives, mass, lag, bytes_a_second, self._exchanges.references(), self._group
@@ -86,7 +99,8 @@ class Averager:
         self._consensus.settle()
 
     def _report_distances(self, steps: int) -> None:
-        distances, tensors = self._consensus.distances(), self._consensus.inventory.tensors()
+        distances = self._consensus.distances()
+        tensors = self._consensus.inventory.tensors()
         not_gossiped = distances.keys() - {*self._gossiper.vector.names, *self._layout.names_of_codebooks()}
         # Gossip reaches a moving average through the weight that it follows.
         averages = find_sources({name: tensors[name] for name in not_gossiped}, self._layout.tensors(), within=FAR)

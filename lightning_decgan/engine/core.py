@@ -100,8 +100,12 @@ class Engine:
         interrupt: Callable[[], None] = lambda: None,
         same_start: SameStart | None = None,
     ) -> None:
-        self.peers, self.settings, self._training = peers, settings, training
-        self.policy, self.interrupt, self.same_start = policy or settings.policy, interrupt, same_start
+        self.peers = peers
+        self.settings = settings
+        self._training = training
+        self.policy = policy or settings.policy
+        self.interrupt = interrupt
+        self.same_start = same_start
         self.launcher = current_launcher()
         mesh, world, collectives, swaps = peers
         module = training.modules()[0]
@@ -113,7 +117,8 @@ class Engine:
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
 
         # Who takes part, and how far each has come.
-        self.sites, self.group = Sites(peers, settings), Group(collectives, interrupt)
+        self.sites = Sites(peers, settings)
+        self.group = Group(collectives, interrupt)
         mesh.note(group=None)
         self.roster = Roster(mesh, self.events, self.sites.among)
         self.clock = Clock(mesh, is_shared=False)
@@ -147,7 +152,8 @@ class Engine:
                 drift=self.drift,
                 recorder=self.recorder,
             )
-            self.gossiper, self.correction = self.exchanges.gossiper, self.exchanges.correction
+            self.gossiper = self.exchanges.gossiper
+            self.correction = self.exchanges.correction
             self._about = self._compare_workers(module)
         except BaseException:
             self.optimizers.close()
@@ -168,16 +174,25 @@ class Engine:
 
         collectives.outlive_losses = self.policy.outlives_losses
         collectives.only_root_waits = self.policy.only_root_waits
-        collectives.before, collectives.after = self._before_collective, self.gossiper.go_on
+        collectives.before = self._before_collective
+        collectives.after = self.gossiper.go_on
         swaps.open(settings.mode.has_rounds)
 
     def _compare_workers(self, module: Module) -> dict[str, Any]:
         """Raise an error if the workers differ; returns the description with which a joining worker compares itself."""
-        training, settings = self._training, self.settings
-        lines = [*self.sites.describe_module(module), *(f"gossips {name}" for name in self.gossiper.vector.names)]
-        lines += [f"topology: {self.exchanges.topology.describe()}", *settings.describe(), *training.describe()]
-        lines += [f"optimizer {type(optimizer).__name__}" for optimizer in training.optimizers()]
-        code_digests = consistency.digest_code(module) if settings.mode.is_open else {}
+        training = self._training
+        settings = self.settings
+        lines = [
+            *self.sites.describe_module(module),
+            *(f"gossips {name}" for name in self.gossiper.vector.names),
+            f"topology: {self.exchanges.topology.describe()}",
+            *settings.describe(),
+            *training.describe(),
+            *(f"optimizer {type(optimizer).__name__}" for optimizer in training.optimizers()),
+        ]
+        code_digests = {}
+        if settings.mode.is_open:
+            code_digests = consistency.digest_code(module)
         consistency.compare_workers(self.peers.collectives, lines, code_digests)
         self.peers.mesh.tell(work=consistency.digest_lines(lines))
         return {"description": lines, "code": code_digests}
@@ -189,14 +204,16 @@ class Engine:
 
     def form_group(self) -> None:
         """Form this worker's group. Call this when it has described its data, and before it resumes or begins."""
-        sharers = Grouping(self.peers, self.settings, self.sites, self.gossiper.vector.device).form(self.group)
+        grouping = Grouping(self.peers, self.settings, self.sites, self.gossiper.vector.device)
+        on_machine, on_device = grouping.form(self.group)
         self.roster.follow_groups()
-        self.exchanges.follow_group(*sharers)
+        self.exchanges.follow_group(on_machine, on_device)
         self.gradients.follow_parameters()
 
     def begin(self, is_resumed: bool = False) -> None:
         """Start the training; a worker that arrives after the run has begun joins it here."""
-        mesh, session = self.peers.mesh, self.peers.mesh.session
+        mesh = self.peers.mesh
+        session = self.peers.mesh.session
         module = self._training.modules()[0]
         self.consensus.inventory.trained = {id(each) for each in module.parameters() if each.requires_grad}
         self.peers.collectives.is_by_moment = self.policy.pairs_by_moment
@@ -211,7 +228,8 @@ class Engine:
         if not is_resumed:
             self.gossiper.exchange.begin_outer_step()
         # An outer step moves the mean when its exchange is applied, and `Auto` may let exchanges finish late.
-        self.gossiper.may_be_late |= self.settings.outer is not None or self.exchanges.may_use_auto
+        if self.settings.outer is not None or self.exchanges.may_use_auto:
+            self.gossiper.may_be_late = True
         self.watch_updates()
         self.gossiper.begin_timing()
 
@@ -219,7 +237,8 @@ class Engine:
 
     def begin_batch(self, position: Position) -> None:
         """Start a batch; `position` is its epoch and its number within that epoch, counted from 1."""
-        world, collectives = self.peers.world, self.peers.collectives
+        world = self.peers.world
+        collectives = self.peers.collectives
         world.enter((*position, 0))
         self.follow_members()
         self.exchanges.assign_codebook_restarts()
@@ -228,7 +247,8 @@ class Engine:
         factors = self.replicas.follow_leader("the beginning of a batch", self._factors())
         self.replicas.compare()
         self.gradients.follow_parameters()
-        self.optimizers.is_training, self.optimizers.steps = True, self.steps
+        self.optimizers.is_training = True
+        self.optimizers.steps = self.steps
         self.optimizers.scale.steps = self.steps
         self.optimizers.pace_factor, self.optimizers.scale.workers = factors
         self.roster.stopwatch.start(self.gossiper.vector.device)
@@ -237,9 +257,13 @@ class Engine:
 
     def correct_gradients(self, optimizer: Optimizer, scaler: Any = None) -> None:
         """Correct the gradients for this site's data now, and not in the step. See `Node.correct_gradients`."""
-        if self.gradients.complete(optimizer, is_step=False, value=self._is_correction_valid()):
-            one = torch.ones((), device=self.gossiper.vector.device)
-            self.correction.subtract(optimizer, None if scaler is None else scaler.scale(one))
+        is_corrected = self.gradients.complete(optimizer, is_step=False, value=self._is_correction_valid())
+        if not is_corrected:
+            return
+        loss_scale = None
+        if scaler is not None:
+            loss_scale = scaler.scale(torch.ones((), device=self.gossiper.vector.device))
+        self.correction.subtract(optimizer, loss_scale)
 
     def gossip(self) -> None:
         """Apply the last exchange and start the next one. Call this when all optimizers have stepped."""
@@ -275,12 +299,16 @@ class Engine:
             record: the progress to publish, if the front end has more to report than `Training.batch_record` returns.
             is_urgent: send the batch record at once, because this worker is about to wait for the others.
         """
-        collectives, roster = self.peers.collectives, self.roster
+        collectives = self.peers.collectives
+        roster = self.roster
         self.optimizers.is_training = False
         self.launcher.restart.note_batch(self.steps)
         has_stepped = self.steps > self._steps_before_batch
         waited_seconds = collectives.seconds - self._collective_seconds_before_batch
-        roster.stopwatch.stop(samples, self.steps if has_stepped else None, waited_seconds)
+        finished_step = None
+        if has_stepped:
+            finished_step = self.steps
+        roster.stopwatch.stop(samples, finished_step, waited_seconds)
         self.recorder.count_batch(samples, has_stepped)
         call, moment = collectives.last
         if moment == self.peers.world.moment:  # the last collective was called in this batch
@@ -326,8 +354,15 @@ class Engine:
             row = mesh.members.own
             return row.state is State.JOINING or (row.state is State.ACTIVE and bool(mesh.inbox["copy"]))
 
+        def reason_to_wake() -> str | None:
+            if ready():
+                return "ready"
+            if has_work():
+                return "work"
+            return None
+
         def is_ready() -> bool:
-            return mesh.wait(lambda: "ready" if ready() else has_work(), missing, purpose) == "ready"
+            return mesh.wait(reason_to_wake, missing, purpose) == "ready"
 
         while not self.group.decide(f"a wait for others {purpose}", is_ready):
             self.between_batches()
@@ -341,8 +376,10 @@ class Engine:
 
     def choose_skipped(self, choose: Callable[[], list[BatchRecord]]) -> list[BatchRecord]:
         """Return the records of the batches that this worker's group skips, which its leader chooses."""
-        records = [*map(BatchRecord._make, self.group.decide("the choice of the next batch", choose))]
-        self.pacing.has_skipped |= bool(records)
+        chosen = self.group.decide("the choice of the next batch", choose)
+        records = [BatchRecord(*fields) for fields in chosen]
+        if records:
+            self.pacing.has_skipped = True
         return records
 
     def follow_members(self) -> None:
@@ -381,8 +418,7 @@ class Engine:
         """Compute the mean of all workers and store it in `consensus`; all workers must call this."""
         if self.settings.mode.has_rounds:  # a checkpoint then holds each member's own weights
             self.settle()
-        mass = 1.0 if self.settings.mode.has_rounds else self.group.size  # with rounds, `_factors` weights the groups
-        self.averager.take(self.roster.weight.mass if self._has_weights else mass)
+        self.averager.take(self._mass_in_mean())
         self.recorder.flush()
 
     def average(self) -> None:
@@ -434,14 +470,23 @@ class Engine:
         """Whether workers are weighted by their speeds or their sites, rather than equally."""
         return self.policy.weights_by_speed or self.roster.has_sites
 
+    def _mass_in_mean(self) -> float:
+        """Return the weight of this worker's group in the mean of all workers."""
+        if self._has_weights:
+            return self.roster.weight.mass
+        if self.settings.mode.has_rounds:  # `_factors` weights the groups
+            return 1.0
+        return self.group.size
+
     def _factors(self) -> tuple[float, float]:
-        """Return the factor on this worker's steps, and the number of workers N for the factor √N."""
+        """Return the factor on this worker's steps, and the number of groups N for the factor √N."""
         if self._has_weights:
             return self.roster.weight.factor, self.roster.effective_workers
         sizes = self.roster.sizes(self.peers.world.workers)
         workers = sizes.total()
-        # With rounds all leaders weigh the same in a swap, so a larger group takes larger steps.
-        factor = self.group.size * len(sizes) / workers if self.settings.mode.has_rounds else 1.0
+        factor = 1.0
+        if self.settings.mode.has_rounds:  # all leaders weigh the same in a swap, so a larger group takes larger steps
+            factor = self.group.size * len(sizes) / workers
         return factor, workers / max(sizes.values())
 
     @property
@@ -457,12 +502,15 @@ class Engine:
     def _before_update(self, optimizer: Optimizer) -> list[Callable[[], None]]:
         """Prepare for an optimizer's step, whose closure has run; returns what to call after the step."""
         if torch.compiler.is_compiling():
-            return [*map(torch.compiler.disable, torch.compiler.disable(self._before_update)(optimizer))]
+            uncompiled = torch.compiler.disable(self._before_update)
+            return [torch.compiler.disable(function) for function in uncompiled(optimizer)]
         if self.same_start is not None:
             self.same_start.tell([*self._training.optimizers(), optimizer])
         self.gossiper.reloads.begin_update()
         is_corrected = self.gradients.complete(optimizer, is_step=True, value=self._is_correction_valid())
-        undo = self.correction.apply(optimizer) if is_corrected else []
+        undo = []
+        if is_corrected:
+            undo = self.correction.apply(optimizer)
         return [*undo, self.gossiper.reloads.end_update]
 
     def _is_correction_valid(self) -> bool:
@@ -483,9 +531,10 @@ class Engine:
         while True:
             if mesh.members.own.state is State.ACTIVE and self.group.is_leader:
                 self.joiner.serve()
-            own = mesh.members.own.state is State.JOINING, self._must_pause()
-            are_evicted, must_pause = zip(*self.group.gather("the end of a batch", own, is_patient=True), strict=True)
-            if must_pause[0]:
+            own = {"is_evicted": mesh.members.own.state is State.JOINING, "must_pause": self._must_pause()}
+            reports = self.group.gather("the end of a batch", own, is_patient=True)
+            must_pause = reports[0]["must_pause"]  # the leader decides
+            if must_pause:
                 self.peers.swaps.close()  # a neighbour may wait for an answer
                 if not is_paused:
                     self.gossiper.finish()
@@ -495,13 +544,14 @@ class Engine:
                     _log.warning(text, self.settings.min_workers, len(mesh.view.workers))
                 self.interrupt()
                 self.follow_members()
-            if any(are_evicted):
+            if any(report["is_evicted"] for report in reports):
                 self.same_start = None  # this worker takes the run's state
                 self.joiner.join()
-            if not must_pause[0]:
+            if not must_pause:
                 break
-            with mesh.changed:
-                mesh.changed.wait(_PAUSE_POLL_SECONDS * self.group.is_leader)
+            if self.group.is_leader:  # the followers wait for it in the next meeting
+                with mesh.changed:
+                    mesh.changed.wait(_PAUSE_POLL_SECONDS)
         if is_paused:
             self.peers.swaps.open(has_rounds=False)
 

@@ -63,12 +63,14 @@ class LoopDriver:
 
     def begin_step(self) -> None:
         """Skip steps or wait for stragglers, and then begin the next step."""
-        engine, loop = self.engine, self._loop
+        engine = self.engine
+        loop = self._loop
         engine.gossiper.totals.steps = loop.steps
         if engine.policy.pairs_by_moment:
             engine.between_batches()
             # The loop has a single epoch, number 0.
-            if skipped_records := engine.choose_skipped(lambda: engine.pacing.choose((0, loop.steps))):
+            skipped_records = engine.choose_skipped(lambda: engine.pacing.choose((0, loop.steps)))
+            if skipped_records:
                 loop.move_to(skipped_records[-1])
                 engine.gossiper.totals.steps = loop.steps
             engine.wait_for_stragglers()
@@ -85,7 +87,8 @@ class LoopDriver:
         self._loop.steps += 1
         self.engine.gossip()
         self.engine.end_batch(samples)
-        self.engine.roster.may_skip &= self._is_progress_read
+        if not self._is_progress_read:
+            self.engine.roster.may_skip = False
 
     def wait_for_group(self) -> None:
         """Follow the other members of this worker's group until their loops have ended too."""

@@ -61,11 +61,19 @@ class Exchanges:
         drift: Drift,
         recorder: Recorder,
     ) -> None:
-        self._training, self._peers, self._settings, self.layout = training, peers, settings, layout
-        self._roster, self._freshness, self._momentum = roster, freshness, momentum
-        self._group, self._drift, self._recorder = group, drift, recorder
+        self._training = training
+        self._peers = peers
+        self._settings = settings
+        self.layout = layout
+        self._roster = roster
+        self._freshness = freshness
+        self._momentum = momentum
+        self._group = group
+        self._drift = drift
+        self._recorder = recorder
         mesh = peers.mesh
-        self.origin, self.correction = Origin(), Correction(training.optimizers)
+        self.origin = Origin()
+        self.correction = Correction(training.optimizers)
         self.topology = settings.make_topology(mesh.place.workers)
         self._compression = settings.compression
         self._bandwidth_check: BandwidthCheck | None = None  # set while the run may still switch to `Auto`
@@ -77,7 +85,9 @@ class Exchanges:
                 self._compression = Auto()
         vector = layout.follow()
         self._check_memory(vector, Sharers(), Sharers())  # before the buffers take it
-        gossiper_class = Gossiper if settings.mode.has_rounds else OwnPaceGossiper
+        gossiper_class = Gossiper
+        if not settings.mode.has_rounds:
+            gossiper_class = OwnPaceGossiper
         self.gossiper = gossiper_class(
             vector, self._make_exchange(vector), settings.overlap, settings.gossip_every, settings.max_delay
         )
@@ -88,7 +98,8 @@ class Exchanges:
         return self._group.is_leader and (isinstance(self._compression, Auto) or self._bandwidth_check is not None)
 
     def _check_memory(self, vector: FlatVector, on_machine: Sharers, on_device: Sharers) -> None:
-        settings, optimizers = self._settings, self._training.optimizers()
+        settings = self._settings
+        optimizers = self._training.optimizers()
         if self._peers.mesh.place.workers > 1 or settings.mode.is_open:
             is_corrected = settings.corrects(has_sites=settings.data == "own")
             check_fits(vector, optimizers, is_corrected=is_corrected, **on_machine._asdict())
@@ -111,7 +122,10 @@ class Exchanges:
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's gossip state for a checkpoint."""
-        return self.gossiper.state_dict() | ({"followers": self._followers} if self._followers else {})
+        state = self.gossiper.state_dict()
+        if self._followers:
+            state["followers"] = self._followers
+        return state
 
     @property
     def _followers(self) -> list[int]:
@@ -134,10 +148,12 @@ class Exchanges:
         self.assign_codebook_restarts()
         if self.may_use_auto and common is not None:
             self.origin.take(self.gossiper.vector, common)
-        has_other_groups = state.get("followers", []) != self._followers  # a follower's exchange tells nothing
-        if self._bandwidth_check is not None and state["exchange"].get("is_auto") and not has_other_groups:
+        mismatch = ""
+        if state.get("followers", []) != self._followers:  # a follower's exchange tells nothing
+            mismatch = "other groups of devices"
+        elif self._bandwidth_check is not None and state["exchange"].get("is_auto"):
             self._switch_to_auto()
-        mismatch = self.gossiper.load_state_dict(state, "other groups of devices" * has_other_groups)
+        mismatch = self.gossiper.load_state_dict(state, mismatch)
         self.layout.with_codebooks = True
         # After this collective all workers continue with the same exchange number.
         mismatch = max(self._peers.collectives.gather_values("resuming", mismatch).values())
@@ -154,15 +170,18 @@ class Exchanges:
         if vector is self.gossiper.vector:
             return False
         self.gossiper.finish()  # the next outer step must start from the parameters with these increments applied
-        self.gossiper.vector, self.gossiper.exchange = vector, self._make_exchange(vector)
+        self.gossiper.vector = vector
+        self.gossiper.exchange = self._make_exchange(vector)
         self.gossiper.changed = [None]
         return True
 
     def follow_bandwidth(self) -> None:
         """Switch to `Auto` if exact messages take longer than a step on any worker's link."""
-        if (check := self._bandwidth_check) is None:
+        check = self._bandwidth_check
+        if check is None:
             return
-        gossiper, exchange = self.gossiper, self.gossiper.exchange
+        gossiper = self.gossiper
+        exchange = self.gossiper.exchange
         neighbors = exchange.neighborhood.weights(gossiper.number * exchange.rounds)
         if check.is_too_slow(neighbors, exchange.rounds * gossiper.vector.size_bytes, gossiper.step_seconds):
             if self._peers.world.is_first:
@@ -188,7 +207,8 @@ class Exchanges:
     def _switch_to_auto(self) -> None:
         self.gossiper.finish()
         self.gossiper.vector.free_device_memory()
-        self._compression, self._bandwidth_check = Auto(), None
+        self._compression = Auto()
+        self._bandwidth_check = None
         self.renew()
 
     def _make_exchange(self, vector: FlatVector) -> Exchange:
@@ -196,11 +216,15 @@ class Exchanges:
 
         It uses the current compression, and is synchronous or asynchronous as the mode of the run requires.
         """
-        settings, roster, worker = self._settings, self._roster, self._peers.mesh.worker
+        settings = self._settings
+        roster = self._roster
+        worker = self._peers.mesh.worker
         self._peers.mesh.limits.model_bytes = whole_model_bytes(self._training.modules(), vector)
-        topology, rounds = self.topology, settings.rounds
+        topology = self.topology
+        rounds = settings.rounds
         if settings.mode.has_rounds and merges_well(topology, rounds):  # t rounds as one, with the weights of W^t
-            topology, rounds = PowerTopology(topology, rounds), 1
+            topology = PowerTopology(topology, rounds)
+            rounds = 1
         if self.may_use_auto:
             self.origin.follow(vector)
         weights = sum(tensor.numel() for tensor in vector.tensors)

@@ -13,13 +13,12 @@ From then on they keep their own gradients until an optimizer needs them, which 
 
 from __future__ import annotations
 
-import functools
 import logging
-import operator
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -32,10 +31,35 @@ from lightning_decgan.peers.group import Call, Group
 
 _log = logging.getLogger("lightning_decgan")
 
-# If members are at different ones of these, the first is served first.
-_BACKWARD, _READING, _STEP = _IN_ORDER = "a backward pass", "a use of the gradients", "a step of an optimizer"
+_BACKWARD = "a backward pass"
+_READING = "a use of the gradients"
+_STEP = "a step of an optimizer"
+_IN_ORDER = _BACKWARD, _READING, _STEP  # if members are at different ones of these, the first is served first
 
 after_backward: Callable[[Callable[[], None]], None] = torch.autograd.Variable._execution_engine.queue_callback
+
+
+class _Purpose(NamedTuple):
+    """What a member needs averaged gradients for. An optimizer has the number of its first parameter, from 1."""
+
+    what: str
+    optimizer: int = 0
+
+
+class _Request(NamedTuple):
+    """What a member brings to a meeting about gradients. A set of parameters is a bit mask in hexadecimal.
+
+    Attributes:
+        parameters: the parameters whose gradients this member wants averaged.
+        sparse: those among them whose gradients are sparse.
+        optimizer: as in `_Purpose`.
+        value: what the leader passes to its followers.
+    """
+
+    parameters: str
+    sparse: str
+    optimizer: int
+    value: Any
 
 
 class Gradients:
@@ -51,7 +75,9 @@ class Gradients:
     """
 
     def __init__(self, group: Group, module: Module, is_training: Callable[[], bool]) -> None:
-        self._group, self._module, self._is_training = group, module, is_training
+        self._group = group
+        self._module = module
+        self._is_training = is_training
         self._hooks: dict[Tensor, RemovableHandle] = {}
         self._bits: dict[Tensor, int] = {}  # a set of parameters travels as the sum of their bits
         self._reached = set[Tensor]()  # the parameters whose gradients backward passes have changed since their mean
@@ -71,21 +97,26 @@ class Gradients:
             return
         self.close()
         self._bits = {parameter: 1 << index for index, parameter in enumerate(parameters)}
-        for parameter in filter(operator.attrgetter("is_leaf"), parameters):
+        for parameter in parameters:
+            if not parameter.is_leaf:
+                continue
             was_trained = parameter.requires_grad  # a frozen network may be trained in its turn
-            self._hooks[parameter] = parameter.requires_grad_().register_post_accumulate_grad_hook(self._see_gradient)
+            parameter.requires_grad_(True)
+            self._hooks[parameter] = parameter.register_post_accumulate_grad_hook(self._see_gradient)
             parameter.requires_grad_(was_trained)
 
     def close(self) -> None:
         """Remove the hooks from the parameters."""
-        while self._hooks:
-            self._hooks.popitem()[1].remove()
+        for hook in self._hooks.values():
+            hook.remove()
+        self._hooks = {}
         self._bits = {}
 
     @contextmanager
     def accumulating(self, is_enabled: bool = True) -> Iterator[None]:
         """Within the block, leave the gradients of backward passes to a later one, as DDP's `no_sync` does."""
-        before, self._is_accumulating = self._is_accumulating, is_enabled
+        before = self._is_accumulating
+        self._is_accumulating = is_enabled
         try:
             yield
         finally:
@@ -105,8 +136,11 @@ class Gradients:
         if not self._bits.keys() >= {*parameters}:
             self.follow_parameters()
         first = next((self._bits[each].bit_length() for each in parameters if each in self._bits), -1)
-        value = self._meet(_STEP if is_step else _READING, lambda: filter(self._is_own, parameters), first, value)
-        for parameter in parameters if is_step else ():
+        own_gradients = partial(filter, self._is_own, parameters)
+        if not is_step:
+            return self._meet(_Purpose(_READING, first), own_gradients, value)
+        value = self._meet(_Purpose(_STEP, first), own_gradients, value)
+        for parameter in parameters:
             self._averaged.pop(parameter, None)
         return value
 
@@ -118,46 +152,57 @@ class Gradients:
     @torch.compiler.disable
     def _see_gradient(self, parameter: Tensor) -> None:
         self._reached.add(parameter)
-        if (number := torch._C._current_graph_task_id()) != self._pass:
+        number = torch._C._current_graph_task_id()
+        if number != self._pass:
             self._pass = number
             if self._pairs_passes and self._is_training() and not self._is_accumulating:
                 after_backward(self._end_backward)
 
     def _end_backward(self) -> None:
         if self._reached:
-            self._meet(_BACKWARD, lambda: self._reached)
+            self._meet(_Purpose(_BACKWARD), lambda: self._reached)
 
-    def _meet(
-        self, what: str, parameters: Callable[[], Iterable[Tensor]], optimizer: int = 0, value: Any = None
-    ) -> Any:
+    def _meet(self, purpose: _Purpose, parameters: Callable[[], Iterable[Tensor]], value: Any = None) -> Any:
         """Meet the other members until it is this call's turn, and return the leader's value."""
         while True:
             with_gradient = [each for each in parameters() if each in self._bits and each.grad is not None]
-            sparse = (each for each in with_gradient if each.grad is not None and each.grad.is_sparse)
-            calls = self._group.meet(Call(what, [self._mask(with_gradient), self._mask(sparse), optimizer, value]))
+            sparse = [each for each in with_gradient if each.grad is not None and each.grad.is_sparse]
+            request = _Request(self._mask(with_gradient), self._mask(sparse), purpose.optimizer, value)
+            calls = self._group.meet(Call(purpose.what, request))
             self._serve(calls)
-            if (own := (what, optimizer)) == _due(calls):
-                return calls[0].value[-1] if _purpose(calls[0]) == own else None
+            if _due(calls) == purpose:
+                break
+        leaders_call = calls[0]
+        if _purpose(leaders_call) != purpose:
+            return None
+        return _Request(*leaders_call.value).value
 
     def _mask(self, parameters: Iterable[Tensor]) -> str:
-        return f"{functools.reduce(operator.or_, map(self._bits.__getitem__, parameters), 0):x}"
+        return hex(sum(self._bits[parameter] for parameter in set(parameters)))
+
+    def _union(self, masks: Iterable[str]) -> list[Tensor]:
+        """Return the parameters that are in any of these masks, in the module's order."""
+        bits = 0
+        for mask in masks:
+            bits |= int(mask, 16)
+        return [parameter for parameter, bit in self._bits.items() if bit & bits]
 
     def _serve(self, calls: list[Call]) -> bool:
         """Average the gradients for the calls that are due, and return whether there were any."""
-        if (due := _due(calls)) is None:
+        due = _due(calls)
+        if due is None:
             return False
-        purposes = [*map(_purpose, calls)]
-        if self._pairs_passes and {*purposes} - {due, None}:
+        purposes = [_purpose(call) for call in calls]
+        if self._pairs_passes and set(purposes) - {due, None}:
             self._stop_pairing_passes()
-        what, optimizer = due
-        if what == _STEP and purposes[self._group.rank] != due:
+        if due.what == _STEP and purposes[self._group.rank] != due:
             self.missed_steps += 1
-        served = [call.value for call in calls if _purpose(call) == due]
-        dense, sparse = (functools.reduce(operator.or_, (int(each[at], 16) for each in served)) for at in (0, 1))
-        if dense and (self._pairs_passes or what != _BACKWARD):
-            parameters = {parameter: bool(bit & sparse) for parameter, bit in self._bits.items() if bit & dense}
-            count = [purpose is not None and purpose[1] == optimizer for purpose in purposes]
-            self._average(parameters, count[self._group.rank], sum(count))
+        requests = [_Request(*call.value) for call in calls if _purpose(call) == due]
+        parameters = self._union(request.parameters for request in requests)
+        if parameters and (self._pairs_passes or due.what != _BACKWARD):
+            sparse = set(self._union(request.sparse for request in requests))
+            counts = [purpose is not None and purpose.optimizer == due.optimizer for purpose in purposes]
+            self._average(parameters, sparse, counts[self._group.rank], sum(counts))
         return True
 
     @torch.no_grad()
@@ -177,25 +222,34 @@ class Gradients:
 
     @torch.inference_mode(False)
     @torch.no_grad()
-    def _average(self, are_sparse: dict[Tensor, bool], counts: bool, divisor: int) -> None:
+    def _average(self, parameters: list[Tensor], sparse: set[Tensor], counts: bool, divisor: int) -> None:
         """Average some parameters' gradients. A member that does not count keeps its own, which may be old."""
-        own = (parameter.grad if counts else None for parameter in are_sparse)
-        pairs = zip(are_sparse, own, strict=True)
-        gradients = [torch.zeros_like(parameter) if each is None else each.to_dense() for parameter, each in pairs]
+        gradients = []
+        for parameter in parameters:
+            if counts and parameter.grad is not None:
+                gradients.append(parameter.grad.to_dense())
+            else:
+                gradients.append(torch.zeros_like(parameter))
         self._group.average(gradients, counts, divisor)
-        for (parameter, is_sparse), gradient in zip(are_sparse.items(), gradients, strict=True) if counts else ():
+        if not counts:
+            return
+        for parameter, gradient in zip(parameters, gradients, strict=True):
             if gradient is not parameter.grad:
-                parameter.grad = gradient.to_sparse(1) if is_sparse else gradient
+                if parameter in sparse:
+                    gradient = gradient.to_sparse(1)
+                parameter.grad = gradient
             self._averaged[parameter] = weakref.ref(parameter.grad)
             self._reached.discard(parameter)
 
 
-def _purpose(call: Call) -> tuple[str, int] | None:
-    """Return what a member needs its gradients for, with the number of the optimizer; None if it needs none."""
-    return (call.what, call.value[2]) if call.what in _IN_ORDER else None
+def _purpose(call: Call) -> _Purpose | None:
+    """Return what a member needs its gradients for; None if it needs none."""
+    if call.what not in _IN_ORDER:
+        return None
+    return _Purpose(call.what, _Request(*call.value).optimizer)
 
 
-def _due(calls: list[Call]) -> tuple[str, int] | None:
+def _due(calls: list[Call]) -> _Purpose | None:
     """Return the purpose that is served now; None if no member needs gradients."""
     purposes = filter(None, map(_purpose, calls))
-    return min(purposes, key=lambda purpose: (_IN_ORDER.index(purpose[0]), purpose[1]), default=None)
+    return min(purposes, key=lambda purpose: (_IN_ORDER.index(purpose.what), purpose.optimizer), default=None)

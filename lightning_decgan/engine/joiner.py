@@ -79,7 +79,10 @@ class Joiner:
     """Lets a worker join the run, and lets others join through it."""
 
     def __init__(self, worker: EngineParts, training: Training, watch: FreshnessWatch) -> None:
-        self._worker, self._training, self._origin, self._watch = worker, training, worker.exchanges.origin, watch
+        self._worker = worker
+        self._training = training
+        self._origin = worker.exchanges.origin
+        self._watch = watch
         self._mesh = worker.peers.mesh
         self._server = CopyServer(self._mesh, training, self._origin, worker.sharing)
 
@@ -98,7 +101,9 @@ class Joiner:
     @waiting(Wait.JOINING)
     def join(self, about: Mapping[str, Any] | None = None) -> None:
         """Join the run. A new worker passes the description of what it trains, and an evicted one nothing."""
-        worker, mesh, began = self._worker, self._mesh, time.perf_counter()
+        worker = self._worker
+        mesh = self._mesh
+        began = time.perf_counter()
         worker.peers.swaps.close()  # a neighbour may wait for an answer before it trains on
         if mesh.members.own.state is State.ACTIVE:
             mesh.join_again("another worker of its group was evicted")
@@ -120,7 +125,9 @@ class Joiner:
         worker.roster.is_new = True
         worker.publish_status()
         others = len(mesh.view.workers) - 1
-        noun = "other" if others == 1 else "others"
+        noun = "others"
+        if others == 1:
+            noun = "other"
         detail = f"worker {mesh.worker} has joined {others} {noun}, which took {time.perf_counter() - began:.1f} s"
         worker.events.add("joined", worker.clock.furthest.steps, mesh.worker, detail)
 
@@ -134,14 +141,19 @@ class Joiner:
 
     def _enter(self, is_new: bool) -> None:
         """Take the run's state, become a member, and decide whether this worker's weights count."""
-        worker, freshness, clock = self._worker, self._worker.freshness, self._worker.clock
+        worker = self._worker
+        freshness = self._worker.freshness
+        clock = self._worker.clock
         clock.begin_anew()
         worker.pacing.let_others_go_ahead()
         worker.publish_status()
         worker.gossiper.forget()
-        steps_apart = 0 if is_new else freshness.steps - self._mesh.members.shared_steps
+        steps_apart = 0
+        if not is_new:
+            steps_apart = freshness.steps - self._mesh.members.shared_steps
         step_before = self._steps
-        if (age := self._copy(is_new, steps_apart)) is not None:
+        age = self._copy(is_new, steps_apart)
+        if age is not None:
             freshness.amount = age.amount
         freshness.is_stale = True
         self._watch.publish()
@@ -163,9 +175,14 @@ class Joiner:
     def _copy(self, is_new: bool, steps_apart: int) -> Age | None:
         """Load as much of the run's state as this worker needs; returns the age of its new weights, if it has any."""
         worker = self._worker
-        fetched = self._fetch(is_new, steps_apart) if worker.group.is_leader else None
-        plain: Any = fetched and [fetched.state, [*fetched.age], fetched.form, self._mesh.members.own.run]
-        if not (plain := worker.group.share("a copy of the training", plain)):
+        fetched = None
+        if worker.group.is_leader:
+            fetched = self._fetch(is_new, steps_apart)
+        plain: Any = None  # the copy as plain values, which the group can share
+        if fetched is not None:
+            plain = [fetched.state, list(fetched.age), fetched.form, self._mesh.members.own.run]
+        plain = worker.group.share("a copy of the training", plain)
+        if plain is None:
             return None
         state, fields, form, run = plain
         age = Age(*fields)
@@ -177,11 +194,14 @@ class Joiner:
             return age
         release_freed_memory()
         worker.pacing.has_skipped = True  # so its moving averages do not count in the next mean, which replaces them
-        return age._replace(is_stale=True) if form == "small" else None
+        if form == "small":
+            return age._replace(is_stale=True)
+        return None
 
     def _fetch(self, is_new: bool, steps_apart: int) -> Copy | None:
         """Download a copy, unless this worker was away so briefly that it needs none."""
-        worker, members = self._worker, self._mesh.members
+        worker = self._worker
+        members = self._mesh.members
         own_step_seconds = worker.roster.stopwatch.work.seconds
         missed_seconds = abs(worker.clock.furthest.steps - self._steps) * worker.roster.step_seconds
         away_seconds = max(missed_seconds, steps_apart * own_step_seconds)

@@ -30,7 +30,8 @@ def connect(settings: Settings) -> Peers:
 def _find_place(workers: int) -> Place:
     """Return the workers' rendezvous point, from the environment variables that torchrun sets."""
     worker = int(os.environ.get("RANK", "0"))
-    address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    address = os.environ["MASTER_ADDR"]
+    port = int(os.environ["MASTER_PORT"])
     if int(os.environ.get("LOCAL_WORLD_SIZE", "0")) == workers:
         return Place.on_this_machine(worker, workers, f"{port}/{os.environ.get('TORCHELASTIC_RUN_ID')}")
     local_rank = int(os.environ.get("LOCAL_RANK", "0"))
@@ -42,7 +43,9 @@ class PlainLoop:
     """Holds the module, optimizers, schedulers and step count of a hand-written loop; implements `Training`."""
 
     def __init__(self, module: Module, optimizers: Sequence[Optimizer], schedulers: Sequence[Any]) -> None:
-        self._module, self._optimizers, self.schedulers = module, [*optimizers], [*schedulers]
+        self._module = module
+        self._optimizers = [*optimizers]
+        self.schedulers = [*schedulers]
         self.steps = 0
         self._sharing: SharingPolicy | None = None
 
@@ -76,12 +79,17 @@ class PlainLoop:
     def copy(self) -> dict[str, Any]:
         """Return the part of `state_dict` that a joining worker may get."""
         state = self.state_dict()
-        return state | {"state_dict": self._sharing.select(state["state_dict"])} if self._sharing else state
+        if self._sharing is not None:
+            state["state_dict"] = self._sharing.select(state["state_dict"])
+        return state
 
     def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
         """Load what `copy` has returned, and keep this worker's own values for the rest."""
-        weights = self._sharing.between_sites(False).select(copy["state_dict"]) if self._sharing else copy["state_dict"]
-        self.load_state_dict(copy | {"state_dict": completed(weights, self._module.state_dict())})
+        weights = copy["state_dict"]
+        if self._sharing is not None:
+            weights = self._sharing.between_sites(False).select(weights)
+        weights = completed(weights, self._module.state_dict())
+        self.load_state_dict(copy | {"state_dict": weights})
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the module, optimizers and schedulers, and the step count."""

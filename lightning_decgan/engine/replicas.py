@@ -51,10 +51,15 @@ class Replicas:
     def __init__(
         self, group: Group, gradients: Gradients, exchanges: Exchanges, optimizers: Optimizers, freshness: Freshness
     ) -> None:
-        self._group, self._gradients, self._optimizers, self._freshness = group, gradients, optimizers, freshness
-        self._gossiper, self._correction = exchanges.gossiper, exchanges.correction
+        self._group = group
+        self._gradients = gradients
+        self._optimizers = optimizers
+        self._freshness = freshness
+        self._gossiper = exchanges.gossiper
+        self._correction = exchanges.correction
         self.scaler: Any = None
-        self._steps = self._repairs = 0
+        self._steps = 0
+        self._repairs = 0
         self._were_apart = False
 
     def begin_anew(self) -> None:
@@ -64,7 +69,8 @@ class Replicas:
     def compare(self) -> None:
         """Compare the members' weights if that is due, and make them equal. Call this after `follow_leader`."""
         if self._group.size > 1 and (self._were_apart or self._steps % _COMPARED_STEPS == 0):
-            self._were_apart = len({*self._group.gather("a comparison of weights", self._digest())}) > 1
+            digests = self._group.gather("a comparison of weights", self._digest())
+            self._were_apart = len(set(digests)) > 1
             if self._were_apart:
                 self._repair([True] * self._group.size, with_optimizers=not self._steps)
 
@@ -72,15 +78,20 @@ class Replicas:
         """Wait until all members have stepped, mend those that have missed a step, and return the leader's `value`."""
         self._steps += 1
         reports: list[tuple[int, _T]] = self._group.gather(END_OF_STEP, lambda: (self._gradients.missed_steps, value))
-        missed, self._gradients.missed_steps = [steps for steps, _ in reports], 0
+        missed = [steps for steps, _ in reports]
+        self._gradients.missed_steps = 0
         if any(missed):
             self._repair([steps == min(missed) for steps in missed], with_optimizers=True)
-        return reports[0][1]
+        _, leaders_value = reports[0]
+        return leaders_value
 
     def follow_leader(self, what: str, value: _T, with_buffers: bool = False) -> _T:
         """Give the followers what the leader's gossip has changed, and return the leader's `value`."""
-        group, gossiper, correction = self._group, self._gossiper, self._correction
-        changed, gossiper.changed = gossiper.changed, []
+        group = self._group
+        gossiper = self._gossiper
+        correction = self._correction
+        changed = gossiper.changed
+        gossiper.changed = []
         if group.size == 1:
             return value
         own = value, changed, correction.generation, vars(self._freshness)
@@ -88,11 +99,16 @@ class Replicas:
         if not group.is_leader:
             vars(self._freshness).update(freshness)
             correction.follow_leader(generation)
-        tensors = self._untrained() if with_buffers else []
+        tensors = []
+        if with_buffers:
+            tensors += self._untrained()
         if changed:
             blocks = Blocks(gossiper.vector)
-            spans = [Span(0, blocks.count)] if None in changed else [Span(*span) for span in changed if span]
-            tensors += [*self._elements(blocks, spans), *correction.in_spans(spans)]
+            spans = [Span(*span) for span in changed if span]
+            if None in changed:  # everything has changed
+                spans = [Span(0, blocks.count)]
+            tensors += self._elements(blocks, spans)
+            tensors += correction.in_spans(spans)
         group.broadcast(tensors)
         return value
 
@@ -101,9 +117,15 @@ class Replicas:
         vector = self._gossiper.vector
         for span in spans:
             for index, elements, _ in blocks.pieces(span, torch.empty(span.blocks, 0, device="cpu")):
-                if isinstance(parameter := vector.tensors[index], Parameter):
-                    for tensor in (parameter, *(copies[parameter] for copies in vector.copies if parameter in copies)):
-                        yield as_real(tensor.data).view(-1)[elements] if tensor.is_contiguous() else tensor
+                parameter = vector.tensors[index]
+                if not isinstance(parameter, Parameter):
+                    continue
+                its_copies = [copies[parameter] for copies in vector.copies if parameter in copies]
+                for tensor in (parameter, *its_copies):
+                    if tensor.is_contiguous():
+                        yield as_real(tensor.data).view(-1)[elements]
+                    else:
+                        yield tensor
 
     def _untrained(self) -> list[Tensor]:
         vector = self._gossiper.vector
@@ -120,7 +142,9 @@ class Replicas:
 
     def _digest(self) -> str:
         """Return a hash of a sample of the weights. Before the first step it covers the optimizers' state too."""
-        states = [] if self._steps else tree_leaves([[*each.state.values()] for each in self._optimizers.given])
+        states = []
+        if not self._steps:
+            states = tree_leaves([list(optimizer.state.values()) for optimizer in self._optimizers.given])
         moments = (each for each in states if type(each) is Tensor and each.layout == torch.strided and each.numel())
         by_device = defaultdict[torch.device, list[Tensor]](list)
         for tensor in (*self._trained(), *moments):
@@ -129,16 +153,13 @@ class Replicas:
 
     def _repair(self, count: list[bool], with_optimizers: bool) -> None:
         """Give all members the mean weights of those that `count`, and perhaps the optimizers' state of the first."""
-        group, source = self._group, count.index(True)
+        group = self._group
+        source = count.index(True)
         copies = [copy for copies in self._gossiper.vector.copies for copy in copies.values()]
         with self._gossiper.reloads.updating():
             group.average([*self._trained(), *copies], count[group.rank], sum(count))
         if with_optimizers:
-            owners = [*self._optimizers.given, *self._optimizers.found, *filter(None, [self.scaler])]
-            own = [owner.state_dict() for owner in owners] if group.rank == source else None
-            states = group.share("a copy of the optimizers", own, source)
-            for owner, state in zip(owners, states, strict=False) if group.rank != source else ():
-                owner.load_state_dict(state) if owner is self.scaler else load_state(owner, state)
+            self._copy_optimizers(source)
         self._repairs += 1
         if self._repairs == _USUAL_REPAIRS and group.is_leader:
             _log.warning(
@@ -146,3 +167,19 @@ class Replicas:
                 " batches or their optimizer draws random numbers. They are made equal again each time, which slows the"
                 " steps. With group_devices=False (--no-group-devices) each gossips by itself"
             )
+
+    def _copy_optimizers(self, source: int) -> None:
+        """Give all members the state that the optimizers and the gradient scaler have on the member `source`."""
+        owners = [*self._optimizers.given, *self._optimizers.found]
+        if self.scaler is not None:
+            owners.append(self.scaler)
+        what = "a copy of the optimizers"
+        if self._group.rank == source:
+            self._group.share(what, [owner.state_dict() for owner in owners], source)
+            return
+        states: list[dict[str, Any]] = self._group.share(what, None, source)
+        for owner, state in zip(owners, states, strict=False):
+            if owner is self.scaler:
+                owner.load_state_dict(state)
+            else:
+                load_state(owner, state)

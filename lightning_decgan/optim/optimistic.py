@@ -93,7 +93,9 @@ class OptimisticOptimizer(Optimizer):
             The stored update `u_k`, not to be written into; None where a parameter is its own anchor, because it has
             not been updated yet or belongs to another optimizer.
         """
-        return self.state[parameter].get("previous_update") if parameter in self.state else None
+        if parameter in self.state:
+            return self.state[parameter].get("previous_update")
+        return None
 
     @overload
     def step(self, closure: None = None) -> None: ...
@@ -135,11 +137,12 @@ class OptimisticOptimizer(Optimizer):
         return loss
 
     def _move(self, bucket: Bucket, updates: TensorList) -> None:
-        previous = bucket.state_tensors("previous_update")
+        """Take the optimistic step, `Z += u_{k-1} - 2 u_k`, where `updates` is u_k."""
+        stored = bucket.state_tensors("previous_update")  # u_{k-1}
         # The small numbers are added first, so that a parameter is rounded once a step.
-        torch._foreach_sub_(previous, updates, alpha=2)
-        torch._foreach_add_(bucket.points, previous)
-        torch._foreach_copy_(previous, updates)
+        torch._foreach_sub_(stored, updates, alpha=2)  # u_{k-1} - 2 u_k
+        torch._foreach_add_(bucket.points, stored)
+        torch._foreach_copy_(stored, updates)  # u_k, for the next step and for `anchor_offset`
 
     def _updates(self, group: dict[str, Any], bucket: Bucket) -> TensorList:
         """`u_k`, as new tensors; the base method's own state advances by one step."""
@@ -152,7 +155,9 @@ def is_plain(parameter: Tensor) -> bool:
 
 
 def _as_real(tensors: list[Tensor]) -> list[Tensor]:
-    return [torch.view_as_real(tensor) for tensor in tensors] if tensors[0].is_complex() else tensors
+    if tensors[0].is_complex():
+        return [torch.view_as_real(tensor) for tensor in tensors]
+    return tensors
 
 
 def _gradients(parameters: list[Tensor]) -> list[Tensor]:

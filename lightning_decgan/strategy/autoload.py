@@ -62,9 +62,13 @@ def _patch_for(name: str) -> Callable[[ModuleType], None] | None:
     """Return the function that patches this module after its import, or None. Patching twice is harmless."""
     if name in _STRATEGIES:
         return _register
-    if (name in _CONNECTORS or name == _HYDRA) and "DECGAN_BEGAN" in os.environ:
-        return _stop_hydras_clock if name == _HYDRA else _take_over
-    if name in _SHARDING and "DECGAN_BEGAN" in os.environ:
+    if "DECGAN_BEGAN" not in os.environ:  # the rest is only for workers of `decgan run`
+        return None
+    if name in _CONNECTORS:
+        return _take_over
+    if name == _HYDRA:
+        return _stop_hydras_clock
+    if name in _SHARDING:
         return lambda module: import_module(_DDP_HOOKS).refuse_sharding(module)
     return None
 
@@ -73,7 +77,8 @@ class _Finder(MetaPathFinder):
     """An import hook that finds other libraries' modules as usual, and patches them after their import."""
 
     def find_spec(self, fullname: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if (patch := _patch_for(fullname)) is None:
+        patch = _patch_for(fullname)
+        if patch is None:
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and spec.loader is not None:
@@ -107,8 +112,9 @@ def _take_over(connector: ModuleType) -> None:
     from lightning_decgan.compat.patches import patch
 
     cls = getattr(connector, _CONNECTORS[connector.__name__], None)
-    if cls is None or hasattr(construct := cls.__init__, "__wrapped__"):
+    if cls is None or hasattr(cls.__init__, "__wrapped__"):
         return
+    construct = cls.__init__
 
     @wraps(construct)
     def construct_with_gossip(*args: Any, **kwargs: Any) -> None:
@@ -138,16 +144,23 @@ def _stop_hydras_clock(utils: ModuleType) -> None:
 
 def _make_strategy(caller: str, **arguments: Any) -> Any:
     """Create the strategy for the Lightning module named `caller`. The strategy's module is imported only here."""
-    package = "lightning.pytorch" if caller.startswith("lightning.") else "pytorch_lightning"
-    is_fabric = "fabric" in caller
+    package = "pytorch_lightning"
+    if caller.startswith("lightning."):
+        package = "lightning.pytorch"
+    if "fabric" in caller:
+        front_end = "Fabric"
+        module_name = "lightning_decgan.fabric"
+    else:
+        front_end = "Trainer"
+        module_name = "lightning_decgan.strategy.gossip_strategy"
     import_module(package)  # `lightning_fabric` does not import `pytorch_lightning` by itself
     from lightning_decgan.compat.lightning_api import PACKAGE
 
     if package != PACKAGE:
         raise ImportError(
-            f"this {'Fabric' if is_fabric else 'Trainer'} is from {package}, but {PACKAGE} was imported first and"
+            f"this {front_end} is from {package}, but {PACKAGE} was imported first and"
             " lightning_decgan uses that one: import the same one everywhere or, if a library needs the other,"
             f" {package} before that library"
         )
-    module = import_module("lightning_decgan.fabric" if is_fabric else "lightning_decgan.strategy.gossip_strategy")
+    module = import_module(module_name)
     return module.DecentralizedGossipStrategy(**arguments)

@@ -77,6 +77,13 @@ def _setting(name: str) -> Any:
     return property(lambda self: getattr(self.settings, name), lambda self, value: setattr(self.settings, name, value))
 
 
+def _batches_begun(progress: Any) -> int:
+    """Return how many batches of the current epoch have begun, by Lightning's batch progress."""
+    if progress.is_last_batch:  # a loader without a length is asked for its first batch before the counter is reset
+        return 0
+    return progress.current.ready
+
+
 class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     r"""Trains any LightningModule by gossip: neighbours average their parameters, and no gradients are all-reduced.
 
@@ -270,11 +277,15 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def model(self) -> Module | None:
         model = super().model
-        return like_ddp.Unwrapped(model, self.determine_ddp_device_ids()) if self.steps else model  # type: ignore[return-value]
+        if self.steps is None:
+            return model
+        return like_ddp.Unwrapped(model, self.determine_ddp_device_ids())  # type: ignore[return-value]
 
     @model.setter
     def model(self, model: Module | None) -> None:
-        self._model = model.module if type(model) is like_ddp.Unwrapped else model
+        if type(model) is like_ddp.Unwrapped:
+            model = model.module
+        self._model = model
 
     # ---- when a Trainer is made ----
 
@@ -309,8 +320,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             internals.avoid_inference_mode(trainer)
         if self.is_fitting:  # user code may ask for the loaders at any time from here on
             progress = trainer.fit_loop.epoch_loop.batch_progress
-            # A loader without a length is asked for its first batch before Lightning resets the batch counter.
-            self.run.data_order = resume.DataOrder(lambda: 0 if progress.is_last_batch else progress.current.ready)
+            self.run.data_order = resume.DataOrder(partial(_batches_begun, progress))
             self.evaluations.begin_fit()
             best_model.restore_paths(trainer)
             self.run.reported_length = None
@@ -318,12 +328,14 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
                 rerouting.watch_length(trainer)
         super().setup_environment()
         self._until_setup.enter_context(rerouting.no_group_for_preparing())
-        if (prepares := self._until_setup.enter_context(current_launcher().preparing(self.peers))) is not None:
+        prepares = self._until_setup.enter_context(current_launcher().preparing(self.peers))
+        if prepares is not None:
             self._until_setup.enter_context(changed(self.cluster_environment, prepares=prepares))
 
     @override
     def setup_distributed(self) -> None:
-        environment, launcher = self.cluster_environment, self._launcher
+        environment = self.cluster_environment
+        launcher = self._launcher
         timeouts = self.settings.waits
         assert environment is not None
         assert isinstance(launcher, ScriptLauncher | SpawnLauncher)
@@ -350,7 +362,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def _setup_model(self, model: Module) -> Module:  # type: ignore[override]
         """Give all workers the first worker's weights. As in DDP, this precedes optimizers, which may copy them."""
-        collectives, sharing = self.peers.collectives, self.run.sharing
+        collectives = self.peers.collectives
+        sharing = self.run.sharing
         if self.is_fitting:
             sharing.declarations.check()
         SiteMetrics.declare(sharing.is_shared_metric)
@@ -405,8 +418,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self.run.data_order.load_state_dict(self.checkpoints.loader.restored["data_order"])
         run = self.run
         adapter = TrainerAdapter(run, self.files, self.evaluate)
-        engine = run.engine = Engine(adapter, self.peers, self.settings, interrupt=run.check_signal)
-        steps_class = EqualSteps if self.settings.mode.has_rounds else OwnSteps
+        engine = Engine(adapter, self.peers, self.settings, interrupt=run.check_signal)
+        run.engine = engine
+        steps_class: type[EqualSteps | OwnSteps] = OwnSteps
+        if self.settings.mode.has_rounds:
+            steps_class = EqualSteps
         run.stage = Stage.SETUP
         self._adapter = adapter
         self.steps = steps_class(run, engine, adapter, self.logs, self.evaluations, self.checkpoints)
@@ -417,7 +433,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         """Wait for all workers. Lightning has no hooks for some phases of its start, but names its barriers there."""
         if self._peers is None or name == "Trainer.save_checkpoint":  # saving has waited for everybody already
             return
-        mesh, world = self._peers.mesh, self._peers.world
+        mesh = self._peers.mesh
+        world = self._peers.world
         if name == "pre_setup":
             self._until_setup.close()
             self.run.hook_outside_module = "setup"
@@ -431,7 +448,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             if self.steps:
                 self.run.stage = Stage.TRAINING
                 internals.complete_saved_batch(self.trainer)
-        timeout = math.inf if name == "pre_setup" else mesh.world_timeout  # a download may take hours
+        timeout = mesh.world_timeout
+        if name == "pre_setup":  # a download may take hours
+            timeout = math.inf
         with changed(mesh, world_timeout=timeout):
             self.gather_values(None, "barrier")
         if name == "run-stage" and self.is_open and self.trainer.predicting:
@@ -440,7 +459,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def on_train_start(self) -> None:
-        trainer, run, engine, steps = self.trainer, self.run, self.engine, self.steps
+        trainer = self.trainer
+        run = self.run
+        engine = self.engine
+        steps = self.steps
         restored = self.checkpoints.loader.restored
         assert engine is not None
         assert steps is not None
@@ -460,14 +482,19 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             engine.exchanges.resume(restored["gossip"], restored["average"])
         # If a different number of workers saved the checkpoint, the gossip's step count was not restored.
         if trainer.ckpt_path and not engine.steps:
-            batches = trainer.fit_loop.total_batch_idx + 1
-            self.totals.steps = trainer.global_step if self.module.automatic_optimization else batches
+            if self.module.automatic_optimization:
+                self.totals.steps = trainer.global_step
+            else:
+                self.totals.steps = trainer.fit_loop.total_batch_idx + 1
         if run.stage is Stage.TRAINING:
             self._adapter.begin_training()
             engine.begin(is_resumed=restored is not None)
             steps.begin_training()
         if not run.data_order.go_on():  # reseed only here, as all workers must first split their data alike
-            consistency.draw_own_random_numbers(self.worker if self.is_open else self.global_rank, engine.steps)
+            if self.is_open:  # ranks change there
+                consistency.draw_own_random_numbers(self.worker, engine.steps)
+            else:
+                consistency.draw_own_random_numbers(self.global_rank, engine.steps)
         steps.edits.open()
 
     # ---- a batch ----
@@ -495,7 +522,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def block_backward_sync(self) -> Any:
-        return self.engine.gradients.accumulating() if self.engine else nullcontext()
+        if self.engine is None:
+            return nullcontext()
+        return self.engine.gradients.accumulating()
 
     def _gossip(self) -> None:
         if self.engine is not None and self.steps is not None:
@@ -505,7 +534,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def process_dataloader(self, dataloader: object) -> object:
         if self.steps is not None and not self.trainer.training:
-            self.evaluations.validates_as = (0, 1) if self.is_outside else self.run.sites.place
+            if self.is_outside:
+                self.evaluations.validates_as = (0, 1)  # the only one of one worker
+            else:
+                self.evaluations.validates_as = self.run.sites.place
         if self.is_fitting and self.trainer.training:
             self.run.see_training_loader(dataloader)
         if isinstance(dataloader, DataLoader) and self.is_fitting and self.trainer.training:
@@ -569,7 +601,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def teardown(self) -> None:
-        run, engine, steps = self.run, self.engine, self.steps
+        run = self.run
+        engine = self.engine
+        steps = self.steps
         if engine is not None and steps is not None:
             trainer = self.trainer
             # If a resumed run had nothing left to train, Lightning has skipped the final hooks.
@@ -581,7 +615,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             trainer.callbacks = [
                 callback for callback in trainer.callbacks if not isinstance(callback, rerouting.FirstHooks)
             ]
-            self.steps = self._adapter = run.stage = None
+            self.steps = None
+            self._adapter = None
+            run.stage = None
             self.evaluations.last_state = resume.get_random_state()
             run.accesses = AccessTracker()
             steps.close()
@@ -589,7 +625,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.evaluations.end()
         self.evaluations.end_predictions()
         run.is_training = False  # the hooks that follow may save more checkpoints
-        self.checkpoints.loader.restored = self.checkpoints.loader.rest_of_epoch = None
+        self.checkpoints.loader.restored = None
+        self.checkpoints.loader.rest_of_epoch = None
         self.checkpoints.finish()
         if self._peers is not None:
             self._peers.collectives.outlive_losses = self.is_open

@@ -1,4 +1,8 @@
-"""Connects gossip with the correction for sites (`correction.py`), which learns from its swaps."""
+"""Connects gossip with the correction for sites (`correction.py`), which learns from its swaps.
+
+Every run uses one of these exchanges, because a site may join at any time. While all workers have the same data, they
+do just what their base classes do: read `rounds.py` and `own_pace.py` for the mixing itself.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +61,10 @@ class _Correcting(Exchange, ABC):
     def prepare(self, number: int, has_snapshot: bool = True) -> None:
         began = time.thread_time()
         self._offers = {neighbor: offers for neighbor, offers in self._offers.items() if neighbor in self._awaited()}
-        for link, stake in self._stakes(number).items() if self._correction.share else ():
-            offer = self._correction.offer(link, stake)
-            self._offers[link.neighbor] = [*self._offers.get(link.neighbor, [])[-1:], offer]
+        if self._correction.share:
+            for link, stake in self._stakes(number).items():
+                previous = self._offers.get(link.neighbor, [])[-1:]
+                self._offers[link.neighbor] = [*previous, self._correction.offer(link, stake)]
         self.budget.spend(time.thread_time() - began)
         super().prepare(number, has_snapshot)
 
@@ -68,7 +73,9 @@ class _Correcting(Exchange, ABC):
         for offer in self._offers.get(link.neighbor, ()):
             if not offer.is_posted:
                 appendix = offer.post()
-                head = head._replace(stamp=offer.stamp, appendix_bytes=0 if appendix is None else len(appendix))
+                head = head._replace(stamp=offer.stamp, appendix_bytes=0)
+                if appendix is not None:
+                    head = head._replace(appendix_bytes=len(appendix))
         super()._post(link, number, point, head, appendix)
 
     @override
@@ -76,7 +83,7 @@ class _Correcting(Exchange, ABC):
         head = Head(*arrived.head)
         end = len(arrived.payload) - head.appendix_bytes
         self.budget.codec_part = 1 / (1 + link.sent.appendix_bytes / max(link.message_bytes, 1))
-        increments = self.increments if tally.is_empty else self._scratch  # where the difference is written
+        increments = self._buffer_for_difference(tally)
         if not super()._add(link, Arrived(arrived.head, arrived.payload[:end]), point, weight, tally):
             return False
         tally.bytes_sent += link.sent.appendix_bytes
@@ -101,7 +108,9 @@ class CorrectedExchange(_Correcting, OwnPaceExchange):
         # The distance of stale weights says nothing about the data.
         may_learn = not (self._head.is_stale or self._weighting().is_untimed)
         links = self._partners(number)
-        return {link: self._planned[link.neighbor] / self._mass if may_learn else 0.0 for link in links}
+        if not may_learn:
+            return dict.fromkeys(links, 0.0)
+        return {link: self._planned[link.neighbor] / self._mass for link in links}
 
     @override
     def _awaited(self) -> Container[int]:
@@ -126,7 +135,10 @@ class CorrectedRounds(_Correcting):
     @override
     def state_dict(self) -> dict[str, Any]:
         correction = self._last_state or self._correction.state_dict()
-        return super().state_dict() | ({"correction": correction} if correction else {})
+        state = super().state_dict()
+        if correction:
+            state["correction"] = correction
+        return state
 
     @override
     def load_state_dict(self, state: dict[str, Any]) -> str:

@@ -18,7 +18,7 @@ import sys
 import time
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -97,8 +97,11 @@ class Gossiper:
         every: int = 1,
         max_delay: int | None = 0,
     ) -> None:
-        self.vector, self.exchange = vector, exchange
-        self.overlap, self.every, self.max_delay = overlap, every, max_delay
+        self.vector = vector
+        self.exchange = exchange
+        self.overlap = overlap
+        self.every = every
+        self.max_delay = max_delay
         self.number = 0  # the number of the next exchange, which is the same at both ends of a swap
         self.may_be_late = max_delay != 0  # whether some workers may have added an exchange that others have not
         self.totals = GossipTotals()
@@ -149,8 +152,10 @@ class Gossiper:
             self.reloads.forget()
         else:
             self._look_for_reload()
-            # A GPU may compute meanwhile, so there only `finish` knows what was lost.
-            with waiting(Wait.GOSSIP) if self.vector.device.type == "cpu" else nullcontext():
+            if self.vector.device.type == "cpu":
+                with waiting(Wait.GOSSIP):
+                    self._step()
+            else:  # a GPU may compute meanwhile, so only `finish` knows what time was lost
                 self._step()
             self.exchange.is_cancelled = None
             self.reloads.end_update()
@@ -176,10 +181,12 @@ class Gossiper:
 
     def _take_reload(self) -> None:
         if self.reloads.take_result():
-            self._reload_step, self._is_outdated = self._judged_step, True
+            self._reload_step = self._judged_step
+            self._is_outdated = True
 
     def _step(self) -> None:
-        self._is_due = self._is_due or self.totals.steps % self.every == 0
+        if self.totals.steps % self.every == 0:
+            self._is_due = True
         if self._may_stay_in_flight():
             return
         self.finish()
@@ -216,7 +223,8 @@ class Gossiper:
         if self._is_outdated:
             self.exchange.forget_old_weights()
             self._is_outdated = False
-        self.exchange.step, self.exchange.oldest_step = self.totals.steps + self.step_offset, self._reload_step
+        self.exchange.step = self.totals.steps + self.step_offset
+        self.exchange.oldest_step = self._reload_step
         if has_snapshot:
             self.reloads.see_snapshot()
             self._is_due = False
@@ -229,7 +237,9 @@ class Gossiper:
 
     def wait(self) -> GossipReport | None:
         """Wait for the exchange in flight, if any. Its increments are added at the next step."""
-        return None if self._in_flight is None else self._in_flight.result()
+        if self._in_flight is None:
+            return None
+        return self._in_flight.result()
 
     def pause(self) -> int:
         """Wait for the exchange in flight before a collective; returns the number of the next exchange."""
@@ -258,11 +268,15 @@ class Gossiper:
             if self._is_outdated or self.reloads.is_reloaded_now():
                 self.exchange.has_increments = False
             increments = self.exchange.increments
-            self.changed += [span for span, _ in increments.parts] if isinstance(increments, Fragments) else [None]
+            if isinstance(increments, Fragments):
+                self.changed += [span for span, _ in increments.parts]
+            else:
+                self.changed.append(None)
             self.exchange.add_increments()
         late_steps = max(0, self.totals.steps - report.step - 1)
-        # Waiting has cost nothing if the device is still busy with the batch.
-        wait_seconds = 0.0 if self._timer.is_computing else time.perf_counter() - started
+        wait_seconds = time.perf_counter() - started
+        if self._timer.is_computing:  # waiting has cost nothing if the device is still busy with the batch
+            wait_seconds = 0.0
         self.last_report = replace(report, wait_seconds=wait_seconds, late_steps=late_steps)
         self.totals.add(self.last_report)
         add_wait(Wait.GOSSIP, wait_seconds)
@@ -277,24 +291,29 @@ class Gossiper:
         self._in_flight = None
         self.exchange.begin_anew()
         self.reloads.forget()
-        self._reload_step, self._is_outdated = 0, False
+        self._reload_step = 0
+        self._is_outdated = False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint, including the increments in flight, which are not copied."""
         report = self.wait()
         self._take_reload()
-        return {
+        state: dict[str, Any] = {
             "reloads": self.reloads.state_dict() | {"is_outdated": self._is_outdated},
             "number": self.number,
             "totals": vars(self.totals).copy(),
             "tag": self.exchange.tag,
             "names": [*self.vector.names],
-            "report": None if report is None else vars(report).copy(),
-            "increments": None if report is None else self.exchange.increments.save(),
+            "report": None,
+            "increments": None,
             "exchange": self.exchange.state_dict(),
             "is_due": self._is_due,
             "codebooks": {name: codebook.state_dict() for name, codebook in self.vector.codebooks.items()},
         }
+        if report is not None:
+            state["report"] = vars(report).copy()
+            state["increments"] = self.exchange.increments.save()
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any], mismatch: str = "") -> str:
         """Restore `state_dict`. The increments that were in flight are added at the next step.
@@ -306,7 +325,8 @@ class Gossiper:
         """
         self.forget()
         self.totals = GossipTotals(**state["totals"])
-        self._is_due, self.number = state["is_due"], state["number"]
+        self._is_due = state["is_due"]
+        self.number = state["number"]
         if mismatch or state["tag"] != self.exchange.tag:  # all workers drop their increments, whose sum is zero
             return mismatch or "another set of exchanged tensors"
         mismatch = self.exchange.load_state_dict(state["exchange"])

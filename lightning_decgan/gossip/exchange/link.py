@@ -76,8 +76,11 @@ class Link:
     """
 
     def __init__(self, neighbor: int, vector: FlatVector, make_codec: Callable[[], Codec | None], round: int) -> None:
-        self.neighbor, self._vector, self._make_codec = neighbor, vector, make_codec
-        self.last, self.gap = round, 0.0
+        self.neighbor = neighbor
+        self._vector = vector
+        self._make_codec = make_codec
+        self.last = round
+        self.gap = 0.0
         self.posted = Posted(0, Head(version=0, norm=0.0, stake=0.0))
         self.ahead: Posted | None = None
         self.is_pending = False
@@ -90,7 +93,9 @@ class Link:
         self.swaps = 0
         self._has_read_last = False  # whether the last swap was read, so that both ends have the same state
         self.outliers = OutlierFilter()
-        self.auto = self._codec if isinstance(self._codec, AutoCodec) else None
+        self.auto: AutoCodec | None = None
+        if isinstance(self._codec, AutoCodec):
+            self.auto = self._codec
 
     @property
     def sent(self) -> Head:
@@ -107,21 +112,30 @@ class Link:
     def next_span(self) -> Span:
         """The blocks that the next call of `message` encodes, with `compression="auto"`."""
         assert self.auto is not None
-        return self.auto.span_ahead if self.is_pending else self.auto.span
+        if self.is_pending:
+            return self.auto.span_ahead
+        return self.auto.span
 
     @property
     def message_bytes(self) -> int:
         """The size of a message in the swap that is read next."""
-        return self._vector.size_bytes if self._codec is None else self._codec.message_bytes
+        if self._codec is None:
+            return self._vector.size_bytes
+        return self._codec.message_bytes
 
     @property
     def passes(self) -> float:
         """How often the link has carried as much as it takes to replace all parameters."""
-        return self.auto.passes if self.auto else self.swaps * self.message_bytes / max(self._vector.size_bytes, 1)
+        if self.auto:
+            return self.auto.passes
+        return self.swaps * self.message_bytes / max(self._vector.size_bytes, 1)
 
     def message(self, number: int, point: Buffer, head: Head) -> Posted:
         """Encode a snapshot for the swap with this number."""
-        posted = Posted(number, head._replace(swaps=self.swaps + self.is_pending, is_ahead=self.is_pending))
+        swaps = self.swaps
+        if self.is_pending:
+            swaps += 1
+        posted = Posted(number, head._replace(swaps=swaps, is_ahead=self.is_pending))
         if math.isfinite(head.norm):
             posted.message = self._encode(number, point)
         if self.is_pending:
@@ -155,14 +169,16 @@ class Link:
         """Close the open swap, whether or not it was read. The swap ahead of it, if any, takes its place."""
         self._has_read_last = self.swaps > self.sent.swaps
         self.is_pending = self.ahead is not None
-        self.posted, self.ahead = self.ahead or self.posted, None
+        self.posted = self.ahead or self.posted
+        self.ahead = None
 
     def read_difference(self, head: Head, payload: Tensor, point: Buffer, target: Buffer, weight: float) -> float:
         """Write `weight * (s_neighbour - s_own)` to `target`; returns the norm of the difference."""
         self.swaps += 1
         if not math.isfinite(self.sent.norm + head.norm):
             return math.nan  # at least one end has sent nothing
-        own, difference = cast(FlatBuffer, point), cast(FlatBuffer, target)
+        own = cast(FlatBuffer, point)
+        difference = cast(FlatBuffer, target)
         if self._codec is None:
             return difference.set_difference_(self._vector.over(payload), own, weight)
         return self._codec.decode(self.posted.number, self.posted.message, payload, difference, weight)
@@ -174,8 +190,11 @@ class Link:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the link's state for a checkpoint."""
+        codec_state = None
+        if self._codec is not None:
+            codec_state = self._codec.state_dict()
         return {
-            "codec": None if self._codec is None else self._codec.state_dict(),
+            "codec": codec_state,
             "outliers": {"accepted": list(self.outliers.accepted)},
             "last": self.last,
             "swaps": self.swaps,

@@ -21,7 +21,9 @@ class Neighborhood:
     """
 
     def __init__(self, worker: int, rule: Topology, newest: Callable[[], Sequence[int]] | None = None) -> None:
-        self.worker, self.topology, self._rule = worker, rule, rule
+        self.worker = worker
+        self.topology = rule
+        self._rule = rule
         self.workers: Sequence[int] = tuple(rule.members)
         self._newest = newest or (lambda: self.workers)
         self.update()
@@ -31,7 +33,8 @@ class Neighborhood:
         workers = self._newest() or (self.worker,)  # all others may have gone while this worker joins again
         if tuple(workers) == tuple(self.workers):
             return False
-        self.workers, self.topology = workers, rebuild(self._rule, workers)
+        self.workers = workers
+        self.topology = rebuild(self._rule, workers)
         return True
 
     def is_alone(self) -> bool:
@@ -43,7 +46,8 @@ class Neighborhood:
     def weights(self, round: int) -> dict[int, float]:
         """Return the mixing weight `W[worker, j]` of each neighbour j in a round."""
         # A topology sorts its members by number. The i-th worker in `workers` takes the role of its i-th member.
-        workers, roles = self.workers, self.topology.members
+        workers = self.workers
+        roles = self.topology.members
         if self.worker not in workers:
             return {}
         own_role = roles[workers.index(self.worker)]

@@ -75,7 +75,8 @@ class OwnPaceExchange(Exchange):
         **more: Any,
     ) -> None:
         super().__init__(*settings, **more)
-        self._weighting, self._fast = weighting, fast
+        self._weighting = weighting
+        self._fast = fast
         # Even exact messages need a codec here: it copies the snapshot, so that a swap can stay open.
         self._compression = self._compression or Exact()
         self.budget.has_rounds = False
@@ -89,7 +90,8 @@ class OwnPaceExchange(Exchange):
         self._freshness = freshness or Freshness()
         self._head = Head(self._version, 0.0, 0.0)  # what the headers of the planned swaps have in common
         # What the exchanges have found out for `freshness`:
-        self._amount_increment = self._accepted_gap = 0.0
+        self._amount_increment = 0.0
+        self._accepted_gap = 0.0
         self._least_fresh_amount = -math.inf
         self._replaced = defaultdict[int, float](float)  # the `Link.passes` since the weights are stale, by neighbour
 
@@ -101,7 +103,8 @@ class OwnPaceExchange(Exchange):
     @property
     def is_streaming(self) -> bool:
         """Whether a link sends its next fragment ahead."""
-        return any((codec := link.auto) and codec.ahead for link in [*self._links.values()])
+        codecs = [link.auto for link in list(self._links.values())]  # the gossip thread may change the links meanwhile
+        return any(codec.ahead for codec in codecs if codec)
 
     @property
     def is_slow(self) -> bool:
@@ -131,7 +134,8 @@ class OwnPaceExchange(Exchange):
         self._fast.update()
         self._open = {neighbor: masses for neighbor, masses in self._open.items() if neighbor in self._links}
         weighting = self._weighting()
-        worker, members = self.neighborhood.worker, self.neighborhood.workers
+        worker = self.neighborhood.worker
+        members = self.neighborhood.workers
         self._planned = {}
         self._is_hurried = is_hurried
         if not is_due or worker not in members:
@@ -149,10 +153,14 @@ class OwnPaceExchange(Exchange):
         self._mass = weighting.weights.get(worker, Weight()).mass
         own = self._freshness
         self._head = self._head._replace(amount=own.amount, tolerance=own.tolerance, is_stale=own.is_stale)
+        if own.is_stale:
+            self._mass *= STALE_MASS
+        elif weighting.is_untimed:
+            self._mass *= _UNTIMED_MASS
         if own.is_stale or weighting.is_untimed:
-            self._mass *= STALE_MASS if own.is_stale else _UNTIMED_MASS
             # Only one link may have open swaps, as each moves this worker all the way to a neighbour. They take turns.
-            partners.sort(key=lambda other: self._links[other].last if other in self._links else -1)
+            last_swaps = {other: link.last for other, link in self._links.items()}
+            partners.sort(key=lambda other: last_swaps.get(other, -1))
             partners = [other for other in partners if not self._open or (own.is_stale and other in self._open)][:1]
         partners = self._fitting(partners, self._plans)
         # A slow neighbour hardly moves a fast one, so its swap does not reduce the stakes of fast swaps.
@@ -170,7 +178,8 @@ class OwnPaceExchange(Exchange):
         With `compression="auto"` a message may hold only a slice of the parameters, called a fragment. The open
         swaps with `other` count, and the next one if it `is_planned`.
         """
-        link, codec = self._link(partner, self._plans), self._link(other, self._plans).auto
+        link = self._link(partner, self._plans)
+        codec = self._link(other, self._plans).auto
         if codec is None:
             return 1.0  # only `Auto` sends fragments
         spans = (codec.span, codec.span_ahead)[: len(self._open.get(other, ())) + is_planned]
@@ -201,7 +210,8 @@ class OwnPaceExchange(Exchange):
             self._round += 1
             candidates = self._fast.weights(self._round)
             free = [other for other in candidates if other not in (*busy, *answered, *neighbors)]
-            if chosen := [*filter(begins_with, free)]:
+            chosen = [other for other in free if begins_with(other)]
+            if chosen:
                 neighbors += chosen
                 rounds_left -= 1
             if not rounds_left:
@@ -235,7 +245,9 @@ class OwnPaceExchange(Exchange):
         self._amount_increment = 0.0
         if not self._head.is_stale:  # a stale worker must not take the weights of an equally old neighbour for fresh
             self._least_fresh_amount = -math.inf
-        norm = self._check(self.snapshot, tally.step, tamper) if self._planned else 0.0
+        norm = 0.0
+        if self._planned:
+            norm = self._check(self.snapshot, tally.step, tamper)
         for neighbor, stake in self._planned.items():
             link = self._link(neighbor, self._plans)
             self._open.setdefault(neighbor, []).append(self._mass)
@@ -244,14 +256,18 @@ class OwnPaceExchange(Exchange):
             self._post(link, link.swaps, self.snapshot, head)
             link.is_pending = True
         self._free_snapshot()
-        while awaited := [neighbor for neighbor in self._open if self._has_room(self._links[neighbor], tally)]:
+        while True:
+            awaited = [neighbor for neighbor in self._open if self._has_room(self._links[neighbor], tally)]
+            if not awaited:
+                break
             began = time.perf_counter()
             answered = self._messenger.wait_for_any(awaited, lambda: self._is_hurried)
             tally.waited_seconds += time.perf_counter() - began
             if not answered:
                 break
             neighbor = answered[0]  # `_open` lists first the neighbour that has waited longest
-            link, (mass, *later_masses) = self._links[neighbor], self._open[neighbor]
+            link = self._links[neighbor]
+            mass, *later_masses = self._open[neighbor]
             arrived = self._messenger.take(neighbor)
             link.last = self._plans
             if arrived is not None:  # otherwise the neighbour has refused, or is gone
@@ -270,10 +286,13 @@ class OwnPaceExchange(Exchange):
 
     def _complete(self, link: Link, arrived: Arrived, mass: float, tally: _Tally) -> None:
         """Add a swap to the increments, unless it would set one end back. Both ends reach the same decision."""
-        own, theirs = link.sent, Head(*arrived.head)
+        own = link.sent
+        theirs = Head(*arrived.head)
         older, newer = sorted((own, theirs), key=lambda head: head.amount)
         usual_gap = max(own.tolerance, theirs.tolerance)
-        gap = 0.0 if older.is_stale else newer.amount - older.amount
+        gap = 0.0
+        if not older.is_stale:
+            gap = newer.amount - older.amount
         # Only the older end can tell whether its weights were old, or just its snapshot. If it has missed this swap,
         # the next one must be refused too.
         if gap <= usual_gap or older is own:
@@ -287,8 +306,11 @@ class OwnPaceExchange(Exchange):
             link.outliers = OutlierFilter()
         weight = 1 / (1 / own.stake + 1 / theirs.stake) / mass  # c / m_i in the module's docstring
         # Two open swaps see the same gap in training, so each closes half of it. A stale worker closes it once.
-        share = 0.5 if link.auto and link.auto.ahead and not own.is_stale else 1.0
-        passes_before, is_coarse = link.passes, link.auto and link.auto.size.bits < 8
+        share = 1.0
+        if link.auto and link.auto.ahead and not own.is_stale:
+            share = 0.5
+        passes_before = link.passes
+        is_coarse = link.auto and link.auto.size.bits < 8
         if link.auto:
             link.auto.is_replacing = own.is_stale or theirs.is_stale
         if not self._add(link, arrived, self.snapshot, weight, tally):
@@ -308,18 +330,22 @@ class OwnPaceGossiper(Gossiper):
 
     @override
     def _step(self) -> None:
-        step_seconds, began = self._timer.seconds, time.perf_counter()
+        step_seconds = self._timer.seconds
+        began = time.perf_counter()
         if self._in_flight is not None and not self._wait_while_free(self._in_flight):
             self.exchange.hurry()
-            part = _STREAM_HURRY if self.exchange.is_streaming else _HURRY
+            part = _HURRY
+            if self.exchange.is_streaming:
+                part = _STREAM_HURRY
             if not wait([self._in_flight], part * step_seconds + _HURRY_EXTRA_SECONDS).done:
                 return
         self.finish()
         # Steps may be skipped, so an exchange is due when a multiple of `every` has been passed.
         self._is_due |= self.totals.steps // self.every != self._started_step // self.every
         if self.exchange.plan(self._is_due):
-            last_seconds = self.last_report.exchange_seconds if self.last_report else 0.0
-            are_answers_late = self.exchange.has_open_swaps or last_seconds > _SLOW_WAIT * step_seconds
+            are_answers_late = self.exchange.has_open_swaps
+            if self.last_report and self.last_report.exchange_seconds > _SLOW_WAIT * step_seconds:
+                are_answers_late = True
             self._start(has_snapshot=True)
             self.exchange.budget.count_pause(time.perf_counter() - began)
             if not self.overlap:

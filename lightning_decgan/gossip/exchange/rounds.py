@@ -141,29 +141,39 @@ class Exchange:
     ) -> None:
         self._count_swap = count_swap
         self._forecast = Forecast(momentum or Momentum())
-        self.neighborhood, self.rounds, self.tag = neighborhood, rounds, vector.tag
-        self._vector, self._seed, self._origin = vector, seed, origin
-        # Exact messages need no codec: the snapshot's buffer is sent as it is, without a copy.
-        self._compression = None if isinstance(compression, Exact) else compression
-        # Workers may switch to `Auto` at different steps, and must not swap until both have.
-        self._version = self.tag ^ isinstance(compression, Auto)
+        self.neighborhood = neighborhood
+        self.rounds = rounds
+        self.tag = vector.tag
+        self._vector = vector
+        self._seed = seed
+        self._origin = origin
+        self._compression = compression
+        if isinstance(compression, Exact):  # it needs no codec: the snapshot's buffer is sent as it is, without a copy
+            self._compression = None
+        self._version = _message_version(vector, compression)
         has_fragments = uses_fragments(compression, rounds, outer)
         self._recycler = Recycler()  # the snapshot and the increments take turns with the same memory
-        new_fragments = partial(Fragments, vector, self._recycler)
-        self._new_buffer: Callable[[], Any] = new_fragments if has_fragments else vector.new_buffer
+        self._new_buffer: Callable[[], Any] = vector.new_buffer
+        if has_fragments:
+            self._new_buffer = partial(Fragments, vector, self._recycler)
         self.snapshot: Any = self._new_buffer()
         self.increments: Any = self._new_buffer()
         self.has_increments = True
-        self.step = self.oldest_step = 0
+        self.step = 0
+        self.oldest_step = 0
         self.is_cancelled: Tensor | None = None
         self._beside_training: AbstractContextManager[None] = nullcontext()
         self._messenger = cast("Swaps", messenger)
-        self._outer = None if outer is None else OuterState(outer, vector)
+        self._outer: OuterState | None = None
+        if outer is not None:
+            self._outer = OuterState(outer, vector)
         self.begin_outer_step()
         self._drift = drift or Drift(EventLog(neighborhood.worker))
         self._events = self._drift.events
-        works_on_device = has_fragments and has_streams(vector.device)
-        self.budget = Budget(self._events, rounds, most_fragment_bytes(vector.size_bytes) if works_on_device else None)
+        device_bytes = None  # the limit on fragments, if they are kept on a GPU
+        if has_fragments and has_streams(vector.device):
+            device_bytes = most_fragment_bytes(vector.size_bytes)
+        self.budget = Budget(self._events, rounds, device_bytes)
         self._links: dict[int, Link] = {}
         self._round_links = 1  # the most links that a round has had with the present members
         self._restarts_outer = False
@@ -274,35 +284,42 @@ class Exchange:
             return self._swap(number, _Tally(step), tamper)
 
     def _swap(self, number: int, tally: _Tally, tamper: Tamper | None) -> GossipReport:
-        """Go through the rounds of an exchange: send to all neighbours, wait for them, and add up the differences."""
+        """Go through the rounds of an exchange. Each round mixes the result of the one before."""
         point = self.snapshot
         for rounds_done in range(self.rounds):
             if rounds_done and not tally.is_empty:
                 point = self._mixed.copy_(self.snapshot).add_(self.increments)
-            round = number * self.rounds + rounds_done
             distances_before = len(tally.distances)
-            weights = self.neighborhood.weights(round)
-            # The fragments of a round are sized to fit together. After a change of members that takes a few swaps.
-            self._round_links = max(self._round_links, len(weights))
-            neighbors = self._messenger.begin(round, self._fitting(weights, round))
-            links = [self._link(neighbor, round) for neighbor in neighbors]
-            norm = self._check(point, tally.step, tamper) if links else 0.0
-            for link in links:
-                self._post(link, round, point, Head(self._version, norm, weights[link.neighbor]))
-            self._free_snapshot()
-            began = time.perf_counter()
-            answers = [self._messenger.take(link.neighbor) for link in links]
-            for link in links:
-                self._messenger.wait_until_sent(link.neighbor, link.is_sent)
-            tally.waited_seconds += time.perf_counter() - began
-            for link, arrived in zip(links, answers, strict=True):
-                # Ends that see different members may have different weights.
-                if arrived is not None and Head(*arrived.head).stake == link.sent.stake:
-                    link.last = round
-                    self._add(link, arrived, point, link.sent.stake, tally)
+            self._mix_round(number * self.rounds + rounds_done, point, tally, tamper)
             if rounds_done:  # only the first round's distances are reported
                 del tally.distances[distances_before:]
         return self._finish(tally, has_snapshot=True)
+
+    def _mix_round(self, round: int, point: Buffer, tally: _Tally, tamper: Tamper | None) -> None:
+        """Swap `point`, s_i, with each neighbour j of a round, and add `W[i, j] (s_j - s_i)` to the increments."""
+        weights = self.neighborhood.weights(round)
+        # The fragments of a round are sized to fit together. After a change of members that takes a few swaps.
+        self._round_links = max(self._round_links, len(weights))
+        neighbors = self._messenger.begin(round, self._fitting(weights, round))
+        links = [self._link(neighbor, round) for neighbor in neighbors]
+        if links:
+            norm = self._check(point, tally.step, tamper)
+            for link in links:
+                self._post(link, round, point, Head(self._version, norm, stake=weights[link.neighbor]))
+        self._free_snapshot()
+
+        began = time.perf_counter()
+        answers = [self._messenger.take(link.neighbor) for link in links]
+        for link in links:
+            self._messenger.wait_until_sent(link.neighbor, link.is_sent)
+        tally.waited_seconds += time.perf_counter() - began
+
+        for link, arrived in zip(links, answers, strict=True):
+            weight = weights[link.neighbor]
+            # Ends that see different members may have different weights.
+            if arrived is not None and Head(*arrived.head).stake == weight:
+                link.last = round
+                self._add(link, arrived, point, weight, tally)
 
     def _follow_members(self, round: int) -> None:
         """Update the neighbourhood, and drop the links that are idle or whose neighbour has gone."""
@@ -324,13 +341,15 @@ class Exchange:
     def _check(self, point: Buffer, step: int, tamper: Tamper | None) -> float:
         """Return the norm of what is about to be sent, and leave the run if the parameters stay non-finite."""
         norm = point.norm()
-        self._non_finite_rounds = 0 if math.isfinite(norm) else self._non_finite_rounds + 1
-        if self._non_finite_rounds:
+        if math.isfinite(norm):
+            self._non_finite_rounds = 0
+            if tamper is not None:
+                tamper(point)
+        else:
+            self._non_finite_rounds += 1
             self._events.add("not_published", step, None, "this worker's parameters are not finite")
             if self._non_finite_rounds == _MOST_NON_FINITE_ROUNDS:
                 self._messenger.resign("its parameters are not finite")
-        elif tamper is not None:
-            tamper(point)
         return norm
 
     def _post(self, link: Link, number: int, point: Buffer, head: Head, appendix: Tensor | None = None) -> None:
@@ -345,9 +364,13 @@ class Exchange:
         posted = link.message(number, point, head._replace(step=self.step))
         for codebook in self._vector.codebooks.values():
             codebook.note_post(posted)
-        post = partial(self._messenger.post, is_ahead=True) if link.is_pending else self._messenger.post
-        payload = posted.message if appendix is None else torch.cat([posted.message, appendix])
-        link.is_sent = post(link.neighbor, posted.head, payload)
+        payload = posted.message
+        if appendix is not None:
+            payload = torch.cat([payload, appendix])
+        if link.is_pending:
+            link.is_sent = self._messenger.post(link.neighbor, posted.head, payload, is_ahead=True)
+        else:
+            link.is_sent = self._messenger.post(link.neighbor, posted.head, payload)
 
     def _free_snapshot(self) -> None:
         """Free the snapshot's fragments once their messages are encoded, because the differences need the memory."""
@@ -369,10 +392,11 @@ class Exchange:
         tally.swaps += 1
         tally.bytes_sent += link.message_bytes
         self._count_swap(link.neighbor, self._part_of_model(link), link.message_bytes)
-        # The first difference is written straight to the increments, which saves two passes over memory.
-        target = self.increments if tally.is_empty else self._scratch
-        span = link.auto.span if link.auto else None  # reading moves on to the next fragment
-        tally.decoded_blocks += span.blocks if span else 0
+        target = self._buffer_for_difference(tally)
+        span = None
+        if link.auto:
+            span = link.auto.span  # reading moves on to the next fragment
+            tally.decoded_blocks += span.blocks
         distance = link.read_difference(head, arrived.payload, point, target, weight)
         reason = link.outliers.check((link.sent.norm, head.norm), distance)
         if reason is not None:
@@ -396,12 +420,19 @@ class Exchange:
             self.budget.follow(link.auto, link.neighbor, speed, tally.step, all_links=self._round_links)
         return reason is None and not is_outdated
 
+    def _buffer_for_difference(self, tally: _Tally) -> Any:
+        """Return where the next difference is written. The first goes straight to the increments, to save a copy."""
+        if tally.is_empty:
+            return self.increments
+        return self._scratch
+
     def _part_of_model(self, link: Link) -> float:
         """Return the fraction of the weights that a link's message carries, in whatever precision."""
         if link.auto:
             return link.auto.span.blocks / max(link.auto.blocks.count, 1)
-        is_partial = isinstance(self._compression, Sparse | PowerGossip)
-        return link.message_bytes / max(self._vector.size_bytes, 1) if is_partial else 1.0
+        if isinstance(self._compression, Sparse | PowerGossip):
+            return link.message_bytes / max(self._vector.size_bytes, 1)
+        return 1.0
 
     def _finish(self, tally: _Tally, has_snapshot: bool) -> GossipReport:
         """Complete the increments with the outer step, if there is one, and return the report of the exchange."""
@@ -422,6 +453,9 @@ class Exchange:
             self._outer.point.add_(self.increments)
         if self.has_increments and isinstance(self.increments, FlatBuffer):
             self._vector.prefetch(self.increments)
+        distance = None
+        if tally.distances:
+            distance = statistics.fmean(tally.distances)
         return GossipReport(
             step=tally.step,
             rounds=self.rounds,
@@ -429,7 +463,7 @@ class Exchange:
             bytes_sent=tally.bytes_sent,
             exchange_seconds=time.perf_counter() - tally.started,
             rejected=tally.rejected,
-            neighbor_distance=statistics.fmean(tally.distances) if tally.distances else None,
+            neighbor_distance=distance,
         )
 
     @property
@@ -441,7 +475,9 @@ class Exchange:
     def only_point(self) -> dict[str, Tensor]:
         """Return the public point of this worker's only link as flat views by name; nothing if it has other links."""
         codecs = [link.auto for link in self._links.values()]
-        point = codecs[0].point() if len(codecs) == 1 and codecs[0] else {}
+        if len(codecs) != 1 or codecs[0] is None:
+            return {}
+        point = codecs[0].point()
         return {self._vector.names[index]: values for index, values in point.items()}
 
     def _link(self, neighbor: int, round: int = 0) -> Link:
@@ -454,11 +490,14 @@ class Exchange:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the links and of the outer optimizer, for a checkpoint."""
+        outer_state = None
+        if self._outer is not None:
+            outer_state = self._outer.state_dict()
         return {
             "topology": self.neighborhood.topology.describe(),
             "is_auto": isinstance(self._compression, Auto),
             "links": {neighbor: link.state_dict() for neighbor, link in self._links.items()},
-            "outer": None if self._outer is None else self._outer.state_dict(),
+            "outer": outer_state,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> str:
@@ -490,8 +529,20 @@ def uses_fragments(compression: Compression | None, rounds: int, outer: OuterNes
     return isinstance(compression, Auto) and rounds == 1 and outer is None
 
 
+def _message_version(vector: FlatVector, compression: Compression | None) -> int:
+    """Return a number that differs between workers that gossip other tensors, or of which only one uses `Auto`.
+
+    Workers may switch to `Auto` at different steps, and must not swap until both have.
+    """
+    if isinstance(compression, Auto):
+        return vector.tag ^ 1
+    return vector.tag
+
+
 def _make_codec(
     compression: Compression | None, vector: FlatVector, worker: int, neighbor: int, seed: int
 ) -> Codec | None:
+    if compression is None:
+        return None
     edge = min(worker, neighbor), max(worker, neighbor)
-    return None if compression is None else compression.codec(vector, edge, worker, seed)
+    return compression.codec(vector, edge, worker, seed)

@@ -36,7 +36,10 @@ class Layout:
     """
 
     def __init__(self, module: Module, optimizers: Optimizers, buffers: str, sharing: SharingPolicy) -> None:
-        self._module, self._optimizers, self._buffers, self._sharing = module, optimizers, buffers, sharing
+        self._module = module
+        self._optimizers = optimizers
+        self._buffers = buffers
+        self._sharing = sharing
         self.trained: set[Tensor] = set()
         self.also: Collection[str] = ()
         self.with_codebooks = True
@@ -46,7 +49,9 @@ class Layout:
     def follow(self, vector: FlatVector | None = None) -> FlatVector:
         """Return the vector of the tensors that gossip; `vector` is reused if its names, shapes and dtypes match."""
         optimizers = [*self._optimizers.given, *self._optimizers.found]
-        buffers = self._module.buffers() if self._buffers == "average" else ()
+        buffers = []
+        if self._buffers == "average":
+            buffers = list(self._module.buffers())
         identities = [id(thing) for thing in (self.also, self.with_codebooks, *optimizers, *held(optimizers), *buffers)]
         if vector is not None and identities == self._identities:  # cheap enough to ask after every batch
             return vector
@@ -56,7 +61,8 @@ class Layout:
             vector.rebind(named.values(), _anchor_offset(optimizers))
         else:
             vector = FlatVector(named.items(), _anchor_offset(optimizers))
-        vector.copies, vector.codebooks = self._optimizers.copies, self.codebooks
+        vector.copies = self._optimizers.copies
+        vector.codebooks = self.codebooks
         return vector
 
     def tensors(self) -> dict[str, Tensor]:
@@ -70,7 +76,8 @@ class Layout:
             if parameter in trained or name in self.also
         }
         # If a module has no optimizer, Lightning's mock optimizer holds a dummy tensor that needs no gradient.
-        if unknown := sum(parameter.requires_grad for parameter in given - {*named.values()}):
+        unknown = sum(parameter.requires_grad for parameter in given - set(named.values()))
+        if unknown:
             raise ValueError(
                 f"the optimizers hold {unknown} parameters that {type(module).__name__} does not register"
                 " and that workers cannot average; make them attributes of the module (nn.Parameter, nn.ParameterList)"
@@ -111,13 +118,17 @@ class Layout:
         worker does that for itself again.
         """
         known = {codebook.layer: codebook for codebook in self.codebooks.values()}
-        found = find_codebooks(self._module, trained) if self.with_codebooks else {}
-        declared = self._sharing.declarations.of
-        found = {path: entry for path, entry in found.items() if declared(f"{path}.{entry[1]}") is not Declared.OWN}
-        self.codebooks = {
-            f"{path} (codebook)": known.pop(layer) if layer in known else Codebook(layer, codes)
-            for path, (layer, codes) in found.items()
-        }
+        found = {}
+        if self.with_codebooks:
+            found = find_codebooks(self._module, trained)
+        self.codebooks = {}
+        for path, (layer, codes) in found.items():
+            if self._sharing.declarations.of(f"{path}.{codes}") is Declared.OWN:
+                continue
+            codebook = known.pop(layer, None)
+            if codebook is None:
+                codebook = Codebook(layer, codes)
+            self.codebooks[f"{path} (codebook)"] = codebook
         for codebook in known.values():
             codebook.follow(is_first=True)
 
@@ -139,4 +150,10 @@ def _anchor_offset(optimizers: Sequence[Optimizer]) -> Callable[[Tensor], Tensor
         if hasattr(optimizer, "anchor_offset")
         for parameter in held([optimizer])
     }
-    return lambda tensor: getters[tensor](tensor) if tensor in getters else None
+
+    def offset_of(tensor: Tensor) -> Tensor | None:
+        if tensor not in getters:
+            return None
+        return getters[tensor](tensor)
+
+    return offset_of

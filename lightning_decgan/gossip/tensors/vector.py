@@ -69,7 +69,9 @@ class FlatVector:
         self.copies: Sequence[Mapping[Tensor, Tensor]] = ()  # optimizers' copies of tensors, which get increments too
         self.codebooks: Mapping[str, Codebook] = {}  # the codebooks whose rows are among the tensors
         self.layout = tuple(describe_tensors(named, "tensor"))
-        self.device = self.tensors[0].device if self.tensors else torch.device("cpu")
+        self.device = torch.device("cpu")
+        if self.tensors:
+            self.device = self.tensors[0].device
         self._anchor_offset = anchor_offset
         self._shapes = tuple((tensor.dtype, tensor.shape) for tensor in self.tensors)
         self._sections, self.size_bytes = _plan(self.tensors)
@@ -87,7 +89,8 @@ class FlatVector:
 
     def rebind(self, tensors: Iterable[Tensor], anchor_offset: Callable[[Tensor], Tensor | None] | None = None) -> None:
         """Replace the tensors with others of the same names, shapes and dtypes."""
-        self.tensors, self._anchor_offset = tuple(tensors), anchor_offset
+        self.tensors = tuple(tensors)
+        self._anchor_offset = anchor_offset
 
     def new_buffer(self) -> FlatBuffer:
         """Return a buffer of zeros in host memory, pinned if the tensors are on a GPU."""
@@ -102,14 +105,18 @@ class FlatVector:
 
     def offsets(self) -> list[Tensor | None]:
         """Return what to add to each tensor to get the point that is exchanged."""
-        return [self._anchor_offset and self._anchor_offset(tensor) for tensor in self.tensors]
+        if self._anchor_offset is None:
+            return [None] * len(self.tensors)
+        return [self._anchor_offset(tensor) for tensor in self.tensors]
 
     def beside_training(self) -> AbstractContextManager[None]:
         """Return a context manager for another thread's GPU work.
 
         That work starts after what training has queued so far, and overlaps with what training queues later.
         """
-        return nullcontext() if self._staging is None else self._staging.beside_training()
+        if self._staging is None:
+            return nullcontext()
+        return self._staging.beside_training()
 
     @torch.no_grad()
     def write(self, buffer: FlatBuffer) -> FlatBuffer:
@@ -142,7 +149,9 @@ class FlatVector:
     @torch.no_grad()
     def add_(self, buffer: FlatBuffer, unless: Tensor | None = None) -> None:
         """Add a buffer to the tensors in place, `unless` that boolean on their device is true."""
-        on_device = nullcontext(buffer) if self._staging is None else self._staging.fetched(buffer)
+        on_device: AbstractContextManager[FlatBuffer] = nullcontext(buffer)
+        if self._staging is not None:
+            on_device = self._staging.fetched(buffer)
         with on_device as source:
             if unless is not None:
                 for section in source.sections:
@@ -151,7 +160,8 @@ class FlatVector:
                 torch._foreach_add_(self.tensors, source.views)
             for copies in self.copies:
                 for tensor, view in zip(self.tensors, source.views, strict=True):
-                    if (copy := copies.get(tensor)) is not None:
+                    copy = copies.get(tensor)
+                    if copy is not None:
                         copy.add_(view.to(copy.device))
 
     def free_device_memory(self) -> None:
@@ -173,7 +183,8 @@ class FlatVector:
 
 def _plan(tensors: Sequence[Tensor]) -> tuple[list[tuple[torch.dtype, int, int]], int]:
     """Return each section's dtype, start byte and end byte, and the total size in bytes."""
-    sections, end = [], 0
+    sections = []
+    end = 0
     for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
         start = -(-end // _ALIGNMENT_BYTES) * _ALIGNMENT_BYTES  # `end`, rounded up
         end = start + sum(tensor.nbytes for tensor in tensors if tensor.dtype == dtype)
