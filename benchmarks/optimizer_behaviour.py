@@ -3,7 +3,7 @@
     pip install --no-deps timm torchao pytorch-optimizer schedulefree bitsandbytes    # missing ones are left out
     python benchmarks/optimizer_behaviour.py
 
-The package judges an optimizer on a stand-in. This checks the result on the optimizer itself, with a 64 x 64 matrix and
+The package judges an optimizer by a probe. This checks the result on the optimizer itself, with a 64 x 64 matrix and
 gradients that are mostly noise. Four workers in one process average exactly after each step. The factor has its
 full size from the first of the 60 steps, whereas in a run it rises from 1. The columns are:
 

@@ -71,7 +71,7 @@ _SET_ELSEWHERE = {
 """Arguments of a Trainer, and what to say instead."""
 
 
-def make_run(config: DictConfig, offer: joining.Offer | None = None) -> tuple[Trainer, Any, Any]:
+def make_run(config: DictConfig, offer: joining.RunOffer | None = None) -> tuple[Trainer, Any, Any]:
     """Makes the Trainer, the LightningModule and the LightningDataModule that a configuration names.
 
     `offer` is that of the run which this machine joins.

@@ -97,7 +97,7 @@ def in_run(monkeypatch, tmp_path):
 
 def offer_of(*words):
     config = compose(words)
-    return joining.Offer.parse(json.dumps(asdict(joining.make_offer(config, make(config, "data")))))
+    return joining.RunOffer.parse(json.dumps(asdict(joining.make_offer(config, make(config, "data")))))
 
 
 def join(offer, *words):
@@ -152,14 +152,14 @@ def test_a_machine_with_the_same_pictures_makes_as_many_groups(folders, in_run):
     ],
 )
 def test_what_cannot_be_taken_from_a_run_is_refused(options, words, message):
-    offer = joining.Offer(options, "lightning_decgan.data.DigitsDataModule", "", [], 0, 0)
+    offer = joining.RunOffer(options, "lightning_decgan.data.DigitsDataModule", "", [], 0, 0)
     with pytest.raises(UsageError, match=message):
-        join(joining.Offer.parse(json.dumps(asdict(offer))), *words)
+        join(joining.RunOffer.parse(json.dumps(asdict(offer))), *words)
 
 
 def test_a_machine_that_names_no_folder_does_not_bring_digits():
     with pytest.raises(UsageError, match="add this machine's folder"):
-        join(joining.Offer({}, "lightning_decgan.data.ImageFolderDataModule", "", [], 0, 0))
+        join(joining.RunOffer({}, "lightning_decgan.data.ImageFolderDataModule", "", [], 0, 0))
 
 
 def test_a_run_that_was_begun_without_room_for_classes_says_so(folders, monkeypatch, tmp_path):

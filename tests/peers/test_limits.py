@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from lightning_decgan import Node
-from lightning_decgan.peers.protocols.transfer import Content, Offer, download
+from lightning_decgan.peers.protocols.transfer import Content, FileSender, download
 from lightning_decgan.peers.rendezvous.meeting import meet
 from lightning_decgan.peers.transport import dispatcher, limits
 from lightning_decgan.peers.transport.limits import TooLarge
@@ -132,7 +132,7 @@ def test_heads_cannot_fill_the_inboxes_and_no_tensor_is_pushed_out_of_one(pair, 
 @pytest.mark.usefixtures("_one_megabyte")
 def test_a_file_that_is_too_large_is_refused_before_its_first_byte(pair):
     sender, receiver = pair
-    offer = Offer(sender.mesh, Content(io.BytesIO(bytes(1_080_000))), "a file", [receiver.mesh.members.own.name])
+    offer = FileSender(sender.mesh, Content(io.BytesIO(bytes(1_080_000))), "a file", [receiver.mesh.members.own.name])
     with pytest.raises(TooLarge, match=r"worker 0 on .* a file of 1,080,000 .* at most 1,000,000"):
         download(receiver.mesh, offer.ticket, content := Content(), "a file")
     offer.wait()

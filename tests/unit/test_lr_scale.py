@@ -131,7 +131,7 @@ def test_an_unknown_optimizer_keeps_its_rate_and_the_log_says_so_once(worker, ca
     with caplog.at_level(logging.WARNING):
         assert [one.step(), one.step()] == [1, 1]
     assert [line.partition(" (")[0] for line in caplog.messages] == [
-        "Unknown could not be tried on a stand-in parameter"
+        "Unknown could not be tried on a dummy parameter"
     ]
 
 

@@ -153,7 +153,7 @@ def _run_hydra(application: Callable[[], Any], words: Sequence[str]) -> None:
 
 
 def train(
-    config: DictConfig, typed: Mapping[str, str] | None = None, told: str = "", offer: joining.Offer | None = None
+    config: DictConfig, typed: Mapping[str, str] | None = None, told: str = "", offer: joining.RunOffer | None = None
 ) -> dict[str, Any] | None:
     """Trains as a configuration says; results go to the folder `config.run_dir`.
 

@@ -61,7 +61,7 @@ _LOOK_SECONDS = 0.5
 
 
 @dataclass(frozen=True)
-class Offer:
+class RunOffer:
     """What a run tells a machine before it joins.
 
     Attributes:
@@ -80,7 +80,7 @@ class Offer:
     groups: int
 
     @classmethod
-    def parse(cls, text: Any) -> Offer:
+    def parse(cls, text: Any) -> RunOffer:
         """Read an offer of another machine; raises a UsageError if it is none."""
         kinds = {"options": dict, "data": str, "callbacks": str, "classes": list, "images": int, "groups": int}
         try:
@@ -155,7 +155,7 @@ def _targets(callbacks: Any) -> set[str]:
     return {value for where, value in leaves(callbacks) if where.endswith("_target_") and "progress_bar" not in where}
 
 
-def make_offer(config: DictConfig, datamodule: Any) -> Offer:
+def make_offer(config: DictConfig, datamodule: Any) -> RunOffer:
     """What a machine with these options and this data offers to the others."""
     from lightning_decgan.data.base import names_of_classes
 
@@ -166,17 +166,17 @@ def make_offer(config: DictConfig, datamodule: Any) -> Offer:
     callbacks = next((name for name, its in _groups_of_callbacks().items() if its == targets), "")
     classes = [*names_of_classes(datamodule)] if config.get("num_classes") else []
     images, groups = len(getattr(datamodule, "_contents", ())), getattr(datamodule, "groups", None) or 0
-    return Offer(options, str(config.data.get("_target_")), callbacks, classes, images, groups)
+    return RunOffer(options, str(config.data.get("_target_")), callbacks, classes, images, groups)
 
 
-def publish(offer: Offer) -> None:
+def publish(offer: RunOffer) -> None:
     """Let this machine's workers tell an offer to whoever calls; a machine that has joined passes on the run's."""
     launch = Launch.read()
     if not (launch.joins and launch.journal.has(Note.OFFER)):
         launch.journal.add(Note.OFFER, text=json.dumps(asdict(offer)))
 
 
-def fetch_offer() -> Offer | None:
+def fetch_offer() -> RunOffer | None:
     """The offer of the run that this worker is to join; None if it joins none, or one of another program.
 
     Raises:
@@ -189,7 +189,7 @@ def fetch_offer() -> Offer | None:
     text = launch.journal.text(Note.OFFER) or _ask_for_offer(launch.contacts()[0], launch.wait)
     if not text:
         return None
-    publish(offer := Offer.parse(text))
+    publish(offer := RunOffer.parse(text))
     return offer
 
 
@@ -225,7 +225,7 @@ def _is_listening(run: Invitation) -> bool:
     return False
 
 
-def take_offer(config: DictConfig, offer: Offer, typed: Mapping[str, str]) -> None:
+def take_offer(config: DictConfig, offer: RunOffer, typed: Mapping[str, str]) -> None:
     """Put a run's options in the place of this machine's, and log those that were different.
 
     Raises:
@@ -270,7 +270,7 @@ def _shared_values(config: DictConfig) -> dict[str, Any]:
     return dict(leaves({key: value for key, value in resolved.items() if key in SHARED}))
 
 
-def check_classes(config: DictConfig, offer: Offer, datamodule: Any) -> None:
+def check_classes(config: DictConfig, offer: RunOffer, datamodule: Any) -> None:
     """Refuse other classes than those of a run without `class_slots`, whose networks have no room for more."""
     from lightning_decgan.data.base import names_of_classes
     from lightning_decgan.data.folder.left_out import listed

@@ -16,7 +16,7 @@ from omegaconf import OmegaConf
 
 from lightning_decgan.cli.arguments import UsageError, as_usage_error, usable_cores
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.joining import SHARED, Offer
+from lightning_decgan.cli.options.joining import SHARED, RunOffer
 from lightning_decgan.cli.options.words import asks_for_sweep, nearest, own_folders
 from lightning_decgan.cli.run_folder.runs import holds_run, path_option
 from lightning_decgan.launch.invitation import is_open_run
@@ -119,7 +119,7 @@ def _size_for(side_pixels: int) -> int:
     return min(max(side_pixels, 8), 64)
 
 
-def with_recipe(words: Sequence[str], offer: Offer | None = None) -> tuple[list[str], str]:
+def with_recipe(words: Sequence[str], offer: RunOffer | None = None) -> tuple[list[str], str]:
     """Puts a recipe in the place of `data=FOLDER`.
 
     Args:
@@ -206,7 +206,7 @@ def with_recipe(words: Sequence[str], offer: Offer | None = None) -> tuple[list[
     return [f"experiment={RECIPE}" if word.startswith("data=") else word for word in words], "\n".join(lines)
 
 
-def _for_sites(folder: Folder, classes: int | None, typed: Mapping[str, str], offer: Offer | None) -> dict[str, Any]:
+def _for_sites(folder: Folder, classes: int | None, typed: Mapping[str, str], offer: RunOffer | None) -> dict[str, Any]:
     """The options about classes for a run that machines with other pictures can join."""
     if offer is None:
         wanted = typed.get("num_classes", str(classes or 1))

@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_decgan.gossip.exchange.correction import Correction, Offer
+from lightning_decgan.gossip.exchange.correction import Correction, CorrectionOffer
 from lightning_decgan.gossip.exchange.ledger import Stamp
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
@@ -34,7 +34,7 @@ class _Correcting(Exchange, ABC):
     def __init__(self, correction: Correction, *settings: Any, **more: Any) -> None:
         super().__init__(*settings, **more)
         self._correction = correction
-        self._offers: dict[int, list[Offer]] = {}  # those of the latest swaps, by neighbour, oldest first
+        self._offers: dict[int, list[CorrectionOffer]] = {}  # those of the latest swaps, by neighbour, oldest first
         correction.follow(self._vector)
 
     @abstractmethod

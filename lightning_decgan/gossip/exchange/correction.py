@@ -57,7 +57,7 @@ _NOTICE_STEP = 20  # after this many batches, the log names the parameters that 
 
 
 @dataclass
-class Offer:
+class CorrectionOffer:
     """This worker's part in a swap.
 
     Attributes:
@@ -85,7 +85,7 @@ class Offer:
 class _Answer(NamedTuple):
     """A finished swap. If it has a `change`, that is a fragment and a factor for each block, to be added to H."""
 
-    offer: Offer
+    offer: CorrectionOffer
     stamp: Stamp
     change: tuple[Tensor, Tensor] | None
 
@@ -244,11 +244,11 @@ class Correction:
     # ---- swaps ----
 
     @torch.no_grad()
-    def offer(self, link: Link, stake: float) -> Offer:
+    def offer(self, link: Link, stake: float) -> CorrectionOffer:
         """Compute R for the next message on a link. `stake` is a fraction of the worker's mass; 0 learns nothing."""
         neighbor = link.neighbor
         span = link.next_span if link.auto else Span(0, self._blocks.count)
-        offer = Offer(neighbor, self._steps, self.ledger.stamp(neighbor, link.is_pending), span)
+        offer = CorrectionOffer(neighbor, self._steps, self.ledger.stamp(neighbor, link.is_pending), span)
         interval_steps = self._steps - self._offer_steps.get(neighbor, self._steps)
         self._offer_steps[neighbor] = self._steps
         if not (stake and span.blocks and interval_steps):
@@ -296,7 +296,9 @@ class Correction:
         before_wrap = values[span.first :][: span.blocks]
         return before_wrap, values[: span.blocks - len(before_wrap)]
 
-    def see_answer(self, offer: Offer, stamp: Stamp, appendix: Tensor, increments: Buffer, weight: float) -> None:
+    def see_answer(
+        self, offer: CorrectionOffer, stamp: Stamp, appendix: Tensor, increments: Buffer, weight: float
+    ) -> None:
         """Keep what `learn` needs of an accepted swap, whose `increments` are `weight * (x_j - x_i)`."""
         change = None
         with suppress(ValueError):  # if only this end ignores a damaged message, the ledger notices it
@@ -304,7 +306,7 @@ class Correction:
         self._answers.append(_Answer(offer, stamp, change))
 
     def _change(
-        self, offer: Offer, appendix: Tensor, increments: Buffer, weight: float
+        self, offer: CorrectionOffer, appendix: Tensor, increments: Buffer, weight: float
     ) -> tuple[Tensor, Tensor] | None:
         if offer.responses is None or offer.is_untrained is None or len(appendix) < offer.responses.nbytes:
             return None
@@ -407,7 +409,7 @@ class Correction:
             self._responses[tensor].load_state_dict(saved, tensor, self._optimizers())
         self._irregular = {self._tensors[index] for index in state["irregular"]}
         self._answers = [
-            _Answer(Offer(neighbor, step, Stamp(*own), Span(*span)), Stamp(*theirs), change)
+            _Answer(CorrectionOffer(neighbor, step, Stamp(*own), Span(*span)), Stamp(*theirs), change)
             for neighbor, step, own, span, theirs, change in state["answers"]
         ]
 

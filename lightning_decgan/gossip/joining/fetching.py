@@ -26,7 +26,7 @@ from lightning_decgan.peers.protocols.objects import unpack
 from lightning_decgan.peers.protocols.transfer import (
     BREAK_TIMEOUTS,
     Content,
-    Offer,
+    FileSender,
     Ticket,
     check_not_over,
     download,
@@ -195,7 +195,7 @@ class Fetcher:
             if time.perf_counter() - last_seen > _RETURN_SECONDS or mesh.members.rows[source.name].run != source.run:
                 raise WorkerLost(f"worker {source.number} was lost while it sent {COPY}")
 
-        forwarded = Offer(mesh, content, COPY, [mesh.members.own.name], forwards=ticket)
+        forwarded = FileSender(mesh, content, COPY, [mesh.members.own.name], forwards=ticket)
         try:
             if "follow" in answer:
                 with suppress(WorkerLost):

@@ -25,7 +25,7 @@ from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.gossip.tensors.device import ReadingStreams, needs_training_thread
 from lightning_decgan.gossip.tensors.vector import describe_tensors
 from lightning_decgan.malloc import release_freed_memory
-from lightning_decgan.peers.protocols.transfer import Content, Offer
+from lightning_decgan.peers.protocols.transfer import Content, FileSender
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.mesh import Mesh
 
@@ -75,7 +75,7 @@ class _Chain:
     """The names of the newcomers that get one copy, and its offer once the copy is packed."""
 
     names: list[int]
-    offer: Offer | None = None
+    offer: FileSender | None = None
     is_packing: bool = True
 
 
@@ -137,7 +137,7 @@ class CopyServer:
                     content = Content()
                     with content.at(0) as file:
                         torch.save(packing.pack(state, form, origin), file)
-                    chain.offer = Offer(mesh, content, COPY, [name])
+                    chain.offer = FileSender(mesh, content, COPY, [name])
                     answer = {"ticket": chain.offer.ticket}
             answer["form"] = form
         except Exception as error:  # the newcomer would keep waiting

@@ -103,13 +103,13 @@ class LearningRateScale:
         root, name = self._root, type(optimizer).__name__
         if profile.step == "unknown":
             self.log_once(
-                f"{name} could not be tried on a stand-in parameter ({profile.failure}), so its learning rate is not"
+                f"{name} could not be tried on a dummy parameter ({profile.failure}), so its learning rate is not"
                 " scaled: if it divides its steps by the size of the gradients, as Adam does, set lr_scale to the"
                 " square root of the number of workers, and divide a decoupled weight decay by that"
             )
         elif profile.failure:
             self.log_once(
-                f"{name} could not be tried on a stand-in parameter ({profile.failure}), so it is treated like its"
+                f"{name} could not be tried on a dummy parameter ({profile.failure}), so it is treated like its"
                 " base class; lr_scale sets another factor on its learning rate"
             )
         elif profile.step in _WHY_NOT and is_third_party(optimizer):

@@ -170,7 +170,7 @@ class Optimizers:
     def _warn(self, optimizer: Optimizer, has_copies: bool) -> None:
         name = type(optimizer).__name__
         for profile in profiles(optimizer):
-            # The stand-in knows only the copies in the state. Master weights elsewhere are found by their values.
+            # The probe knows only the copies in the state. Master weights elsewhere are found by their values.
             if profile.loses_increments and (profile.copy_names or not has_copies):
                 self.scale.log_once(
                     f"{name} keeps only {max(profile.kept, 0):.0%} of what gossip adds to the weights, so the workers"
@@ -284,7 +284,7 @@ class Optimizers:
             step.enter(default_group(GroupOfOne(name)))
 
     def _watch_for_overwriting(self, step: _Step) -> None:
-        """Watch a real step of an optimizer whose stand-in has not shown that it keeps increments."""
+        """Watch a real step of an optimizer whose probe has not shown that it keeps increments."""
         if not any(each.failure or each.loses_increments for each in profiles(step.optimizer)):
             return
         trained = (tensor for tensor in held([step.optimizer]) if tensor.grad is not None and is_dense(tensor))

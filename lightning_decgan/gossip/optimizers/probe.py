@@ -24,13 +24,13 @@ from lightning_decgan.gossip.tensors.views import sample
 from lightning_decgan.utils.casting import convert
 
 SIZE = 32
-"""The number of values in a stand-in parameter."""
+"""The number of values in a dummy parameter."""
 
 DECAY_NAMES = ("weight_decay", "wd")
 """The names under which a parameter group may hold its weight decay."""
 
 Keeps = Literal["settings", "group", "group and state"]
-"""Which entries a stand-in keeps. The fewer the better, but some optimizers make theirs only in the constructor."""
+"""Which entries a probe keeps. The fewer the better, but some optimizers make theirs only in the constructor."""
 
 _IMMUTABLE = (Number, str, bytes, Enum, type, ModuleType, logging.Logger, torch.dtype, torch.device, type(None))
 _KNOWN_PACKAGES = {"torch", "lightning_decgan", "lightning", "pytorch_lightning", "lightning_fabric"}
@@ -54,7 +54,7 @@ def with_inner(optimizer: Optimizer) -> list[Optimizer]:
 
 
 def is_step_wrapper(name: str, value: Any) -> bool:
-    """Whether an attribute is a scheduler's wrapper of `step`. It steps the original, so no stand-in gets it."""
+    """Whether an attribute is a scheduler's wrapper of `step`. It steps the original, so no probe gets it."""
     return name == "step" and callable(value)
 
 

@@ -224,7 +224,7 @@ def _judge(optimizer: Optimizer, parameter: Tensor, device: torch.device) -> Opt
 def _first_that_works(
     optimizer: Optimizer, parameter: Tensor, device: torch.device, first_class: int = 0
 ) -> OptimizerProfile:
-    """Try the ways to run a stand-in. If the optimizer's own step fails in all, try those of its base classes."""
+    """Try the ways to run a probe. If the optimizer's own step fails in all, try those of its base classes."""
     classes = [cls for cls in type(optimizer).__mro__ if "step" in vars(cls) and cls is not Optimizer]
     failure = ""
     for cls, is_sparse, keeps in product(classes[first_class:], (False, True), get_args(Keeps)):
@@ -237,7 +237,7 @@ def _first_that_works(
 
 
 class _Run(NamedTuple):
-    """A stand-in after its steps, and how its weights have moved in the second half of them."""
+    """A probe after its steps, and how its weights have moved in the second half of them."""
 
     probe: Probe
     move: Tensor
@@ -250,7 +250,7 @@ class _Run(NamedTuple):
 
 @dataclass
 class _Trial:
-    """Runs of stand-ins that all begin with the same weights and get the same gradients."""
+    """Runs of probes that all begin with the same weights and get the same gradients."""
 
     optimizer: Optimizer
     parameter: Tensor
@@ -333,7 +333,7 @@ class _Trial:
         steps: int = _STEPS,
         incremented: Collection[str] | None = None,
     ) -> _Run:
-        """Train a new stand-in.
+        """Train a new probe.
 
         Args:
             rate: a factor on the learning rate.

@@ -28,7 +28,7 @@ def sharding_error(name: str) -> ValueError:
 
 
 class CollectiveCalled(BaseException):
-    """Ends a stand-in's step at its first collective. It is no `Exception`, so that the step does not catch it."""
+    """Ends a probe's step at its first collective. It is no `Exception`, so that the step does not catch it."""
 
     def __init__(self, spreads_weights: bool) -> None:
         self.spreads_weights = spreads_weights
@@ -45,7 +45,7 @@ class _LocalGroup:
 
 
 class ListeningGroup(_LocalGroup):
-    """A group of two workers for a stand-in, which raises `CollectiveCalled` at any collective."""
+    """A group of two workers for a probe, which raises `CollectiveCalled` at any collective."""
 
     def size(self) -> int:
         """Return the number of workers."""

@@ -29,7 +29,7 @@ class CopyFinder:
 
     def __init__(self, optimizer: Optimizer, module: Module) -> None:
         self._optimizer, self._module = optimizer, module
-        self._is_copy: dict[str, bool] = {}  # by name in the state; what the stand-in lacked is judged by its values
+        self._is_copy: dict[str, bool] = {}  # by name in the state; what the probe lacked is judged by its values
         self._master_weights: dict[Tensor, Tensor] = {}
         self._size = -1  # of the optimizer's state
         self._checks = 0  # since that size changed

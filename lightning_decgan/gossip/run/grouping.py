@@ -47,7 +47,7 @@ def leaders_of(mesh: Mesh, workers: Iterable[int]) -> dict[int, int]:
     }
 
 
-class Offer(NamedTuple):
+class GroupOffer(NamedTuple):
     """What a worker publishes so that groups can be chosen. Its texts are hashes.
 
     Attributes:
@@ -122,7 +122,7 @@ class Grouping:
             return int(os.environ.get("LOCAL_WORLD_SIZE", "1")) > 1
         return sum(map(self._sites.is_of_this_machine, self._rows().values())) > 1
 
-    def _make_offer(self, may_group: bool) -> Offer:
+    def _make_offer(self, may_group: bool) -> GroupOffer:
         row, device = self._mesh.members.own, self._device
         # Several nodes of a launcher may run on one computer.
         node = row.status.get("sibling", [""])[0] or os.environ.get("GROUP_RANK") or os.environ.get("NODE_RANK", "")
@@ -136,20 +136,20 @@ class Grouping:
             samples = 0 if self._settings.mode.has_rounds else data_of(row).samples  # other data makes another site
             key = digest_lines([kind, f"{folder.st_dev} {folder.st_ino} {samples} {self._is_joining}"])
         local_rank = int(os.environ.get("LOCAL_RANK", "0"))
-        return Offer(local_rank, digest_lines([row.endpoint.machine, node]), key, digest_lines([identity]))
+        return GroupOffer(local_rank, digest_lines([row.endpoint.machine, node]), key, digest_lines([identity]))
 
     def _rows(self) -> dict[int, Row]:
         """Return the latest rows of all workers that are alive, by their names."""
         with self._mesh.changed:
             return {row.name: row for row in (self._mesh.members.own, *self._mesh.members.living)}
 
-    def _offers(self) -> dict[int, Offer]:
+    def _offers(self) -> dict[int, GroupOffer]:
         """Return the offers that have been made for this training by the workers' names, in the order of a group."""
         rows = [row for row in self._rows().values() if row.status.get("offer", [None])[0] == self._mesh.session]
-        offers = {row.name: Offer(*row.status["offer"][1:]) for row in sorted(rows, key=lambda row: row.number)}
+        offers = {row.name: GroupOffer(*row.status["offer"][1:]) for row in sorted(rows, key=lambda row: row.number)}
         return dict(sorted(offers.items(), key=lambda item: item[1].local_rank))
 
-    def _agree(self, own: Offer) -> dict[int, Offer]:
+    def _agree(self, own: GroupOffer) -> dict[int, GroupOffer]:
         """Wait until it is known which workers form this one's group, and return their offers by their names."""
         mesh, name, deadline = self._mesh, self._mesh.members.own.name, time.perf_counter() + _JOINING_SECONDS
         needs_nodes = self._settings.group_devices is None and not self._settings.mode.is_open
@@ -161,7 +161,7 @@ class Grouping:
             needed = rows.keys() if needs_nodes else here
             return [rows[each].number for each in needed - self._offers().keys() if rows[each].number in present]
 
-        def members() -> dict[int, Offer]:
+        def members() -> dict[int, GroupOffer]:
             rows, offers = self._rows(), self._offers()
             here = {each: offer for each, offer in offers.items() if offer.node == own.node}
             here = {each: offer for each, offer in here.items() if self._sites.is_of_this_machine(rows[each])}
@@ -178,13 +178,13 @@ class Grouping:
 
         return mesh.wait(members, missing, "to say whether they train as a group")
 
-    def _lacks_workers(self, offers: Mapping[int, Offer]) -> bool:
+    def _lacks_workers(self, offers: Mapping[int, GroupOffer]) -> bool:
         """Whether `decgan run` has started a worker that has not made its offer yet."""
         started = range(int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
         missing = {*started} - {offer.local_rank for offer in offers.values()}
         return not all(self._journal.has(Note.ABSENT, local_rank) for local_rank in missing)
 
-    def _connect(self, group: Group, members: Mapping[int, Offer]) -> None:
+    def _connect(self, group: Group, members: Mapping[int, GroupOffer]) -> None:
         has_own_gpus = self._device.type == "cuda" and len({offer.device for offer in members.values()}) == len(members)
         gpu = self._device if has_own_gpus and dist.is_nccl_available() else None  # it refuses two workers on one GPU
         file = folder_of_user() / f"group-{next(iter(members))}-{self._mesh.session}"

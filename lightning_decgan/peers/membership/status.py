@@ -87,7 +87,7 @@ class Status(TypedDict, total=False):
     idle: Sequence[int]
 
     # ---- its group: gossip/run/grouping.py, peers/group.py ----
-    #: The session, and the fields of the `Offer` by which the workers of a machine choose their groups.
+    #: The session, and the fields of the `GroupOffer` by which the workers of a machine choose their groups.
     offer: Sequence[Any]
     #: The last session for which it has published its `group`.
     formed: int

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from lightning_decgan.peers.errors import WorkerLost
 from lightning_decgan.peers.protocols.objects import unpack
-from lightning_decgan.peers.protocols.transfer import Content, Offer, Ticket, download
+from lightning_decgan.peers.protocols.transfer import Content, FileSender, Ticket, download
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.mesh import Mesh
 
@@ -45,7 +45,7 @@ class Results:
                 content = Content(self.file(request.head).open("rb"))
             except (OSError, ValueError):
                 return False
-            return Offer(mesh, content, _WHAT, [request.envelope["from"]]).ticket
+            return FileSender(mesh, content, _WHAT, [request.envelope["from"]]).ticket
 
         mesh.on(_REQUEST, answer)
 

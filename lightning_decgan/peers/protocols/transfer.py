@@ -1,6 +1,6 @@
 """Sends a large file to other workers: a copy of the training state, or a checkpoint.
 
-The sender makes an `Offer`, and gives its `Ticket` to the receivers. Each receiver calls `download`, which tells the
+The sender makes a `FileSender`, and gives its `Ticket` to the receivers. Each calls `download`, which tells the
 sender twice a second how many bytes have arrived. Pieces arrive in order, so a gap shows that some were lost, as in a
 break. The sender then goes back to the first missing byte. Both ends log their progress, and neither holds the file in
 memory.
@@ -94,7 +94,7 @@ class _Receiver:
         return pieces
 
 
-class Offer:
+class FileSender:
     """Sends a file, on a thread of its own, to the workers that ask with its ticket.
 
     Args:

@@ -24,7 +24,7 @@ import torch
 
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.objects import unpack
-from lightning_decgan.peers.protocols.transfer import Content, Offer, Ticket, download
+from lightning_decgan.peers.protocols.transfer import Content, FileSender, Ticket, download
 from lightning_decgan.peers.transport.limits import TooLarge
 from lightning_decgan.strategy.checkpoints import site_filter
 from lightning_decgan.strategy.fit_state import Run
@@ -148,7 +148,7 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
     return is_of_other_site
 
 
-def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> Offer:
+def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> FileSender:
     """Offer a checkpoint to some workers. With `is_private` they get only what may leave this site."""
     content = Content(None if is_private else open(path, "rb"))  # noqa: SIM115
     if is_private:
@@ -156,7 +156,7 @@ def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> Offer:
         with content.at(0) as file:
             torch.save(checkpoint, file)
     names = [row.name for worker, row in run.peers.mesh.view.rows.items() if worker in workers]
-    return Offer(run.peers.mesh, content, os.path.basename(path), names)
+    return FileSender(run.peers.mesh, content, os.path.basename(path), names)
 
 
 def _read(path: str) -> Any:
