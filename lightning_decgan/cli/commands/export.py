@@ -7,6 +7,7 @@ import logging
 import warnings
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,7 @@ FORMATS = {
     ".pt2": "for torch.export.load",
     ".ckpt": "small, for load_generator and the commands of decgan",
 }
+_MOST_IMAGES = 2**31 - 1  # torch 2.6 cannot export some layers for a batch without a limit
 
 
 def main(argv: Sequence[str]) -> int:
@@ -111,7 +113,7 @@ def _program(generator: Any) -> ExportedProgram:
     """The generator as a graph for any number of images."""
     import torch
 
-    inputs, batch = _inputs(generator, 5), torch.export.Dim("batch")
+    inputs, batch = _inputs(generator, 5), torch.export.Dim("batch", max=_MOST_IMAGES)
     # A network of the user's own may do anything.
     with as_usage_error(Exception, prefix=f"{type(generator).__name__} cannot be exported by torch.export: "):
         return torch.export.export(generator, inputs, dynamic_shapes=tuple({0: batch} for _ in inputs))
@@ -121,11 +123,40 @@ def _onnx(program: ExportedProgram) -> bytes:
     import torch
 
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # it tells what it does not find of torchvision
+    names = ["latent", "labels"][: len(program.graph_signature.user_inputs)]
+    export = partial(torch.onnx.export, input_names=names, output_names=["images"], dynamo=True, verbose=False)
     with warnings.catch_warnings(action="ignore"):
-        names = ["latent", "labels"][: len(program.graph_signature.user_inputs)]
-        exported = torch.onnx.export(program, input_names=names, output_names=["images"], dynamo=True, verbose=False)
+        try:
+            exported = export(program)
+        except torch.onnx.OnnxExporterError:  # torch 2.6 fails on these two operators
+            aten = torch.ops.aten
+            simpler = {aten._native_batch_norm_legit_no_training.default: _batch_norm, aten.addcmul.default: _addcmul}
+            exported = export(program.run_decompositions(simpler))
     assert exported is not None
     return exported.model_proto.SerializeToString()
+
+
+def _addcmul(base: Tensor, first: Tensor, second: Tensor, value: float = 1) -> Tensor:
+    return base + value * first * second
+
+
+def _batch_norm(
+    maps: Tensor,
+    weight: Tensor | None,
+    bias: Tensor | None,
+    mean: Tensor,
+    variance: Tensor,
+    momentum: float,
+    eps: float,
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Normalize by running statistics. Like torch's operator, return no statistics of the batch."""
+    shape = [-1] + [1] * (maps.ndim - 2)
+    maps = (maps - mean.view(shape)) / (variance.view(shape) + eps).sqrt()
+    if weight is not None:
+        maps = maps * weight.view(shape)
+    if bias is not None:
+        maps = maps + bias.view(shape)
+    return maps, mean.new_zeros(0), mean.new_zeros(0)
 
 
 def _check_installed() -> None:
