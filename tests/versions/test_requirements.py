@@ -2,6 +2,7 @@
 
 import ast
 import sys
+import tomllib
 from importlib import metadata
 from pathlib import Path
 
@@ -11,14 +12,10 @@ from packaging.utils import canonicalize_name
 import lightning_decgan
 
 
-def installed_with(name, found):
-    """Add to `found` what `pip install NAME` brings along, without extras."""
-    found.add(canonicalize_name(name))
-    for requirement in map(Requirement, metadata.requires(name) or ()):
-        is_needed = requirement.marker is None or requirement.marker.evaluate({"extra": ""})
-        if is_needed and canonicalize_name(requirement.name) not in found:
-            installed_with(requirement.name, found)
-    return found
+def declared():
+    """The packages that `pyproject.toml` asks for, without extras."""
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    return {canonicalize_name(Requirement(line).name) for line in project["dependencies"]}
 
 
 def imported_by(file):
@@ -30,8 +27,8 @@ def imported_by(file):
             yield statement.module.partition(".")[0]
 
 
-def test_every_module_can_be_imported_without_any_extra():
-    required, owners = installed_with("lightning-decgan", set()), metadata.packages_distributions()
+def test_all_that_a_module_imports_at_its_top_is_a_declared_dependency():
+    required, owners = declared(), metadata.packages_distributions()
     imported = {name for file in Path(lightning_decgan.__file__).parent.rglob("*.py") for name in imported_by(file)}
     foreign = imported - {"lightning_decgan", *sys.stdlib_module_names}
     assert "torch" in foreign
