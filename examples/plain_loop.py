@@ -28,14 +28,15 @@ def real_points(count: int) -> torch.Tensor:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=4000)
-    parser.add_argument("--checkpoint", type=Path, default=Path("plain_loop.pt"), help="is resumed if it exists")
+    parser.add_argument("--checkpoint", type=Path, default=Path("plain_loop.pt"), help="where rank 0 saves")
+    parser.add_argument("--resume", action="store_true", help="copy the checkpoint to every machine first")
     options = parser.parse_args()
 
     torch.manual_seed(0)  # the node derives another seed for each worker
     generator, discriminator = players = nn.ModuleList([network(8, 2), network(2, 1)])
     optimizers = [OptimisticAdam(player.parameters(), lr=1e-3) for player in players]
     with Node(players, optimizers) as node:  # at its end all workers have their mean
-        if options.checkpoint.exists():
+        if options.resume:
             node.load_state_dict(torch.load(options.checkpoint))
         reported = node.progress
         while node.progress < options.steps:

@@ -1,8 +1,8 @@
 # @package _global_
-# WGAN-GP on CIFAR-10 with the published settings of its residual network: batches of 64 in all, 16 for each of four
-# workers, the critic five times as often, a learning rate that falls to zero over 100,000 steps of the generator (Gulrajani et al. 2017, arXiv:1704.00028). A tenth of
-# the 50,000 training images is held back for scores (data.validation_fraction).
-# For a cluster; not run to its end here: a test takes its first two steps on a few images.
+# WGAN-GP on CIFAR-10, for GPUs, with the published settings of its residual network (Gulrajani et al. 2017,
+# arXiv:1704.00028): 64 images a step over four workers, five steps of the critic to one of the generator, and a
+# learning rate that falls to zero over 100,000 steps of the generator. A tenth of the 50,000 training images is held
+# back for scores (data.validation_fraction).
 defaults:
   - override /data: cifar10
   - override /model: resnet

@@ -1,7 +1,5 @@
 # @package _global_
-# The demonstration: four workers on a ring learn digits in a few minutes on two cores.
-# Reached here in four minutes: Frechet distance 6.8 (359 validation images, features of a classifier of the data;
-# untrained 493), workers 2.4 % from their consensus.
+# The demonstration: four workers train a narrow DCGAN on handwritten digits, on a CPU.
 defaults:
   - override /data: digits
   - override /strategy: gossip

@@ -1,6 +1,5 @@
 # @package _global_
-# Clothes of 28 x 28 pixels: the DCGAN in its usual width. For machines with more than two cores: not run to its end here; a
-# test takes its first two steps.
+# Clothes of 28 x 28 pixels: the DCGAN in its usual width, for a GPU or many cores.
 defaults:
   - override /data: fashion_mnist
   - override /loss: r1

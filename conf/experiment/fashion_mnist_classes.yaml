@@ -1,8 +1,6 @@
 # @package _global_
-# Clothes by class: a class-conditional DCGAN in a width for GPUs, learning rates that fall to zero. Four workers on one
-# GPU: decgan train experiment=fashion_mnist_classes trainer=gpu_shared
-# Reached in two minutes on one H100: Frechet distance 4.05 (5,000 samples and the test images, features of a classifier of
-# the data; untrained 318), each of the four workers' own generators 4.04 to 4.06.
+# Clothes by class: a class-conditional DCGAN in a width for GPUs, with learning rates that fall to zero. For four
+# workers on one GPU, add trainer=gpu_shared.
 defaults:
   - fashion_mnist_conditional
 

@@ -1,7 +1,5 @@
 # @package _global_
-# Clothes by class, on two cores: four workers on a ring that share all images evenly, a class-conditional DCGAN of width 16.
-# Reached here with seed 0, in 21 minutes of two cores: Frechet distance 0.85 (10,000 samples and the test images, features of a
-# classifier of the data; untrained 307), the rarest class 9.3 % of the samples.
+# Clothes by class, for a CPU: four workers share all images evenly, and train a class-conditional DCGAN of width 16.
 defaults:
   - override /data: fashion_mnist
   - override /model: dcgan_spectral

@@ -1,6 +1,5 @@
 # @package _global_
-# Clothes by class, enlarged to 32 x 32 pixels: a narrow Self-Attention GAN, conditional on the ten classes. Not
-# run to its end here: a test takes its first two steps.
+# Clothes by class, enlarged to 32 x 32 pixels: a narrow Self-Attention GAN, conditional on the ten classes.
 defaults:
   - override /data: fashion_mnist
   - override /model: sagan_small

@@ -1,8 +1,5 @@
 # @package _global_
-# Clothes without their labels, on two cores: a class-conditional DCGAN that is told to which of 32 groups of similar images
-# each belongs.
-# Reached here with seeds 0, 1 and 2, in 22 minutes of two cores: Frechet distance 2.8, 2.9 and 3.6 (10,000 samples and the
-# test images, features of a classifier of the data; untrained 307).
+# Clothes without their labels, for a CPU: a class-conditional DCGAN whose classes are 32 clusters of similar images.
 defaults:
   - fashion_mnist_conditional
 

@@ -1,6 +1,6 @@
 # @package _global_
-# Clothes, enlarged to 32 x 32 pixels: the narrow residual GAN of WGAN-GP, the critic five times as often. Not run to its
-# end here: a test takes its first two steps.
+# Clothes, enlarged to 32 x 32 pixels: the narrow residual GAN of WGAN-GP, whose critic steps five times as often as its
+# generator.
 defaults:
   - override /data: fashion_mnist
   - override /model: resnet_small

@@ -1,8 +1,7 @@
 # @package _global_
-# The Self-Attention GAN on ImageNet at 128 pixels with its published settings: 256 images a step over all workers,
-# learning rates 1e-4 and 4e-4, the hinge loss, a million steps (Zhang et al. 2019, arXiv:1805.08318).
-# For a cluster; not run to its end here: a test takes its first two steps on a few images. It draws samples but takes no
-# scores while it trains: a classifier of ImageNet would have to be trained first. decgan evaluate --features inception.
+# The Self-Attention GAN on ImageNet at 128 pixels, for GPUs, with its published settings (Zhang et al. 2019,
+# arXiv:1805.08318): 256 images a step over all workers, learning rates 1e-4 and 4e-4, the hinge loss, and a million
+# steps. It takes no scores while it trains; afterwards, run decgan evaluate --features inception.
 defaults:
   - override /callbacks: no_scores
   - override /data: imagenet

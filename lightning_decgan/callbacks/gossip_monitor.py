@@ -7,6 +7,7 @@ from typing import Any
 
 from lightning_decgan.callbacks.batches import Every, training_batches
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer
+from lightning_decgan.strategy.internals import logging_step
 from lightning_decgan.utils.checks import check_integer
 
 
@@ -75,7 +76,7 @@ class GossipMonitor(Callback):
         # straight to the loggers, as a value logged through the module would show only in the batches in which
         # log_every_n_steps falls due; the step is Lightning's: the index of the batch, without those that only
         # accumulate gradients
-        step = trainer.fit_loop.epoch_loop._batches_that_stepped
+        step = logging_step(trainer)
         logged = {**shown, "gossip/megabytes_sent": totals.bytes_sent / 1e6}
         if self._gossip.is_open:
             logged["gossip/workers"] = trainer.world_size

@@ -1,7 +1,7 @@
 """`DecentralizedGossipStrategy`, which turns Lightning's hooks into calls of an `Engine`.
 
 There is one method per phase, in the order of a run. Ranks, devices and collectives are in the base class
-(`base_strategy.py`), the training loop is in `steps.py`, and checkpoints are in `saving.py`.
+(`base_strategy.py`), the training loop is in `loop/`, and checkpoints are in `checkpoints/`.
 """
 
 from __future__ import annotations
@@ -85,13 +85,16 @@ def _batches_begun(progress: Any) -> int:
 
 
 class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
-    r"""Trains any LightningModule by gossip: neighbours average their parameters, and no gradients are all-reduced.
+    r"""Trains any LightningModule by gossip: machines average their parameters with neighbours, and send no gradients.
 
     Every worker has its own copy of the model and its own shard of the data. After a batch, worker i swaps a snapshot
     of its parameters with its neighbours and moves towards theirs, :math:`x_i \leftarrow \sum_j W_{ij} x_j`, where W is
     a doubly stochastic mixing matrix. With the optimizers of `lightning_decgan.optim` this is decentralized parallel
     optimistic stochastic gradient (DPOSG), the algorithm of the paper cited below; with any other it is decentralized
     SGD. Workers meet for evaluations and checkpoints at most, not after each batch.
+
+    A worker is one process with one device. In a run on several machines, the workers of each machine form a group
+    (`group_devices`): they all-reduce their gradients as under DDP, and gossip as one.
 
     Args:
         topology: who talks to whom: a name (`"ring"`, `"exponential"`, `"one_peer_exponential"`, `"random_matching"`,
@@ -131,9 +134,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         max_mbit: Mbit/s that this worker's gossip with other machines may use on average, in each direction; it implies
             `"auto"`.
         lr_scale: a factor on the learning rates, applied inside the optimizers' steps, so schedules and logs do not see
-            it. `"auto"` is √N with N workers for Adam and similar optimizers, so that DDP's rate gives DDP's result,
-            and 1 for others. A number applies to all optimizers, and 1 turns scaling off. `None` means `"auto"`, but 1
-            with `overlap=False` and for a checkpoint that was trained without the factor.
+            it. `"auto"` is √N for Adam and similar optimizers, so that DDP's rate gives DDP's result, and 1 for others.
+            N counts groups, so it is 2 for two machines of eight GPUs. A number applies to all optimizers, and 1 turns
+            scaling off. `None` means `"auto"`, but 1 with `overlap=False` and for a checkpoint that was trained without
+            the factor.
         data: `"own"`: each machine has data of its own, which its workers share and which stays there; the pace is then
             `"own"` by default. `"shared"`: all machines have the same data. `None`: the workers compare their data to
             find out. At equal pace under launchers other than `decgan run`, a difference is only logged, and the data

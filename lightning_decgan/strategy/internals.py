@@ -1,4 +1,4 @@
-"""Every access to the private parts of Lightning's loops and callbacks."""
+"""Reads and sets the private state of Lightning's loops and callbacks. `rerouting.py` replaces their methods."""
 
 from __future__ import annotations
 
@@ -61,10 +61,15 @@ def averaged_modules(trainer: Any) -> list[Any]:
 # ---- counters ----
 
 
+def logging_step(trainer: Trainer) -> int:
+    """Return the step under which Lightning logs the current batch."""
+    return trainer.fit_loop.epoch_loop._batches_that_stepped
+
+
 def read_counts(trainer: Trainer) -> list[int]:
     """Return the numbers of batches, optimizer steps and logging steps so far."""
     loop = trainer.fit_loop.epoch_loop
-    return [loop.batch_progress.total.ready, trainer.global_step, loop._batches_that_stepped]
+    return [loop.batch_progress.total.ready, trainer.global_step, logging_step(trainer)]
 
 
 def set_counts(trainer: Any, batch: int, is_last: bool, counts: Any) -> None:

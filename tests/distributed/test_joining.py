@@ -200,6 +200,7 @@ def test_a_hand_written_loop_is_joined_and_resumed(lab: Lab) -> None:
         machine.wait()
     saved = torch.load(lab.folder / "last.pt")["steps"]
     options["arguments"][1] = str(saved + 400)
+    options["arguments"].append("--resume")
     assert lab.start("--address", "127.0.0.1", "--workers", "2", **options).wait(200) == 0
     steps = [int(step) for step in re.findall(r"^step (\d+), workers: 2, ", lab.log(2).read_text(), re.MULTILINE)]
     assert saved < steps[0] <= steps[-1] <= saved + 400

@@ -68,7 +68,7 @@ class Status(TypedDict, total=False):
     #: What its line carried while it joined, in bits for each weight and step, and in Mbit/s.
     line: Sequence[float]
 
-    # ---- its progress: clock.py, lag_limit.py and entry.py in gossip/run/; ends.py and equal_pace.py in strategy/ ----
+    # ---- its progress: gossip/run/, gossip/joining/entry.py, strategy/elastic/, strategy/loop/ ----
     #: The session, and the furthest batch record (`BatchRecord`) that the worker knows of.
     furthest: Sequence[Any]
     #: The session, the epoch and the number of its last batch, and its learning rates after that batch.
