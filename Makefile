@@ -13,14 +13,23 @@ INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --no-compile
 OVERLAYS := .venv-overlays
 # The oldest Lightning and one between.
 OLD_LIGHTNINGS := lightning-2.1.0 pytorch_lightning-2.2.5
-# Workers take the files in order. The short ones, of tests/unit and the doctests, come last and even out the end.
+OLD_TORCH := 2.6.0
+OLD_VENV := .venv-torch-$(OLD_TORCH)
+# The two tiers. Workers take the files in order, so the short ones come last and even out the end.
+QUICK := tests/core tests/unit lightning_decgan
+REST := tests $(QUICK:%=--ignore=%) --ignore=tests/fidelity
 PYTEST_PARALLEL := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
+ON_OLD_TORCH := tests/versions/test_lightning.py tests/core/test_groups.py tests/core/test_local_backend.py \
+	tests/cli/test_exit_codes.py tests/peers/test_collectives.py \
+	tests/cli/test_export.py::test_an_exported_generator_draws_what_the_original_draws
+SEEDS ?= 0 200
 # One thread a worker: four workers on two cores would otherwise fight for them.
 export OMP_NUM_THREADS ?= 1
 # Without stored bytecode, each worker would compile torch, the package and its test again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo test test-all test-slow test-fidelity test-old coverage lint format reference docs wheel generator clean help
+.PHONY: install demo test test-all test-rest test-fidelity test-old test-old-torch test-seeds
+.PHONY: coverage lint format reference docs wheel generator clean help
 
 help:  ## what can be made
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
@@ -40,6 +49,18 @@ $(OVERLAYS)/%/.ready: | $(READY)  # before 2.3 Lightning imports pkg_resources, 
 	$(INSTALL) --no-deps --upgrade --target $(@D) $(subst -,==,$*) setuptools==80.9.0
 	touch $@
 
+# conda-forge has a small CPU build. Without micromamba, pip takes the CUDA build of several GB.
+$(OLD_VENV)/.ready: pyproject.toml constraints.txt
+	rm -rf $(@D)
+	if command -v micromamba; then \
+		micromamba create --yes --quiet --prefix $(CURDIR)/$(@D) --channel conda-forge --no-pyc \
+			python=3.11 pip "pytorch=$(OLD_TORCH)=cpu*"; \
+	else $(PYTHON) -m venv $(@D); fi
+	grep -vE '^(torch|sympy)==' constraints.txt > $(@D)/constraints.txt
+	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile -c $(@D)/constraints.txt \
+		torch==$(OLD_TORCH) -e ".[onnx]" pytest pytest-timeout greenlet
+	touch $@
+
 install: $(READY)  ## the environment alone
 
 demo: $(READY)  ## four workers learn to draw digits, decentralized
@@ -50,23 +71,32 @@ generator: $(READY)  ## train the small generator that comes with the package an
 	$(BIN)/decgan train experiment=fashion_mnist_conditional callbacks=no_scores hydra.run.dir=outputs/clothes
 	$(BIN)/decgan export outputs/clothes -o lightning_decgan/cli/clothes.ckpt
 
-test: $(READY)  ## the tests, in about twelve minutes on two slow cores
-	$(PYTEST_PARALLEL) -n 2 -m "not slow"
+test: $(READY)  ## the quick tests, to run before a commit
+	$(PYTEST_PARALLEL) -n 2 $(QUICK)
 
-test-all: test-old test-slow test-fidelity  ## all that `make test` leaves out
+test-all: test test-rest test-fidelity test-old test-old-torch  ## every test, as CI runs them
 
-test-slow: $(READY)  ## what takes long: faults, launchers, recipes, the wheel; a part of `make test-all`
-	$(PYTEST_PARALLEL) -n 3 -m slow tests
+test-rest: $(READY)  ## faults, launchers, commands, programs and stored files; a part of `make test-all`
+	$(PYTEST_PARALLEL) -n 3 $(REST)
 
 test-fidelity: $(OVERLAYS)/fidelity/.ready  ## what needs torch-fidelity and torchvision; a part of `make test-all`
 	PYTHONPATH=$(CURDIR)/$(OVERLAYS)/fidelity:$(CURDIR) \
-		$(BIN)/python -m pytest -p tests.torchvision_shim tests/fidelity tests/unit/test_torchvision_files.py
+		$(BIN)/python -m pytest -p tests.torchvision_shim tests/fidelity
 
 test-old: $(OLD_LIGHTNINGS:%=$(OVERLAYS)/%/.ready)  ## whole runs under older Lightnings; a part of `make test-all`
 	for old in $(OLD_LIGHTNINGS); do \
 		LIGHTNING=$$old PYTHONPATH=$(CURDIR)/$(OVERLAYS)/$$old:$(CURDIR) \
 			$(BIN)/python -m pytest tests/versions/test_lightning.py || exit; \
 	done
+
+test-old-torch: $(OLD_VENV)/.ready  ## whole runs on the oldest torch; a part of `make test-all`
+	$(OLD_VENV)/bin/python -m pytest $(ON_OLD_TORCH)
+
+test-seeds: $(READY)  ## look for faults with seeds that the tests do not run: make test-seeds SEEDS="200 400"
+	SEEDS="$(SEEDS)" $(PYTEST_PARALLEL) -n 2 --timeout 0 tests/peers/test_members.py tests/peers/test_routers.py
+	$(BIN)/python -m tests.simulation.storm $(SEEDS)
+	$(BIN)/python -m tests.simulation.storm $(SEEDS) --devices 2 1 --groups
+	$(BIN)/python -m tests.simulation.composed $(SEEDS)
 
 coverage: $(READY)  ## which lines the tests reach: all but those that only run in worker processes
 	$(PYTEST_PARALLEL) -n 3 --cov=lightning_decgan --cov-report=term tests/unit tests/cli lightning_decgan
@@ -92,4 +122,4 @@ wheel: $(READY)  ## build sdist and wheel into dist/
 	$(BIN)/python -m build --no-isolation
 
 clean:  ## remove environments and outputs
-	rm -rf $(VENV) $(OVERLAYS) dist build site outputs multirun
+	rm -rf $(VENV) $(OVERLAYS) $(OLD_VENV) dist build site outputs multirun

@@ -167,7 +167,7 @@ def train(
     """Return pairs of a run's length in steps and the score of the workers' mean, the whole run's last.
 
     Each machine has `devices` of the workers. A group is one model with its members' batches, which is the package's
-    arithmetic to 1e-10 (tests/distributed/test_groups.py). DDP is one model with all workers' batches.
+    arithmetic to 1e-10 (tests/core/test_groups.py). DDP is one model with all workers' batches.
     A GAN's rate is constant, so its run contains the shorter runs too.
     Its score at a length is the mean of its averaged generator's scores at 80, 90 and 100 % of that length.
     """

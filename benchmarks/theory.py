@@ -15,7 +15,7 @@ Where they differ, as with shards of different classes, `A_i` and `b_i` are draw
 All this is linear, so every measured curve has its exact prediction beside it. With s all workers' anchors, their last
 updates and a constant 1, a step and a round are `s <- V (L s + B noise)`, with V the mixing matrix on the anchors and 1
 elsewhere, so second moments follow `P <- V (L P L^T + sigma^2 B B^T) V^T`. The measured side averages many runs with
-the mixing matrices of `lightning_decgan.topology`; nothing is fitted. `tests/distributed/test_dposg.py` holds the same
+the mixing matrices of `lightning_decgan.topology`; nothing is fitted. `tests/core/test_dposg.py` holds the same
 recursion against real processes.
 """
 

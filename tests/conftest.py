@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests import interpreters, offline
+from tests import interpreters, offline, summary
 
 logging.getLogger("lightning_decgan").setLevel(logging.INFO)  # as in a worker, whichever test comes first
 
@@ -81,6 +81,11 @@ def new_interpreters(request: pytest.FixtureRequest, no_environment_variable_lea
         if request.node.get_closest_marker("new_interpreters"):
             patch.setenv(interpreters.TURNED_OFF, "1")
         yield
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if not hasattr(config, "workerinput"):  # xdist's workers send their reports to the process that has started them
+        config.pluginmanager.register(summary.Summary(is_strict="CI" in os.environ))
 
 
 def pytest_collection_finish() -> None:

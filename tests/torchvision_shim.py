@@ -4,7 +4,7 @@ The package index has torchvision for CUDA only; beside a CPU build of torch it 
 `import torchvision`, torchmetrics and Lightning fail. Its data sets and transforms are Python and work once the schemas
 of two operators exist. Loaded as a plugin, before anything imports Lightning:
 
-    python -m pytest -p tests.torchvision_shim tests/unit/test_torchvision_files.py
+    python -m pytest -p tests.torchvision_shim tests/fidelity
 """
 
 from __future__ import annotations

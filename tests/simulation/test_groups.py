@@ -1,4 +1,4 @@
-"""Machines whose workers train as one. tests/distributed/test_groups.py has their arithmetic, over real gloo."""
+"""Machines whose workers train as one. tests/core/test_groups.py has their arithmetic, over real gloo."""
 
 import os
 import time

@@ -16,7 +16,7 @@ from tests.promises import surface
 
 pytestmark = pytest.mark.usefixtures("recwarn")  # old commands and options warn, whatever the filters say
 
-LISTED = Path(__file__).with_name("public.txt").read_text().splitlines()
+LISTED = (Path(__file__).parents[1] / "promises/public.txt").read_text().splitlines()
 
 
 def has_name(path):
