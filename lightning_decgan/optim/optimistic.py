@@ -38,7 +38,7 @@ class Bucket:
 
     parameters: list[Tensor]
     states: list[dict[str, Any]]
-    points: TensorList
+    points: TensorList  # the live parameters Z
     gradients: TensorList  # may be the user's own tensors: not to be written into
 
     def state_tensors(self, name: str) -> list[Tensor]:

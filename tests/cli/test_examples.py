@@ -1,6 +1,7 @@
 """The examples run as they are written, and so does the Python code in the documents."""
 
 import os
+import pkgutil
 import re
 import runpy
 import statistics
@@ -156,6 +157,13 @@ def test_links_to_files_lead_somewhere(page):
     links = re.findall(r"\]\(([^)#]+)", text) + re.findall(r'src="([^"]+)"', text)
     broken = [link for link in links if "://" not in link and not (ROOT / page).parent.joinpath(link).exists()]
     assert not broken
+
+
+def test_functions_that_the_algorithms_page_names_exist():
+    rows = re.findall(r"\| `(\S+)\.py` \| `(\S+)` \|", (ROOT / "docs/how-it-works.md").read_text())
+    assert rows
+    for file, name in rows:
+        assert callable(pkgutil.resolve_name(f"lightning_decgan.{file.replace('/', '.')}:{name}"))
 
 
 def test_files_that_the_architecture_names_exist():

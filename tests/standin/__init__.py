@@ -33,9 +33,7 @@ NAME = "standin"
 TOTAL_BYTES = 8 << 30
 """What the device says that it has."""
 
-needs_compiler = pytest.mark.skipif(
-    not shutil.which("g++"), reason="needs g++ to compile the stand-in for a GPU"
-)
+needs_compiler = pytest.mark.skipif(not shutil.which("g++"), reason="needs g++ to compile the stand-in for a GPU")
 _SOURCE = Path(__file__).with_name("device.cpp")
 
 

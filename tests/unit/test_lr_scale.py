@@ -130,9 +130,7 @@ def test_an_unknown_optimizer_keeps_its_rate_and_the_log_says_so_once(worker, ca
     one = worker(Unknown)
     with caplog.at_level(logging.WARNING):
         assert [one.step(), one.step()] == [1, 1]
-    assert [line.partition(" (")[0] for line in caplog.messages] == [
-        "Unknown could not be tried on a dummy parameter"
-    ]
+    assert [line.partition(" (")[0] for line in caplog.messages] == ["Unknown could not be tried on a dummy parameter"]
 
 
 @pytest.mark.parametrize(("make", "setting"), [(Unknown, 3.0), (adam, 3.0), (adam, 1.0), (Wrapper, 3.0)])

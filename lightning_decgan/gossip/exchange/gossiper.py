@@ -189,11 +189,11 @@ class Gossiper:
             self._is_due = True
         if self._may_stay_in_flight():
             return
-        self.finish()
+        self.finish()  # adds the increments of the exchange that has run during this batch
         if self._is_due:
             self.start()
         if not self.overlap:
-            self.finish()
+            self.finish()  # adds those of the new exchange, so that the next gradient is taken at the mixed weights
 
     def _may_stay_in_flight(self) -> bool:
         """Whether an exchange is still running, and training may go on without waiting for it."""

@@ -412,7 +412,7 @@ class Exchange:
                 if link.auto and span:
                     carried = link.auto.blocks.elements_in(span, self._vector.names.index(name))
                 codebook.note_swap(link.posted, link.last, weight, carried, has_outer=self._outer is not None)
-            if not tally.is_empty:
+            if target is not self.increments:  # the first difference was written there directly
                 self.increments.add_(target)
             tally.is_empty = False
         if link.auto is not None:
