@@ -20,7 +20,9 @@ QUICK := tests/core tests/unit lightning_decgan
 REST := tests $(QUICK:%=--ignore=%) --ignore=tests/fidelity
 PYTEST_PARALLEL := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 ON_OLD_TORCH := tests/versions/test_lightning.py tests/core/test_groups.py tests/core/test_local_backend.py \
-	tests/cli/test_exit_codes.py tests/peers/test_collectives.py \
+	tests/cli/test_exit_codes.py \
+	tests/peers/test_collectives.py::test_collectives_are_those_of_torch_distributed \
+	tests/distributed/test_joining.py::test_whoever_joins_ends_the_epoch_of_a_stream_with_the_others \
 	tests/cli/test_export.py::test_an_exported_generator_draws_what_the_original_draws
 SEEDS ?= 0 200
 # One thread a worker: four workers on two cores would otherwise fight for them.

@@ -143,9 +143,10 @@ class _Store(dist.Store):
         return f"{self.peers.mesh.session}/{key}"
 
 
-# torch 2.6 registers only the C++ half of a functional collective's `Work`. If the Python half is freed, its wait never
-# ends. So each is kept here until it has been waited for, or torch's registry is empty.
-_unwaited = set[Work]()
+# torch 2.6 holds only the C++ half of a `Work`, and if the Python half is freed, a wait for it never ends. So each is
+# kept here, oldest first, until it has been waited for or torch cannot hold it any more.
+_unwaited: dict[Work, None] = {}
+_MOST_UNREGISTERED = 4  # functional collectives are in torch's registry; DDP keeps a few calls in flight without it
 
 
 class _Done(Work):
@@ -161,11 +162,12 @@ class _Done(Work):
         self._future.set_result(result)
         self._take = take
         if not _get_work_registry_size():
-            _unwaited.clear()
-        _unwaited.add(self)
+            for abandoned in list(_unwaited)[:-_MOST_UNREGISTERED]:
+                _unwaited.pop(abandoned, None)
+        _unwaited[self] = None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        _unwaited.discard(self)
+        _unwaited.pop(self, None)
         take, self._take = self._take, lambda: None
         take()
         return True

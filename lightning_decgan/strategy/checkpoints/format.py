@@ -221,7 +221,15 @@ def with_plain_settings(content: dict[str, Any]) -> dict[str, Any]:
         {'state_dict': {}, 'lr_schedulers': [{'base_lrs': [0.5]}]}
     """
     # State dicts are left as they are, because torch needs their exact type.
-    return {key: value if _is_state_dict(value) else tree_map(_plain, value) for key, value in content.items()}
+    return {
+        key: value if _is_state_dict(value) else tree_map(_plain, value, is_leaf=_has_anneal_function)
+        for key, value in content.items()
+    }
+
+
+def _has_anneal_function(value: Any) -> bool:
+    """Whether this is the state of `SWALR` in torch 2.6. It holds a function, which the constructor sets."""
+    return isinstance(value, dict) and callable(value.get("anneal_func"))
 
 
 def _is_state_dict(value: Any) -> bool:
@@ -229,6 +237,8 @@ def _is_state_dict(value: Any) -> bool:
 
 
 def _plain(value: Any) -> Any:
+    if _has_anneal_function(value):
+        return {key: tree_map(_plain, entry) for key, entry in value.items() if key != "anneal_func"}
     if type(value).__name__ == "ListConfig":  # such as the `betas` of an optimizer
         return [*map(_plain, value)]
     if isinstance(value, WatchedRank):
