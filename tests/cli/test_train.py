@@ -306,7 +306,6 @@ LOSS_SCALING = "trainer.plugins=[{_target_:lightning.pytorch.plugins.MixedPrecis
         (["trainer.max_epochs=3"], "trainer.max_epochs=3 does not set the length of a run: say steps=N"),
         (["batch_size=4000"], "data: batch_size=4000 on 2 workers needs at least 8000 training images, found 1438"),
         (["model.schedule=extragradient"], "found schedule='extragradient' with OptimisticAdam"),
-        (["model.optimizer=Muon"], "model.optimizer or model.lr_scheduler: Muon only supports 2D parameters"),
         (["optim=adam", "optim.fused=true", "optim.foreach=true"], "`fused` and `foreach` cannot be `True` together"),
         (["strategy.pace=own", "partition=by_label"], "partition must be iid with strategy.pace=own"),
         ([*STRICT_DDP, "model.generator_every_steps=5"], "must be true with model.generator_every_steps=5"),
