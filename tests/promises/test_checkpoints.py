@@ -18,7 +18,7 @@ from tests.simulation.runners import simulated
 
 CASES = [
     ("830b7e6", "epoch_end"), ("830b7e6", "int8"), ("830b7e6", "power_gossip"),
-    *itertools.product(("eadcbcb", "01ea6f9", "aad3d2e", "1afada0a"), ("epoch_end", "sparse")),
+    *itertools.product(("eadcbcb", "01ea6f9", "aad3d2e", "1afada0a", "c69dc766"), ("epoch_end", "sparse")),
 ]  # fmt: skip
 
 
@@ -70,7 +70,6 @@ def test_the_resumed_run_ends_as_the_uninterrupted_one_did(resumed, stored, rele
             torch.testing.assert_close(found["final"], its["final"], rtol=0, atol=1e-6)
 
 
-@pytest.mark.slow
 @simulated
 def test_sites_resume_with_a_correction_of_zero_and_then_learn_it(lab, stored):
     def site():
