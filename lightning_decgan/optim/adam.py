@@ -1,5 +1,6 @@
 """Optimistic Adam."""
 
+import warnings
 from typing import Any
 
 import torch
@@ -79,6 +80,16 @@ class OptimisticAdam(OptimisticOptimizer):
         defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay, "amsgrad": amsgrad}
         defaults |= {"decoupled_weight_decay": decoupled_weight_decay, "maximize": maximize}
         super().__init__(params, {**defaults, "foreach": foreach, "fused": fused})
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        unclear = [group for group in state["param_groups"] if "decoupled_weight_decay" not in group]
+        super().__setstate__(state)
+        if any(group["weight_decay"] and not group["decoupled_weight_decay"] for group in unclear):
+            warnings.warn(
+                "this state does not say whether it is Adam's or AdamW's, so its weight decay is taken for Adam's. For"
+                f" AdamW's, create {type(self).__name__} with decoupled_weight_decay=True",
+                stacklevel=2,
+            )
 
     def _updates(self, group: dict[str, Any], bucket: Bucket) -> TensorList:
         first, second = bucket.state_tensors("exp_avg"), bucket.state_tensors("exp_avg_sq")

@@ -13,6 +13,7 @@ from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.run.pace import Work, weigh
 from lightning_decgan.optim import ExtraAdam, ExtraSGD
 
+needs_decoupled_adam = pytest.mark.skipif(torch.__version__ < "2.7", reason="this torch's Adam cannot decouple")
 RATE = 0.01
 
 
@@ -70,7 +71,13 @@ def test_a_step_of_adam_grows_with_the_root_of_the_workers_up_to_sixteen(worker,
 
 
 @pytest.mark.parametrize(
-    "kind", [torch.optim.AdamW, lambda *a, **k: torch.optim.Adam(*a, **k, decoupled_weight_decay=True)]
+    "kind",
+    [
+        torch.optim.AdamW,
+        pytest.param(
+            lambda *a, **k: torch.optim.Adam(*a, **k, decoupled_weight_decay=True), marks=needs_decoupled_adam
+        ),
+    ],
 )
 def test_decoupled_weight_decay_does_not_grow(worker, kind):
     assert worker(lambda parameters: adam(parameters, kind, weight_decay=0.5)).step() == 2 + 0.5

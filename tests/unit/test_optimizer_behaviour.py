@@ -18,7 +18,7 @@ from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.optim import ExtraAdam, OptimisticSGD
 from tests.simulation.runners import run_workers
-from tests.unit.test_lr_scale import RATE, adam, worker  # noqa: F401
+from tests.unit.test_lr_scale import RATE, adam, needs_decoupled_adam, worker  # noqa: F401
 
 
 class Signs(optim.Optimizer):
@@ -92,7 +92,7 @@ def test_well_known_optimizers_are_recognized(kinds, step, is_decoupled):
         (optim.SGD, {"momentum": 0.9, "nesterov": True, "weight_decay": 0.1}),
         (optim.Adam, {}),
         (optim.Adam, {"betas": (0.0, 0.9), "eps": 1e-4, "amsgrad": True, "maximize": True, "weight_decay": 0.1}),
-        (optim.Adam, {"decoupled_weight_decay": True}),
+        pytest.param(optim.Adam, {"decoupled_weight_decay": True}, marks=needs_decoupled_adam),
         (optim.AdamW, {}),
         (optim.AdamW, {"betas": (0.5, 0.95), "eps": 1e-4, "fused": True, "weight_decay": 0.0}),
         (optim.RMSprop, {}),
@@ -104,7 +104,7 @@ def test_the_table_says_what_a_trial_finds(kind, settings):
     (listed,), (tried,) = (profiles(each(nn.Linear(3, 2).parameters(), **settings)) for each in (kind, subclass))
     assert tried.state_names <= listed.state_names
     assert tried.kept == pytest.approx(listed.kept, abs=0.02)
-    assert listed.is_adam == listed.has_known_moments == issubclass(kind, optim.Adam)
+    assert listed.is_adam == listed.has_known_moments == (kind in (optim.Adam, optim.AdamW))
     assert tried == replace(
         listed, state_names=tried.state_names, kept=tried.kept, is_adam=False, has_known_moments=False
     )

@@ -25,6 +25,7 @@ from lightning_decgan.optim import (
     OptimisticSGD,
     get_optimizer,
 )
+from tests.unit.test_lr_scale import needs_decoupled_adam
 
 SHAPES = [(3, 2), (4,), ()]
 SGD: dict[str, dict[str, Any]] = {
@@ -420,7 +421,7 @@ def test_a_copied_optimizer_goes_on_alone_and_alike(make: Any, clone: Any) -> No
     [
         (OptimisticSGD, torch.optim.SGD, {"momentum": 0.5}),
         (OptimisticAdam, torch.optim.Adam, {"amsgrad": True}),
-        (OptimisticAdam, torch.optim.AdamW, {"weight_decay": 0.1}),
+        pytest.param(OptimisticAdam, torch.optim.AdamW, {"weight_decay": 0.1}, marks=needs_decoupled_adam),
     ],
 )
 def test_a_run_of_torch_optim_can_go_on_optimistically(cls: Any, plain: Any, options: Any) -> None:
@@ -434,6 +435,13 @@ def test_a_run_of_torch_optim_can_go_on_optimistically(cls: Any, plain: Any, opt
     train(optimizer, others, range(3, 4))
     for p, other in zip(params, others, strict=True):  # with u_0 = 0 the anchor goes where torch.optim goes
         torch.testing.assert_close(anchor(optimizer, other), p.detach(), rtol=1e-12, atol=1e-12)
+
+
+def test_a_state_that_does_not_say_how_it_decays_is_not_loaded_in_silence() -> None:
+    state = torch.optim.AdamW(parameters()).state_dict()
+    state["param_groups"][0].pop("decoupled_weight_decay", None)  # as torch 2.6 saves it
+    with pytest.warns(UserWarning, match="decoupled_weight_decay=True"):
+        OptimisticAdam(parameters()).load_state_dict(state)
 
 
 @both
