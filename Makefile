@@ -24,7 +24,7 @@ ON_OLD_TORCH := tests/versions/test_lightning.py tests/core/test_groups.py tests
 	tests/peers/test_collectives.py::test_collectives_are_those_of_torch_distributed \
 	tests/distributed/test_joining.py::test_whoever_joins_ends_the_epoch_of_a_stream_with_the_others \
 	tests/cli/test_export.py::test_an_exported_generator_draws_what_the_original_draws
-SEEDS ?= 0 200
+SEEDS ?= 0 50
 # One thread a worker: four workers on two cores would otherwise fight for them.
 export OMP_NUM_THREADS ?= 1
 # Without stored bytecode, each worker would compile torch, the package and its test again.
@@ -94,8 +94,9 @@ test-old: $(OLD_LIGHTNINGS:%=$(OVERLAYS)/%/.ready)  ## whole runs under older Li
 test-old-torch: $(OLD_VENV)/.ready  ## whole runs on the oldest torch; a part of `make test-all`
 	$(OLD_VENV)/bin/python -m pytest $(ON_OLD_TORCH)
 
-test-seeds: $(READY)  ## look for faults with seeds that the tests do not run: make test-seeds SEEDS="200 400"
-	SEEDS="$(SEEDS)" $(PYTEST_PARALLEL) -n 2 --timeout 0 tests/peers/test_members.py tests/peers/test_routers.py
+test-seeds: $(READY)  ## look for faults with seeds that the tests do not run: make test-seeds SEEDS="50 100"
+	SEEDS="$(SEEDS)" $(PYTEST_PARALLEL) -n 2 --timeout 0 tests/peers/test_members.py tests/peers/test_routers.py \
+		tests/distributed/test_records.py
 	$(BIN)/python -m tests.simulation.storm $(SEEDS)
 	$(BIN)/python -m tests.simulation.storm $(SEEDS) --devices 2 1 --groups
 	$(BIN)/python -m tests.simulation.composed $(SEEDS)

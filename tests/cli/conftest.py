@@ -6,6 +6,7 @@ import logging
 from collections import namedtuple
 
 import pytest
+import torch.distributed as dist
 
 from lightning_decgan.cli.launch.inviting import _reserved
 from lightning_decgan.cli.main import main
@@ -25,6 +26,8 @@ def decgan():
     """Runs `decgan WORDS` in a folder and returns its exit code and what it printed."""
 
     def run(*words, cwd):
+        if dist.is_initialized():  # an earlier test has left its group, which forked workers of DDP would inherit
+            dist.destroy_process_group()
         out, err = io.StringIO(), io.StringIO()
         with (
             contextlib.chdir(cwd), contextlib.redirect_stdout(out), contextlib.redirect_stderr(err),

@@ -5,7 +5,6 @@ import re
 import shlex
 import signal
 
-import pytest
 from lightning.pytorch import Callback
 
 from lightning_decgan.callbacks.batches import training_batches
@@ -26,7 +25,6 @@ class FirstLeaves(Callback):
         print("replayed:", [gan.class_table.names[slot] for slot in gan.class_replay.shares])
 
 
-@pytest.mark.slow
 def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab):  # noqa: F811
     words = [f"callbacks.leaves._target_={__name__}.FirstLeaves", "logger=none", "hydra.run.dir=run", "steps=90"]
     words += ["validate_every_steps=30", "model.generator.width=2", "model.discriminator.width=2"]

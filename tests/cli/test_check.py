@@ -22,7 +22,6 @@ def statuses(ended):
     return [lines[part].removeprefix(part).split()[0] for part in PARTS]
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("device", "options"),
@@ -41,7 +40,7 @@ def test_every_part_passes(decgan, device, options):
     [
         ("raise OSError(f'no driver in {__file__}')", 100, "OSError: no driver in"),
         ("import os; os._exit(9)", 100, "the process ended with exit code 9"),
-        pytest.param("import time; time.sleep(1000)", 1, "Timeout (0:00:01)", marks=pytest.mark.slow),
+        ("import time; time.sleep(1000)", 1, "Timeout (0:00:01)"),
     ],
     ids=["error", "crash", "hang"],
 )

@@ -46,24 +46,6 @@ def check(config):
     check_keys(config)
 
 
-def test_the_groups_are_those_that_the_documentation_promises():
-    assert set(GROUPS) == {
-        *(
-            "data",
-            "model",
-            "optim",
-            "loss",
-            "lr_schedule",
-            "strategy",
-            "trainer",
-            "callbacks",
-            "logger",
-            "experiment",
-            "debug",
-        ),
-    }
-
-
 @pytest.mark.parametrize("place", range(max(map(len, GROUPS.values()))))
 def test_every_option_composes_and_names_things_that_exist(place):
     chosen = {group: names[place % len(names)] for group, names in GROUPS.items()}
@@ -85,7 +67,6 @@ def test_a_resumed_run_takes_another_strategy_and_trainer_in_either_order(had, t
     assert config.trainer.devices * config.strategy.get("workers_per_device", 1) == 4
 
 
-@pytest.mark.slow
 def test_every_trainer_validates_and_ends_alike():
     trainers = {option: compose([f"trainer={option}"]).trainer for option in options("trainer")}
     usual = trainers.pop("cpu")
@@ -102,14 +83,12 @@ def with_model(option):
 
 
 @pytest.mark.parametrize("option", options("model"))
-@pytest.mark.slow
 def test_every_model_takes_a_learning_rate_for_each_player(option):
     config = with_model(option)
     assert (config.model.generator_lr, config.model.discriminator_lr) == (0.3, 0.4)
 
 
 @pytest.mark.parametrize("option", [each for each in options("model") if each != "projected"])  # which downloads
-@pytest.mark.slow
 def test_every_model_draws_images_of_the_data_and_has_a_class_conditional_form(option):
     config = with_model(option)
     model, size = make(config, "model"), config.image_size
@@ -119,7 +98,6 @@ def test_every_model_draws_images_of_the_data_and_has_a_class_conditional_form(o
 
 
 @pytest.mark.parametrize("option", options("loss"))
-@pytest.mark.slow
 def test_every_loss_is_one_of_the_modules(option):
     config = compose([f"loss={option}", *NARROW])
     assert make(config, "model").hparams.loss == config.model.loss

@@ -8,7 +8,7 @@ import pytest
 
 from tests.distributed.workers import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 TRAINS = """
 import os, sys, torch

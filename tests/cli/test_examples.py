@@ -1,7 +1,6 @@
 """The examples run as they are written, and so does the Python code in the documents."""
 
 import os
-import pkgutil
 import re
 import runpy
 import statistics
@@ -15,6 +14,7 @@ from PIL import Image
 
 from lightning_decgan.data.fashion_mnist import SYSTEM_FOLDER
 from tests.distributed.workers import free_port
+from tests.pages import python_code, run_page
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
@@ -32,7 +32,6 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.new_interpreters
 def test_an_existing_gan_trains_on_two_workers_without_an_import():
@@ -44,7 +43,6 @@ def test_an_existing_gan_trains_on_two_workers_without_an_import():
     assert len(Image.open("outputs/digits.png").getcolors()) > 20  # grey levels
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_a_tokenizer_uses_its_codebook_on_two_workers():
     process = run("codebook_autoencoder.py", "--epochs=7", "--workers=2")
@@ -68,11 +66,10 @@ def radii_of(starter, name, options):
     return [float(each) for each in re.findall(r"workers: 2, radius (\S+)", ended.stdout)]
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("starter", "name", "options"),
-    [("", "fabric_gan.py", "--devices=2"), (DECGAN_RUN, "plain_loop.py", "--steps=3000")],
+    [("", "fabric_gan.py", "--devices=2 --epochs=6"), (DECGAN_RUN, "plain_loop.py", "--steps=2000")],
     ids=["Fabric", "plain loop"],
 )
 def test_a_gan_in_a_loop_of_its_own_learns_a_ring_on_two_workers(starter, name, options):
@@ -80,17 +77,15 @@ def test_a_gan_in_a_loop_of_its_own_learns_a_ring_on_two_workers(starter, name, 
     assert statistics.median(radii[len(radii) // 2 :]) == pytest.approx(1.0, abs=0.5), "the players circle around 1"
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_a_fabric_gan_that_torchrun_has_begun_goes_on_under_decgan_run():
     assert len(radii_of(TORCHRUN, "fabric_gan.py", "--devices=2 --epochs=1")) == 1
     assert len(radii_of(DECGAN_RUN, "fabric_gan.py", "--epochs=3")) == 2
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not SYSTEM_FOLDER.exists(), reason="needs Debian's dataset-fashion-mnist")
 def test_a_generator_with_an_input_fills_a_hole(monkeypatch, capsys):
-    monkeypatch.setattr(sys, "argv", ["inpainting.py", "--batches=200", "--workers=1"])
+    monkeypatch.setattr(sys, "argv", ["inpainting.py", "--batches=80", "--workers=1"])
     runpy.run_path(str(EXAMPLES / "inpainting.py"), run_name="__main__")
     before, after = re.search(r"gone from (\S+) to (\S+)", capsys.readouterr().out).groups()
     assert float(after) < float(before)
@@ -104,7 +99,6 @@ def test_a_classifier_learns_digits(monkeypatch, capsys):
     assert float(capsys.readouterr().out.split()[-1]) > 0.8
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_two_machines_train_one_gan_and_draw_a_grid_of_samples():
     address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "DECGAN_KEY": "secret"}
@@ -118,56 +112,7 @@ def test_two_machines_train_one_gan_and_draw_a_grid_of_samples():
     assert list(Path("outputs/samples").glob("*.png"))
 
 
-def python_code(page):
-    blocks = re.findall(r"^```python\n(.*?)^```", page.read_text(), flags=re.MULTILINE | re.DOTALL)
-    return "\n".join(block for block in blocks if "import ray" not in block and "from ray" not in block)  # a guest
-
-
-PAGES = [page for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))) if python_code(page)]
-TRAINS_TWO_BATCHES = """
-import lightning.pytorch as pl
-
-def fit_briefly(trainer, module, fit=pl.Trainer.fit, **data):
-    before = [weight.detach().clone() for weight in module.parameters()]
-    trainer.fit_loop.max_epochs, trainer.limit_train_batches, trainer.limit_val_batches = 1, 2, 1
-    fit(trainer, module, **data)
-    if not all(now.equal(then) for now, then in zip(module.parameters(), before)):
-        print("the weights have changed")
-
-pl.Trainer.fit = fit_briefly
-"""
-
-
 @pytest.mark.processes
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [*filter(python_code, sorted(ROOT.glob("docs/*.md")))], ids=lambda page: page.stem)
 def test_the_python_code_of_a_page_runs_as_a_script_and_trains(page):
-    if "photos" in python_code(page):
-        Path("photos").mkdir()
-        for number in range(300):
-            Image.new("RGB", (64, 64), (number % 256, number // 2, 0)).save(f"photos/{number}.png")
-    Path("page.py").write_text(TRAINS_TWO_BATCHES + python_code(page))
-    ended = subprocess.run([sys.executable, "page.py"], capture_output=True, text=True, timeout=600)
-    assert ended.returncode == 0, ended.stderr
-    assert ("the weights have changed" in ended.stdout) == (".fit(" in python_code(page))
-
-
-@pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md"])
-def test_links_to_files_lead_somewhere(page):
-    text = (ROOT / page).read_text()
-    links = re.findall(r"\]\(([^)#]+)", text) + re.findall(r'src="([^"]+)"', text)
-    broken = [link for link in links if "://" not in link and not (ROOT / page).parent.joinpath(link).exists()]
-    assert not broken
-
-
-def test_functions_that_the_algorithms_page_names_exist():
-    rows = re.findall(r"\| `(\S+)\.py` \| `(\S+)` \|", (ROOT / "docs/how-it-works.md").read_text())
-    assert rows
-    for file, name in rows:
-        assert callable(pkgutil.resolve_name(f"lightning_decgan.{file.replace('/', '.')}:{name}"))
-
-
-def test_files_that_the_architecture_names_exist():
-    names = re.findall(r"`([a-z_/]+(?:\.py|/))`", (ROOT / "docs/architecture.md").read_text())
-    missing = [name for name in names if not any((ROOT / place / name).exists() for place in ("lightning_decgan", "."))]
-    assert names
-    assert not missing
+    run_page(page)

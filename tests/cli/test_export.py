@@ -33,7 +33,6 @@ def test_an_exported_generator_draws_what_the_original_draws(checkpoint, decgan,
     torch.testing.assert_close(found, model.render(latent, labels=labels[0] if labels else None), atol=1e-3, rtol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", ["dcgan_resize", "resnet_small", "sagan_small", "r3gan_small"])
 def test_every_kind_of_generator_can_be_exported(decgan, tmp_path, model):
     pytest.importorskip("onnxruntime")

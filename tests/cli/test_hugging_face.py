@@ -5,7 +5,7 @@ import torch
 
 from tests.cli.test_ddp_scripts import run
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 # Each worker's loss depends on one of the two weights. So it can learn the other only from its neighbour.
 MODEL = """

@@ -19,8 +19,6 @@ from lightning_decgan.gan.networks.layers import ResizeConv2d
 from lightning_decgan.metrics.cache import network_digest
 from tests.cli.conftest import GOSSIP
 
-pytestmark = pytest.mark.slow
-
 
 def paint(folder, count, size=(20, 16), mode="RGB"):
     folder.mkdir(parents=True, exist_ok=True)

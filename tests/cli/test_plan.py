@@ -80,7 +80,6 @@ def test_a_machine_that_forbids_listening_prints_no_line_to_join_by(refused, mon
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 def test_two_machines_measure_the_network_between_them(capsys):
     command = [sys.executable, "-m", "lightning_decgan.cli.main", "plan", "--address", "127.0.0.1", "--step-ms", "500"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as first:

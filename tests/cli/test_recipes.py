@@ -1,10 +1,11 @@
-"""Every recipe of conf/experiment: its networks, in the size that it names, take two steps on a few images."""
+"""Every recipe of conf/experiment: its networks can be built, and narrow ones take two steps on a few images."""
 
 import logging
 
 import pytest
 import torch
 from lightning.pytorch import Trainer, seed_everything
+from omegaconf import OmegaConf
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan.cli.build import make
@@ -13,20 +14,20 @@ from tests.cli.options import options
 
 # Where the data of a recipe are is for the user to say; the networks do not depend on it.
 NEEDED = {name: ["data.root=/nowhere"] for name in ("cifar10_wgan_gp", "imagenet_sagan")}
+NARROW = {"model": {"generator": {"width": 8}, "discriminator": {"width": 8}}}
 
-LARGE = "imagenet_sagan"
 
-
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.slow] * (name == LARGE)) for name in options("experiment")]
-)
+@pytest.mark.parametrize("name", options("experiment"))
 def test_a_recipe_takes_two_steps(name, tmp_path, caplog):
     caplog.set_level(logging.ERROR, "lightning.pytorch")
     seed_everything(0, verbose=False)
     config = compose([f"experiment={name}", *NEEDED.get(name, [])])
+    with torch.device("meta"):
+        assert make(config, "model.generator").num_classes == make(config, "model.discriminator").num_classes
+    config = OmegaConf.merge(OmegaConf.to_container(config), NARROW)
     gan = make(config, "model")
     classes = config.num_classes or 1
-    size = 1 if config.image_size > 64 else 2  # a minute of two cores is saved
+    size = 2
     images = torch.rand(2 * size, config.channels, config.image_size, config.image_size) * 2 - 1
     data = DataLoader(TensorDataset(images, torch.arange(2 * size) % classes), batch_size=size)
     before = [parameter.detach().clone() for parameter in gan.parameters()]

@@ -156,7 +156,6 @@ def test_a_recipe_joins_a_run_by_either_command(decgan, tmp_path, monkeypatch):
     assert started[0][-3:] == ["train", "data=digits", "steps=4"]
 
 
-@pytest.mark.slow
 def test_no_worker_looks_for_a_run_that_the_first_cannot_begin(decgan, tmp_path):
     script = """
 import os, sys
@@ -173,7 +172,6 @@ Trainer(strategy="decentralized_gossip").fit(BoringModel())
     assert time.perf_counter() - began < 100
 
 
-@pytest.mark.slow
 def test_the_workers_of_a_machine_begin_together_however_short_the_run(decgan, tmp_path):
     words = (*GOSSIP, "~callbacks.fidelity", "logger=csv", "steps=1", "hydra.run.dir=run")
     words += ("callbacks.gossip_monitor.every_n_steps=1",)
@@ -230,7 +228,6 @@ pathlib.Path(f"end-{trainer.local_rank}").write_text(str(model.weight.item()))
 """
 
 
-@pytest.mark.slow
 def test_a_group_that_loses_a_member_is_started_again_and_loses_no_step(decgan, tmp_path):
     (tmp_path / "script.py").write_text(GROUP_THAT_LOSES_A_MEMBER)
     words = "run", "--address", "127.0.0.1", "--port", free_port(), "--workers", 2, "--restarts", 1, "--group-devices"
@@ -271,7 +268,6 @@ def test_a_torch_that_cannot_count_the_gpus_is_named(refused, tmp_path, monkeypa
     assert "say --workers N" in refused("run", "--address", "127.0.0.1", "script.py")
 
 
-@pytest.mark.slow
 def test_a_run_that_its_only_worker_leaves_can_go_on(tmp_path):
     words = (*GOSSIP, "~callbacks.fidelity", "logger=none", "steps=100000", "validate_every_steps=100000")
     long = "callbacks.long._target_=tests.cli.test_train.LongTraining"
@@ -298,7 +294,6 @@ def test_a_run_ends_with_its_terminal_unless_nohup_has_started_it(tmp_path, star
         assert process.wait(60) == code
 
 
-@pytest.mark.slow
 def test_a_worker_ends_if_decgan_run_was_killed_while_it_started(tmp_path):
     script = """
 import os, signal, time

@@ -237,7 +237,6 @@ def test_an_exported_generator_has_no_unused_class(decgan, checkpoint, tmp_path)
     assert load_generator(tmp_path / "ben.ckpt").class_names == ["cats", "ants"]
 
 
-@pytest.mark.slow
 def test_a_generator_for_other_programs_has_the_same_classes(decgan, checkpoint, tmp_path):
     assert "int64 from 0 to 2" in decgan("export", checkpoint, "-o", "all.pt2", cwd=tmp_path).out
 
@@ -319,7 +318,6 @@ def train_together(tmp_path, first, second, *words):
     return [*zip(outputs, (home / "run" for home in homes), heard, strict=True)]
 
 
-@pytest.mark.slow
 def test_friends_with_other_classes_train_one_gan_and_send_nothing_of_their_pictures(decgan, folders, tmp_path):
     data = [folders / "annas_photos", folders / "bens_photos"]
     words = "callbacks=default", "callbacks.fidelity.features.epochs=1", "strategy.data=own"
@@ -345,7 +343,6 @@ def test_friends_with_other_classes_train_one_gan_and_send_nothing_of_their_pict
     assert decgan("evaluate", ben[1], "--samples", 16, "--scorer", "torchmetrics", cwd=tmp_path).code == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("other", "groups"), [({"holiday": 310}, [2, 3]), ({"garden": 290}, [2])], ids=["own", "same"])
 def test_without_labels_each_site_has_groups_of_its_own(tmp_path, other, groups):
     first, second = fill(tmp_path / "annas_photos", {"garden": 290}), fill(tmp_path / "bens_photos", other)

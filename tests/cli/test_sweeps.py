@@ -203,7 +203,6 @@ def test_config_path_puts_ones_own_files_before_those_of_the_package(own_files, 
 # Hydra's plugins
 
 
-@pytest.mark.slow
 def test_joblib_brings_back_a_result_and_a_refusal_and_spawned_workers_write_to_the_log(decgan, tmp_path):
     words = (*ALONE[:-1], "~callbacks.fidelity", "seed=1", "workers=1", "strategy.start_method=spawn,popen")
     ended = decgan(*command("joblib", *words), cwd=tmp_path)
@@ -213,7 +212,6 @@ def test_joblib_brings_back_a_result_and_a_refusal_and_spawned_workers_write_to_
     assert "Trained for 2 steps" in Page(sweep_in(tmp_path) / "report.html").text
 
 
-@pytest.mark.slow
 def test_a_sweep_with_submitit_has_its_page(decgan, tmp_path):
     ended = decgan(*command("submitit", *ALONE, "~callbacks.fidelity", "seed=1"), cwd=tmp_path)
     assert ended.code == 0, ended.err
@@ -242,7 +240,6 @@ def test_optuna_without_scores_is_refused(decgan, tmp_path):
 # The paper's methods
 
 
-@pytest.mark.slow
 def test_the_papers_three_methods_train_and_share_a_page(decgan, tmp_path):
     write_fashion_mnist(tmp_path / "images", train=400)
     for mark in ("strategy=ddp", "gossip_exact topology=ring", "topology=random_ring"):

@@ -95,7 +95,6 @@ def results(lab):  # noqa: F811
     return [json.loads(file.read_text()) | {"folder": file.parent} for file in lab.folder.glob("*/*.json")]
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_the_workers_of_a_script_for_ddp_train_one_model_in_one_folder(lab: Lab):  # noqa: F811
     run(lab, "trainer", "--workers", "2")
@@ -104,7 +103,6 @@ def test_the_workers_of_a_script_for_ddp_train_one_model_in_one_folder(lab: Lab)
     assert lab.log(0).read_text().count("'decentralized_gossip' in the place of the script's 'DDPStrategy'") == 1
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("front", ["trainer", "fabric"])
 def test_a_machine_that_joins_takes_the_runs_options_and_has_the_right_variables(lab: Lab, front):  # noqa: F811
@@ -134,7 +132,6 @@ Path(sys.argv[1], f"gpu-{trainer.strategy.root_device.index}-of-{trainer.world_s
 """
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_workers_for_gpus_that_the_script_does_not_list_end_with_one_line(lab: Lab, monkeypatch):  # noqa: F811
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3")

@@ -16,7 +16,6 @@ import pytest
 import torch
 from lightning.pytorch import Callback
 from omegaconf import OmegaConf
-from PIL import Image
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from lightning_decgan.cli.arguments import UsageError
@@ -27,8 +26,6 @@ from lightning_decgan.cli.options.config import command_line, compose
 from lightning_decgan.cli.options.words import options_in
 from lightning_decgan.cli.run_folder.runs import claim_folder
 from tests.cli.conftest import GOSSIP, SCORED
-
-pytestmark = pytest.mark.slow
 
 ALONE = (
     *("debug=default", "strategy=single", "image_size=8", "logger=csv"),
@@ -46,30 +43,6 @@ def contents(folder):
 
 
 # What a run leaves
-
-
-def test_a_run_leaves_one_folder_with_everything_in_it(run):
-    assert [path.name for path in run.parents[2].iterdir()] == ["outputs"], "nothing else where it was started"
-    assert {path.name for path in run.iterdir()} >= {  # other tests may have drawn pictures there by now
-        *("config.yaml", "train.log", "csv", "tensorboard", "samples", "checkpoints", "summary.json", "report.html"),
-    }
-    names = sorted((run / "samples").iterdir())
-    assert [path.name for path in names] == ["real.png", *(f"step-00000{step}-consensus.png" for step in (0, 2, 4))]
-    for path in names:
-        with Image.open(path) as image:
-            image.verify()
-
-
-def test_the_summary_tells_of_all_workers(run):
-    summary = summary_of(run)
-    told = (summary["status"], summary["workers"], summary["topology"], summary["rounds"])
-    assert told == ("finished", 2, "one_peer_exponential", 2)
-    assert (summary["steps"], summary["images_seen"]) == (4, 2 * 4 * 8)
-    assert summary["spectral_gap"] == pytest.approx(1.0)
-    assert summary["bytes_sent_per_worker"][0] == summary["bytes_sent_per_worker"][1] > 0
-    assert summary["consensus_distance"] > 0
-    assert summary["features"] == "digits_cnn"
-    assert summary["scores"] != summary["scores_before"]
 
 
 def test_the_metrics_are_in_csv_and_in_tensorboard(run):

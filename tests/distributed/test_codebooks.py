@@ -22,7 +22,7 @@ from tests.distributed.quantizers import CENTRES, AsBuffers, AsParameters, Token
 from tests.distributed.workers import run_cases
 from tests.simulation import runners
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 
 def restarting(**settings):

@@ -12,8 +12,6 @@ from tests.distributed.test_own_pace import Line, data
 from tests.peers.processes import die
 from tests.simulation.runners import run_workers
 
-pytestmark = pytest.mark.slow
-
 
 class Late(Line):
     """The second worker hears of the first one's batches before it trains. The first one dies in the second epoch."""

@@ -275,7 +275,6 @@ def start(lab: Lab, *options: str, **settings) -> subprocess.Popen:  # noqa: F81
     return lab.start(*options, script=str(script), arguments=(str(lab.folder), json.dumps(settings)))
 
 
-@pytest.mark.slow
 def test_machines_begin_an_ordinary_loop_together_and_a_late_one_is_refused(lab):  # noqa: F811
     for _ in range(2):  # whoever comes first begins the run
         start(lab, "--join", lab.invitation, "--wait", "600", min_workers=2)
@@ -288,7 +287,6 @@ def test_machines_begin_an_ordinary_loop_together_and_a_late_one_is_refused(lab)
     assert not (lab.folder / "workers-1").exists()
 
 
-@pytest.mark.slow
 def test_a_machine_joins_a_loop_that_goes_by_the_progress(lab):  # noqa: F811
     start(lab, pace="own")
     lab.wait_until((lab.folder / "workers-1").exists)
@@ -308,14 +306,12 @@ def run_script(folder: Path, environment: dict[str, str], **settings) -> subproc
     return subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, timeout=300)
 
 
-@pytest.mark.slow
 def test_forked_workers_train_at_their_own_pace(tmp_path):
     ended = run_script(tmp_path, {}, start_method="fork", pace="own")
     assert (ended.returncode, "Traceback" in ended.stderr) == (0, False), ended.stderr
     assert weights(Namespace(**torch.load(tmp_path / "model.pt")["layer"])) == pytest.approx([1.0, 1.0], abs=1e-2)
 
 
-@pytest.mark.slow
 def test_an_error_in_one_worker_ends_all(tmp_path):
     ended = run_script(tmp_path, {"FAILS": "1"})
     assert ended.returncode

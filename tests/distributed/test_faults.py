@@ -12,7 +12,7 @@ from lightning_decgan import DecentralizedGossipStrategy, FaultInjector
 from lightning_decgan.callbacks import Kill
 from tests.distributed import faults
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 
 @pytest.mark.parametrize("name", faults.SCENARIOS)

@@ -21,7 +21,7 @@ from lightning_decgan.launch.invitation import Invitation
 from tests import interpreters
 from tests.distributed.workers import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 SAME = ("loss", "tested", "weights", "lr", "saved")
 SCRIPT = str(Path(__file__).with_name("joining_script.py"))
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.distributed.test_joining import lab  # noqa: F401
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 SCRIPT = """
 import os, time, torch

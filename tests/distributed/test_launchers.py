@@ -16,7 +16,7 @@ import torch
 
 from tests.distributed.workers import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 BATCHES = 6
 
@@ -180,7 +180,7 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param("decentralized_gossip", marks=pytest.mark.new_interpreters),
+        "decentralized_gossip",  # tests/cli/test_examples.py has it with new interpreters
         "decentralized_gossip_spawn",  # its workers are new interpreters in any case
         pytest.param("decentralized_gossip_fork", marks=pytest.mark.new_interpreters),
     ],

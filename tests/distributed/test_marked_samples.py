@@ -22,7 +22,7 @@ from tests.distributed.models import make_trainer
 from tests.distributed.test_own_data import Lines
 from tests.distributed.workers import begin_alone
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 MARKS, SENT = {}, bytearray()  # of this process
 

@@ -21,7 +21,7 @@ from tests.distributed.models import make_trainer
 from tests.distributed.workers import run_cases
 from tests.simulation import kernel, runners
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 
 class Mean(LightningModule):

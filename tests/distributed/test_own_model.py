@@ -9,7 +9,7 @@ import torch
 
 from tests.distributed.test_joining import Lab, lab  # noqa: F401
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 SCRIPT = str(Path(__file__).with_name("saving_script.py"))
 
 

@@ -23,7 +23,6 @@ from lightning_decgan import DecentralizedGossipStrategy
 from tests.distributed.models import make_trainer
 from tests.simulation.runners import freeze, run_cases
 
-pytestmark = pytest.mark.slow
 SECONDS = (0.02, 0.04, 0.1)  # of a step, by rank: paces 1, 1/2 and 1/5
 FAR_APART = (0.02, 0.08, 0.3)
 

@@ -352,7 +352,6 @@ def test_a_compression_of_ones_own_is_taken(outcomes: Outcomes) -> None:
     assert all(worker["swaps"] == 14 for worker in outcomes["own compression"])
 
 
-@pytest.mark.slow
 def test_workers_of_different_speed_go_on_swapping_in_later_epochs() -> None:
     for swaps in run_cases(2, {"pace": (fit_at_own_pace,)})["pace"]:
         assert len(swaps) == 3

@@ -4,7 +4,6 @@ Only a slower worker's record differs, by the batches that it skips; and a newco
 """
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -13,10 +12,11 @@ import pytest
 
 from tests.distributed.records_script import choose
 from tests.distributed.workers import free_port
+from tests.seeds import chosen_or
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 SCRIPT = str(Path(__file__).with_name("records_script.py"))
-SEEDS = range(int(os.environ.get("RECORDS_SEEDS", "10")))
+SEEDS = chosen_or(range(1, 5))
 OF_A_BATCH = ("on_train_batch_start", "on_before_backward", "on_before_optimizer_step", "on_train_batch_end")
 DIES_AT = 30
 
@@ -73,7 +73,7 @@ def test_a_slower_worker_has_ddps_record_but_for_the_batches_that_it_skips(ddp, 
 
 
 # Not with a stream: that begins again when the workers change, to be split by their new ranks.
-@pytest.mark.parametrize("seed", [seed for seed in SEEDS[::3] if not choose(seed, is_long=True)[0]["is_stream"]])
+@pytest.mark.parametrize("seed", [seed for seed in SEEDS[2::3] if not choose(seed, is_long=True)[0]["is_stream"]])
 def test_a_worker_that_joins_has_the_end_of_ddps_record(tmp_path, seed):
     (tmp_path / "ddp").mkdir()
     (tmp_path / "ddp" / "died").touch()

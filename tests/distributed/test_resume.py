@@ -436,7 +436,6 @@ def test_a_run_resumed_in_the_middle_of_a_later_epoch_sees_the_same_data(pair: O
         assert straight == resumed
 
 
-@pytest.mark.slow
 def test_a_run_whose_data_comes_from_a_loader_process_is_resumed_alike(tmp_path: Path) -> None:
     for straight, resumed in run_workers(2, resume_data, str(tmp_path), {"shuffle": True, "num_workers": 1}):
         assert len(resumed) == 8

@@ -20,7 +20,7 @@ from tests.distributed.models import make_trainer
 from tests.distributed.test_joining import Lab, lab  # noqa: F401
 from tests.distributed.workers import run_cases, run_workers
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 FORMS = {
     "plain": {},
@@ -81,7 +81,6 @@ def test_a_run_goes_on_under_other_settings_and_keeps_its_mean(pairs, saved, res
     assert (len(lines), its_lines) == (has_other_links, [])
 
 
-@pytest.mark.slow
 def test_a_run_goes_from_a_fixed_launcher_to_decgan_run_and_back(lab: Lab):  # noqa: F811
     last = lab.folder / "last.ckpt"
     run_workers(2, climb, lab.folder, {}, 6)

@@ -9,7 +9,7 @@ import pytest
 
 from tests.distributed.workers import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.new_interpreters]
+pytestmark = [pytest.mark.processes, pytest.mark.new_interpreters]
 
 SCRIPT = """
 import importlib, pkgutil, sys

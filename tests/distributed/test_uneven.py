@@ -15,7 +15,7 @@ from tests.distributed.models import make_trainer
 from tests.distributed.test_own_pace import Line, Stream, data
 from tests.distributed.workers import run_cases
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 BATCHES = (7, 12, 0)
 
 

@@ -289,6 +289,5 @@ def _notice_a_loss_late(peers):
     return str(caught.value)
 
 
-@pytest.mark.slow
 def test_the_error_names_the_lost_worker_and_not_one_that_ended_because_of_it():
     assert run(3, _notice_a_loss_late) == dict.fromkeys((0, 2), "worker 1 was lost: its process has ended")

@@ -65,7 +65,6 @@ def test_a_worker_with_another_key_is_told_so(first):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
-@pytest.mark.slow
 def test_a_flood_gets_few_guesses_and_keeps_no_other_address_out(first):
     async def look():
         link, answer = await dial.call(*first, Key.SECRET, KEY, {})
@@ -121,7 +120,6 @@ def _average_among_strangers(peers, attacked):
     return value.tolist(), {"files": most_files, "kilobytes": grown}
 
 
-@pytest.mark.slow
 def test_strangers_neither_join_nor_disturb():
     quiet = run(3, _average_among_strangers, False, network=True)
     attacked = run(3, _average_among_strangers, True, network=True)

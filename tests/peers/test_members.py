@@ -3,13 +3,14 @@
 `python -m tests.peers.simulated_members --replay SEED` shows what happened with a seed that fails.
 """
 
-import pytest
-
 from tests.peers.simulated_members import simulate
+from tests.seeds import chosen_or
+
+HAVE_FOUND_FAULTS = (38, 77, 101, 104, 130, 136, 142, 200, 241, 290)
 
 
-@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 200), marks=pytest.mark.slow)], ids=str)
-def test_nobody_hangs_and_all_agree_after_any_storm(seeds):
+def test_nobody_hangs_and_all_agree_after_any_storm():
+    seeds = chosen_or([*range(21), *HAVE_FOUND_FAULTS])
     assert {seed: problem for seed in seeds if (problem := simulate(seed)[0])} == {}
 
 

@@ -213,7 +213,6 @@ def _compute_without_answering(peers):
     return who_is_there(peers)
 
 
-@pytest.mark.slow
 def test_a_worker_that_computes_and_cannot_answer_is_waited_for():
     assert run(3, _compute_without_answering, timeout=3.0) == {worker: [0, 1, 2] for worker in range(3)}
 

@@ -14,6 +14,7 @@ from lightning_decgan.peers.transport import tunnel
 from lightning_decgan.peers.transport.link import Lane
 from tests.peers.simulated_members import Events
 from tests.peers.simulated_routers import Network
+from tests.seeds import chosen_or
 
 
 def play(seed):
@@ -25,8 +26,8 @@ def play(seed):
 first_run = functools.cache(play)
 
 
-@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 100), marks=pytest.mark.slow)], ids=str)
-def test_all_gossip_and_nobody_is_given_up_whoever_can_dial_whom(seeds):
+def test_all_gossip_and_nobody_is_given_up_whoever_can_dial_whom():
+    seeds = chosen_or(range(14))
     assert {seed: problem for seed in seeds if (problem := first_run(seed)[0])} == {}
 
 

@@ -42,7 +42,6 @@ def _gossip(peers):
     return sent, (x.double() - start).numpy()
 
 
-@pytest.mark.slow
 def test_messages_become_small_on_a_slow_network_and_large_again() -> None:
     (sent, moved), (its, its_move) = run(2, _gossip, network=True).values()
     assert sent == its

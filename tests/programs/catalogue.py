@@ -27,7 +27,7 @@ class Setting(Enum):
     """Where a program runs. The last three are in the simulation, where a slower worker takes five times as long."""
 
     ROUNDS = "in two real processes, started as by torchrun"
-    SCRIPT = "in a script whose workers Lightning starts: under DDP, and under gossip with both names of Lightning"
+    SCRIPT = "in a script whose workers Lightning starts, with both names of Lightning"
     EQUAL_WORKERS = "equal workers"
     FIRST_IS_SLOWER = "the first is slower"
     SECOND_IS_SLOWER = "the second is slower"

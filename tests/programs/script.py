@@ -2,6 +2,9 @@
 
 `PROGRAMS_STRATEGY` and `PROGRAMS_LIGHTNING` choose the strategy and the name of Lightning. Worker 0 prints what came of
 each program as one line of JSON: "works", or the traceback.
+
+After changing a program or upgrading Lightning, check the programs themselves with
+`PROGRAMS_STRATEGY=ddp_find_unused_parameters_true`.
 """
 
 import json

@@ -33,7 +33,6 @@ def run_at_own_pace(setting, name, folder):
     run(setting, name, folder)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "setting"),
     [pytest.param(name, each, id=f"{name}-{each.value}") for each in SLOW_WORKER for name in programs_in(each)],
@@ -42,20 +41,14 @@ def test_a_program_has_the_result_that_it_has_under_ddp_at_any_pace(name, settin
     assert len(run_workers(2, run_at_own_pace, setting, name, tmp_path)) == 2
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("strategy", "package"),
-    [
-        pytest.param("decentralized_gossip", "pytorch_lightning", marks=pytest.mark.new_interpreters),
-        ("decentralized_gossip", "lightning.pytorch"),
-        ("ddp_find_unused_parameters_true", "lightning.pytorch"),
-    ],
+    "package", [pytest.param("pytorch_lightning", marks=pytest.mark.new_interpreters), "lightning.pytorch"]
 )
-def test_what_users_of_ddp_do_in_a_script_works(strategy, package, tmp_path):
+def test_what_users_of_ddp_do_in_a_script_works(package, tmp_path):
     script = subprocess.run(
         [sys.executable, "-m", "tests.programs.script", tmp_path], cwd=Path(__file__).parents[2],
-        env=os.environ | {"PROGRAMS_STRATEGY": strategy, "PROGRAMS_LIGHTNING": package},
+        env=os.environ | {"PROGRAMS_LIGHTNING": package},
         capture_output=True, text=True, timeout=800,
     )  # fmt: skip
     results = [json.loads(line) for line in script.stdout.splitlines() if line.startswith("{")]

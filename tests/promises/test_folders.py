@@ -74,7 +74,7 @@ def test_a_script_that_counts_on_a_class_for_every_folder_gets_them(folder):
         assert fit(folder, 1, classes=2)[1] == HELD_BACK[2]
 
 
-@pytest.mark.parametrize("reader", [pytest.param(1, marks=pytest.mark.slow), 2])
+@pytest.mark.parametrize("reader", [1, 2])
 def test_the_commands_go_on_export_and_score_with_the_same_images(folder, decgan, tmp_path, reader, monkeypatch):
     words = ["data=image_folder", f"data.root={folder}", "data.validation_fraction=0.25", "num_classes=2"]
     words += ["batch_size=2", "image_size=8", "model.generator.width=4", "model.discriminator.width=4"]

@@ -4,7 +4,6 @@ import json
 import time
 from pathlib import Path
 
-import pytest
 import torch
 from torch import nn
 from torch.utils.data import DataLoader
@@ -47,7 +46,6 @@ class TrainsGAN(Climber):
         trainer.fit(gan, DataLoader(-torch.ones(1000, 2), 2))
 
 
-@pytest.mark.slow
 @simulated
 def test_a_slower_worker_is_not_warned_of_the_gan_modules_moving_average(lab):
     first = TrainsGAN(lab, steps=60, seconds=0.25).start()

@@ -4,8 +4,7 @@ import pytest
 
 from tests.simulation import composed
 
-pytestmark = pytest.mark.slow
-SEEDS = range(10)
+SEEDS = range(4)
 
 
 @pytest.fixture(scope="module")

@@ -179,7 +179,7 @@ def test_a_newcomer_gets_the_initial_weights_and_the_frozen_tensors_that_it_lack
     assert sent[first.machine] < (1.6 + 2 + 4.2 + 1 / 8) * NUMBERS
 
 
-@pytest.mark.parametrize("seconds", [0, pytest.param(25, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seconds", [0, 25])
 @simulated
 def test_a_copy_goes_on_where_it_broke_and_both_ends_tell_its_progress(lab, seconds):
     network.WINDOW_BYTES = 1 << 14  # a break loses what the kernel holds, which should be little against a copy
@@ -198,7 +198,6 @@ def test_a_copy_goes_on_where_it_broke_and_both_ends_tell_its_progress(lab, seco
         assert max(after - before for before, after in itertools.pairwise(times)) < 5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("one_dies", [False, True])
 @simulated
 def test_newcomers_pass_one_copy_on_to_each_other(lab, one_dies):
@@ -226,7 +225,7 @@ def test_a_newcomer_whose_source_dies_copies_from_another_worker(lab):
     assert sent[second.machine] > NUMBERS
 
 
-@pytest.mark.parametrize("has_trainer", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("has_trainer", [False, True])
 @simulated
 def test_gossip_catches_a_sleeper_up_and_the_other_loses_nothing(lab, has_trainer):
     program = {"mbit": 0.3, "has_trainer": has_trainer, "lr_scale": 1}

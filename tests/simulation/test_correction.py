@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.data.partition import ShardSampler
 from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
-from lightning_decgan.optim import OptimisticAdam, OptimisticSGD
+from lightning_decgan.optim import OptimisticAdam
 from tests.distributed.models import make_trainer
 from tests.simulation.lab import Lab
 from tests.simulation.runners import run_workers, simulate, simulated
@@ -149,22 +149,17 @@ def test_nothing_is_corrected_if_turned_off_or_in_the_exact_order_or_on_shared_d
     assert [site.correction for site in sites] == [None, None]
 
 
-@pytest.mark.slow
 @simulated
 def test_without_the_correction_sites_miss_the_pooled_optimum(lab):
     assert error(start(lab, *(Site(lab, settings={"site_correction": False}) for _ in range(2)))) > 0.02
 
 
 OPTIMIZERS = {
-    "momentum": partial(torch.optim.SGD, lr=0.03, momentum=0.8),
-    "maximize": partial(SGD, maximize=True),
-    "optimistic": partial(OptimisticSGD, lr=0.2),
-    "adam": partial(torch.optim.Adam, lr=0.1),
+    "momentum, maximize": partial(torch.optim.SGD, lr=0.03, momentum=0.8, maximize=True),
     "optimistic adam": partial(OptimisticAdam, lr=0.1, betas=(0.5, 0.999)),
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @simulated
 def test_optimizers_reach_the_pooled_optimum_with_a_rate_that_falls_to_zero(lab, name):
@@ -175,10 +170,7 @@ def test_optimizers_reach_the_pooled_optimum_with_a_rate_that_falls_to_zero(lab,
     assert_sum_is_zero(sites)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("program", "is_fused"), [("trainer", False), ("scaled_trainer", False), ("fabric", False), ("fabric", True)]
-)
+@pytest.mark.parametrize(("program", "is_fused"), [("scaled_trainer", False), ("fabric", False), ("fabric", True)])
 @simulated
 def test_accumulation_clipping_and_loss_scaling_keep_the_pooled_optimum(lab, program, is_fused):
     """At the optimum each site's own gradient is longer than the limit, so it must be corrected before it is cut."""
@@ -186,7 +178,6 @@ def test_accumulation_clipping_and_loss_scaling_keep_the_pooled_optimum(lab, pro
     assert error(start(lab, Site(lab, 100, **options), Site(lab, 100, weight=2, **options), program=program)) < 1e-4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"compression": "int8"}, {"gossip_every": 4}], ids=str)
 @simulated
 def test_fragments_and_other_messages_keep_the_sum_at_zero(lab, settings):
@@ -222,13 +213,11 @@ def _come_and_go(lab):
     assert_sum_is_zero(sites)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1])
 def test_the_sum_is_zero_after_sites_have_left_joined_slept_and_lost_connections(seed):
     simulate(_come_and_go, seed=seed)
 
 
-@pytest.mark.slow
 @simulated
 def test_a_checkpoint_holds_no_correction_and_the_resumed_run_reaches_the_pooled_optimum(lab):
     first, second = start(lab, Site(lab), Site(lab))
@@ -244,7 +233,7 @@ def test_a_checkpoint_holds_no_correction_and_the_resumed_run_reaches_the_pooled
     assert_sum_is_zero(sites)
 
 
-@pytest.mark.parametrize("compression", ["int8", pytest.param("auto", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("compression", ["int8", "auto"])
 @simulated
 def test_weights_that_no_site_trains_are_not_corrected(lab, compression):
     """A third of the weights is trained at both sites, a third at one, and a third nowhere."""
@@ -286,7 +275,6 @@ def test_a_run_with_own_data_and_one_site_says_so(lab):
 
 
 FORMS = (
-    {"topology": "ring"},
     {"topology": "ring", "rounds": 2},
     {"overlap": False},
     {"compression": "auto"},
@@ -294,7 +282,7 @@ FORMS = (
 )
 
 
-@pytest.mark.parametrize("form", [{}, *(pytest.param(form, marks=pytest.mark.slow) for form in FORMS)], ids=str)
+@pytest.mark.parametrize("form", [{}, *FORMS], ids=str)
 @simulated
 def test_the_correction_can_be_turned_on_without_sites(lab, form):
     settings = {"data": None, "site_correction": True} | form

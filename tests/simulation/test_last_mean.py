@@ -245,7 +245,6 @@ def losses_on_digits(lab, rate, steps_before):
     return first_loss, loss(start).item(), short_loss
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(("rate", "steps_before"), [(1e-3, 0), (1e-5, 40)], ids=["training", "fine-tuning"])
 def test_a_short_mean_keeps_what_the_workers_have_learned(rate, steps_before, seed):

@@ -166,7 +166,6 @@ def test_both_ends_read_the_same_swaps_and_keep_their_point_when_some_are_refuse
     assert (idlers.weights[0] - idlers.weights[1]).std() < 0.1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["the connection breaks", "one end forgets", "the points differ"])
 @simulated
 def test_a_link_with_two_open_swaps_recovers(lab, fault):
@@ -189,7 +188,6 @@ def test_a_link_with_two_open_swaps_recovers(lab, fault):
     assert (idlers.weights[0] - idlers.weights[1]).std() < 0.1
 
 
-@pytest.mark.slow
 @simulated
 def test_a_sleeper_with_two_open_swaps_catches_up_and_sets_nobody_back(lab):
     awake, sleeper = climbers = [Climber(lab, 1000, STEP_SECONDS, size=200_000) for _ in range(2)]

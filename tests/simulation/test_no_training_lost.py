@@ -11,7 +11,7 @@ from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_mach
 from tests.simulation.climbers import Climber, together
 from tests.simulation.runners import simulated
 
-WITH_A_TRAINER = pytest.param(50, marks=pytest.mark.slow)
+WITH_A_TRAINER = 50
 
 
 @pytest.mark.parametrize("epoch_samples", [0, WITH_A_TRAINER])

@@ -71,13 +71,12 @@ def count_graphs():
     return len(graphs)
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_reading_a_rank_neither_breaks_a_graph_nor_compiles_it_again():
     assert workers.run_workers(2, count_graphs) == [1, 1]
 
 
-@pytest.mark.parametrize("name", ["calls", pytest.param("Slope.calls", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("name", ["calls", "Slope.calls"])
 @simulated
 def test_a_counter_outside_the_module_forbids_skipping_and_is_named(lab, name):
     owner = climbers if name == "calls" else climbers.Slope

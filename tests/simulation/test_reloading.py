@@ -174,8 +174,9 @@ def assert_refused(workers):
 
 
 @pytest.mark.parametrize("front_end", ["script", "fabric", "node", "rounds"])
-@pytest.mark.parametrize("when", ["before", "after", "after a forward pass"])
-@pytest.mark.parametrize("steps", [(70, 0), (70, 70)], ids=str)
+@pytest.mark.parametrize(
+    ("when", "steps"), [("before", (70, 0)), ("after a forward pass", (70, 0)), ("after", (70, 70))], ids=str
+)
 @simulated
 def test_all_machines_or_none_must_resume(lab, front_end, when, steps):
     def script(rank):

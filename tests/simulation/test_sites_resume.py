@@ -94,9 +94,7 @@ def run(lab, program, joins=False):
 
 
 @pytest.mark.parametrize("joins", [False, True])
-@pytest.mark.parametrize(
-    ("data", "path"), [("own", "saved/last.ckpt"), pytest.param(None, "last", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("data", "path"), [("own", "saved/last.ckpt"), (None, "last")])
 @simulated
 def test_each_site_resumes_its_buffers_entries_callbacks_and_data_module(lab, joins, data, path):
     run(lab, partial(fit, path=None, data=data))
@@ -104,7 +102,6 @@ def test_each_site_resumes_its_buffers_entries_callbacks_and_data_module(lab, jo
     assert [worker.result for worker in workers] == [[1] * 4, [2] * 4]
 
 
-@pytest.mark.slow
 @simulated
 def test_a_site_without_a_checkpoint_says_that_its_state_starts_afresh(lab):
     run(lab, partial(fit, path=None, data="own"))

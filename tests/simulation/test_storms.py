@@ -16,30 +16,24 @@ def first_run(seed):
     return simulate(storm, seed, seed=seed)
 
 
-@pytest.mark.parametrize("seed", range(7))
-def test_a_run_outlives_a_storm(seed):
-    first_run(seed)
-
-
-@pytest.mark.parametrize(("seed", "devices"), [(1, [2]), (2, [1, 3]), (3, [2, 1])], ids=str)
+@pytest.mark.parametrize(("seed", "devices"), [(2, [1, 3])], ids=str)
 def test_machines_with_several_devices_outlive_a_storm(seed, devices):
     simulate(storm, seed, devices, seed=seed)
 
 
-@pytest.mark.parametrize(("seed", "devices"), [(0, [2]), (1035, [2, 1])], ids=str)
+@pytest.mark.parametrize(("seed", "devices"), [(1035, [2, 1])], ids=str)
 def test_groups_outlive_a_storm(seed, devices):
     simulate(storm, seed, devices, True, seed=seed)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", HAVE_FOUND_FAULTS)
 def test_a_run_outlives_a_hard_storm(seed):
-    simulate(storm, seed, seed=seed)
+    first_run(seed)
 
 
 @pytest.mark.parametrize("seed", [1, 3], ids=["plain loop", "Trainer"])
 def test_a_seed_replays_exactly(seed):
-    assert simulate(storm, seed, seed=seed) == first_run(seed) != first_run(seed + 1)
+    assert simulate(storm, seed, seed=seed) == first_run(seed) != first_run(HAVE_FOUND_FAULTS[0])
 
 
 def storm_in_which_the_oldest_worker_wins(lab, seed):

@@ -47,7 +47,6 @@ def test_the_log_names_the_neighbour_that_does_not_answer(lab):
     assert not pausing.worker.said("no_swaps")
 
 
-@pytest.mark.slow
 @simulated
 def test_four_workers_that_begin_together_on_a_slow_line_all_count_and_swap_every_few_steps(lab):
     climbers = [Climber(lab, 150, 0.1, size=10_000, settings={"min_workers": 4}) for _ in range(4)]
@@ -58,7 +57,6 @@ def test_four_workers_that_begin_together_on_a_slow_line_all_count_and_swap_ever
     assert min(climber.node.engine.gossiper.totals.swaps for climber in climbers) > 30
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"gossip_every": 40}, {"compression": "exact"}, {"data": "own"}], ids=str)
 @simulated
 def test_a_slow_worker_on_a_slow_line_counts_once_it_has_caught_up(lab, settings):
@@ -122,7 +120,6 @@ def test_a_slow_worker_does_not_wait_for_answers_that_come_late_anyway(lab):
     assert last.time - first.time < 10.5
 
 
-@pytest.mark.slow
 @simulated
 def test_a_slow_worker_that_may_skip_only_a_few_steps_at_a_time_does_not_fall_ever_further_behind(lab):
     def note_phase(module, *_):

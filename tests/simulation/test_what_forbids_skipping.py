@@ -69,7 +69,7 @@ class ReadsRanks(Plain):
         RANK_TESTS.get(batch_idx, id)(self)
 
 
-@pytest.mark.parametrize("slow", [pytest.param(0, marks=pytest.mark.slow), 1])
+@pytest.mark.parametrize("slow", [0, 1])
 def test_any_worker_trains_the_steps_that_read_a_rank_in_any_way(slow, tmp_path):
     trained, _ = run_workers(2, fit, ReadsRanks, slow, tmp_path)[slow]
     assert RANK_TESTS.keys() <= {*trained}
@@ -110,7 +110,6 @@ def make_gan():
     return DecentralizedGANModule(torch.nn.Linear(3, 4), torch.nn.Linear(4, 1), latent_dim=3, ema_decay=0.9)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make_module", [UsesLogger, LanguageModel, make_gan])
 def test_ordinary_programs_skip(make_module, tmp_path):
     if make_module is LanguageModel:

@@ -145,7 +145,6 @@ def test_a_callback_goes_on_to_another_fit_with_the_paths_that_all_workers_know(
     assert on_two_machines(lab, script) == [pytest.approx(20, abs=0.5)] * 2
 
 
-@pytest.mark.slow
 @simulated
 def test_all_machines_open_the_best_checkpoint_of_a_faster_worker_on_a_slow_line(lab):
     class Noisy(Counter):

@@ -27,7 +27,7 @@ from tests.distributed.models import make_trainer
 from tests.distributed.workers import run_cases, run_workers
 from tests.standin import skipping
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, standin.needs_compiler]
+pytestmark = [pytest.mark.processes, standin.needs_compiler]
 
 FORMS = {
     f"{name}, {pace} pace": settings | {"pace": pace}

@@ -9,7 +9,7 @@ from lightning_decgan.gossip.run.roster import Roster
 from tests import standin
 from tests.distributed.workers import run_workers
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, standin.needs_compiler]
+pytestmark = [pytest.mark.processes, standin.needs_compiler]
 
 
 def start_reduce_and_average(dtype):

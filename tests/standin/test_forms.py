@@ -22,7 +22,7 @@ from tests.distributed.workers import run_cases
 from tests.standin import skipping
 from tests.unit.test_networks import CHANNELS, DISCRIMINATORS, GENERATORS
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, standin.needs_compiler]
+pytestmark = [pytest.mark.processes, standin.needs_compiler]
 
 REPEATABLE = {
     "exact": {},

@@ -7,7 +7,7 @@ from lightning_decgan import Node
 from tests import standin
 from tests.distributed.workers import run_workers
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, standin.needs_compiler]
+pytestmark = [pytest.mark.processes, standin.needs_compiler]
 
 
 def reload_on_the_device():

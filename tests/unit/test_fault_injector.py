@@ -160,7 +160,6 @@ def _state(process: mp.Process) -> str:
     return Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-@pytest.mark.slow
 def test_a_frozen_worker_stands_still_and_then_goes_on(tmp_path: Path) -> None:
     process = _fit_elsewhere(FaultInjector(Freeze(0, 5, seconds=8.0)), Diary(tmp_path / "diary"))
     deadline = time.perf_counter() + 60

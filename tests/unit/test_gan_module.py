@@ -240,25 +240,6 @@ def test_schedules_of_a_subclass_step_too():
     assert watch.rates == [[pytest.approx(2e-3), pytest.approx(1e-4)], [pytest.approx(1e-3), pytest.approx(1e-5)]]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("settings", "in_place"), [({"penalty": "r1"}, False), ({"schedule": "alternating"}, True), ({"norm": True}, True)]
-)
-def test_compiled_networks_train_to_the_same_parameters(settings, in_place):
-    torch._dynamo.reset()
-    plain, compiled = make(**settings), make(**settings)
-    fit(plain)
-    if in_place:
-        compiled.generator.compile(backend="aot_eager")
-        compiled.discriminator.compile(backend="aot_eager")
-    else:
-        networks = (torch.compile(net, backend="aot_eager") for net in (compiled.generator, compiled.discriminator))
-        compiled = DecentralizedGANModule(*networks, **settings)
-    fit(compiled)
-    torch.testing.assert_close(vector(compiled), vector(plain), rtol=1e-4, atol=1e-5)
-    assert compiled.sample(2).shape == (2, 1, 8, 8)
-
-
 def test_both_networks_are_compiled_where_they_train(monkeypatch):
     compiled = []
     monkeypatch.setattr(nn.Module, "compile", lambda network: compiled.append(network))

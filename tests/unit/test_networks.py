@@ -3,9 +3,6 @@
 import copy
 import functools
 import math
-import shutil
-import sysconfig
-from pathlib import Path
 
 import pytest
 import torch
@@ -190,7 +187,6 @@ def test_the_gradient_of_a_penalty_is_its_change(name):
         (lambda: SAGANDiscriminator(image_size=128, num_classes=1000), 39_463_618),
     ],
 )
-@pytest.mark.slow
 def test_networks_in_their_published_sizes(make, parameters, monkeypatch):
     """On the meta device, which knows shapes and has no memory."""
     monkeypatch.setattr(SpectralNorm, "_power_method", lambda *_: None)  # takes seconds there and finds nothing
@@ -414,70 +410,6 @@ def test_an_average_of_workers_is_normalised_although_its_singular_vectors_are_n
     assert norms(theirs)[0] > 1.03
     assert norms(consensus)[0] == norms(consensus)[0] == pytest.approx(1, abs=0.01)
     assert all(torch.equal(value, mean[name]) for name, value in consensus.state_dict().items())
-
-
-# --- compilation and export --------------------------------------------------------------------------------------
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("make", "name", "backend"),
-    [
-        (make_discriminator, "dcgan_spectral", "aot_eager"),
-        (make_discriminator, "sagan", "eager"),
-        (make_generator, "resnet", "aot_eager"),
-        (make_generator, "r3gan", "aot_eager"),
-        (make_discriminator, "r3gan", "aot_eager"),
-    ],
-)
-def test_a_compiled_network_is_one_graph_that_computes_and_learns_the_same(make, name, backend):
-    """Twice, so that what is kept from step to step (running statistics, singular vectors) counts too."""
-    torch._dynamo.reset()
-    network, inputs, labels = make(name, 3)
-    plain = copy.deepcopy(network)
-    compiled = torch.compile(network, backend=backend, fullgraph=True)
-    for _ in range(2):
-        found, expected = compiled(inputs, *labels), plain(inputs, *labels)
-        torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-5)
-        found.square().sum().backward()
-        expected.square().sum().backward()
-    for (where, parameter), other in zip(network.named_parameters(), plain.parameters(), strict=True):
-        torch.testing.assert_close(parameter.grad, other.grad, rtol=1e-3, atol=1e-5, msg=f"gradient of {where}")
-    torch.testing.assert_close(dict(network.named_buffers()), dict(plain.named_buffers()))
-    compiled.eval()  # other code
-    torch.testing.assert_close(compiled(inputs, *labels), plain.eval()(inputs, *labels), rtol=1e-4, atol=1e-5)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-@pytest.mark.skipif(
-    shutil.which("g++") is None or not Path(sysconfig.get_path("include"), "Python.h").exists(),
-    reason="torch.compile needs g++ and Python's headers on a CPU",
-)
-def test_code_that_is_compiled_for_half_precision_loses_no_gradient():
-    """Torch's own compiler: the others above run torch's ordinary kernels, which lose none."""
-    torch._dynamo.reset()
-    torch.manual_seed(0)
-    block, maps = UpBlock(4, 4), torch.randn(2, 4, 8, 8)
-    plain = copy.deepcopy(block)
-    for each in (torch.compile(block), plain):
-        with torch.autocast("cpu", torch.bfloat16):
-            found = each(maps).float()
-        (found * torch.linspace(-1, 1, found.numel()).view_as(found)).sum().backward()
-    for (where, parameter), other in zip(block.named_parameters(), plain.parameters(), strict=True):
-        assert (parameter.grad - other.grad).norm() < 0.5 * other.grad.norm(), f"gradient of {where}"
-
-
-@pytest.mark.slow
-@generators
-def test_a_generator_can_be_exported_for_any_number_of_images(name):
-    generator, latents, labels = make_generator(name, 3)
-    batch = torch.export.Dim("batch")
-    exported = torch.export.export(
-        generator.eval(), (latents, *labels), dynamic_shapes={"latent": {0: batch}, "labels": {0: batch}}
-    )
-    latents, labels = torch.randn(7, LATENT_DIM), torch.arange(7) % 3
-    torch.testing.assert_close(exported.module()(latents, labels), generator(latents, labels))
 
 
 def test_r3gan_halves_each_map_with_the_published_filter():

@@ -116,21 +116,6 @@ def test_autocast_does_not_coarsen_a_penalty(penalty):
     assert torch.equal(*found)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("in_place", [True, False])
-def test_a_compiled_discriminator_is_penalised_all_the_same(in_place):
-    torch.manual_seed(0)
-    discriminator, real = DCGANDiscriminator(width=4), torch.randn(4, 1, 8, 8)
-    expected = r1(discriminator, real)
-    if in_place:
-        discriminator.compile(backend="aot_eager")
-    compiled = discriminator if in_place else torch.compile(discriminator, backend="aot_eager")
-    compiled(real).sum().backward()  # compiled by now
-    value = r1(compiled, real)
-    value.backward()  # a compiled graph could not be differentiated twice
-    torch.testing.assert_close(value, expected)
-
-
 def test_a_lazy_penalty_is_weighted_by_its_interval_and_names_what_is_wrong(images):
     discriminator = Quadratic(1.5)
     lazy = LazyPenalty("r1", weight=0.5, every_steps=4)

@@ -110,7 +110,6 @@ def resume_with_own_data(folder):
         trainer.fit(BoringModel(), ckpt_path="last" if epochs == 4 else None)
 
 
-@pytest.mark.slow
 def test_a_site_removes_only_the_checkpoints_that_it_has_saved_before_or_after_resuming(tmp_path):
     (tmp_path / "precious.ckpt").touch()
     run_workers(1, resume_with_own_data, tmp_path)

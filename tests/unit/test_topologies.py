@@ -157,7 +157,6 @@ def test_one_peer_exponential_is_exact_after_log2_rounds():
 
 
 @pytest.mark.parametrize("workers", [2, 3, 4, 5, 8, 9])
-@pytest.mark.slow
 def test_the_expected_matrix_and_the_rate_of_a_random_matching(workers):
     """A pair meets with probability 1/(N-1) for even N and 1/N for odd N, and then takes half of each other."""
     topology = RandomMatching(workers, seed=1)

@@ -12,7 +12,7 @@ import pytest
 
 from tests.distributed.test_joining import Lab, lab  # noqa: F401
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 SCRIPT = str(Path(__file__).with_name("script.py"))
 
 

@@ -17,7 +17,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning_decgan.callbacks.fault_injector import FaultInjector, Kill
 from tests.distributed.workers import run_workers
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 
 class Server:

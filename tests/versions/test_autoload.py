@@ -91,7 +91,6 @@ def test_importing_the_package_imports_neither_torch_nor_lightning() -> None:
     assert python(code) == "set()"
 
 
-@pytest.mark.slow
 def test_without_autoloading_an_import_of_the_package_is_enough() -> None:
     found = python(
         """

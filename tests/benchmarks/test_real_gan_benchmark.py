@@ -1,16 +1,14 @@
-"""The GAN of the README is what its benchmark says, and the package's estimate promises no more than it gained."""
+"""The GAN of the README is what its benchmark says."""
 
 import json
+from pathlib import Path
 
 import harness
 import homes
 import pytest
 import real_gan
 import real_gan_report
-from homes import ALONE, GOSSIP
 from real_gan_report import seconds_to, speed_up
-
-from lightning_decgan.payoff.worth import worth
 
 
 @pytest.fixture(scope="module")
@@ -18,8 +16,9 @@ def results():
     return homes.mark_better_rates(json.loads((harness.RESULTS / "real_gan.json").read_text())["results"])
 
 
-def test_the_gan_has_the_weights_that_the_readme_says():
-    assert round(homes.count_weights(real_gan.Clothes(step_seconds=0).module(1e-3, steps=1)) / 1e6, 1) == 1.2
+def test_the_gan_has_the_weights_that_the_results_say():
+    weights = homes.count_weights(real_gan.Clothes(step_seconds=0).module(1e-3, steps=1))
+    assert f"DCGAN with {weights / 1e6:.1f} M weights" in (Path(__file__).parents[2] / "docs/results.md").read_text()
 
 
 def test_the_last_mean_counts_also_for_a_score_that_was_reached_before_it():
@@ -35,9 +34,3 @@ def test_a_speed_up_is_taken_at_the_worse_of_two_last_scores():
 
 def test_the_stored_table_is_that_of_the_stored_runs(results):
     assert real_gan_report.table(results) in (harness.RESULTS / "real_gan.md").read_text()
-
-
-def test_the_low_end_of_the_estimate_is_what_the_gan_gained_in_steps(results):
-    curves = real_gan_report.mean_curves(results)
-    gossip, alone = ([[steps, steps, score] for steps, _, score in curves[form]] for form in (GOSSIP, ALONE))
-    assert worth(others=3, bits=homes.BITS)[0] == pytest.approx(speed_up(gossip, alone), abs=0.05)

@@ -183,7 +183,6 @@ def test_a_shaped_loopback_delays_packets_to_its_own_address() -> None:
 # ---- speed ----
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_every_machine_of_a_whole_run_is_counted(run: Any) -> None:
     if reason := shaped_network.why_unavailable():
@@ -248,6 +247,5 @@ def test_theory_predicts_what_is_simulated(method: str, topology: str) -> None:
     np.testing.assert_allclose(simulated, predicted, rtol=0.15, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_theory_writes_its_table(run: Any) -> None:
     assert len(run(theory.main, "--steps 20 --runs 2", "theory")) == len(theory.all_cases())

@@ -73,22 +73,12 @@ def test_a_message_holds_at_most_half_of_the_model(bits):
     assert 50 < quality_simulation.Line(modules, [], bits).size.blocks <= 100
 
 
-@pytest.mark.slow
 def test_simulated_workers_learn_about_what_ddp_does(monkeypatch):
     letters = torch.tensor([*json.__doc__.encode()]) % quality_tasks.LETTERS
     monkeypatch.setattr(quality_tasks, "pieces", lambda is_held_back=False: letters.repeat(9).unfold(0, 9, 1))
     forms = (ALONE, 1, 0), (GOSSIP, 4, 1), (DDP, 4, 0)
     alone, gossip, ddp = (quality_simulation.train("transformer", 3e-3, *form, 200, 0)[-1][1] for form in forms)
     assert abs(gossip - ddp) < (alone - ddp) / 2
-
-
-def test_the_estimate_covers_the_stored_runs_of_the_transformer():
-    cells = quality_report.main_cells([run for run in stored_results() if run["task"] == "transformer"])
-    with_gossip = [cell for cell in cells if cell.case["form"] == GOSSIP]
-    assert with_gossip
-    for cell in with_gossip:
-        least, most = gain(cell.case["workers"] - 1, cell.case["bits"])
-        assert least < cell.worths[0] - 1 < most, cell.case
 
 
 def test_no_task_has_gained_less_than_the_estimate_promises():

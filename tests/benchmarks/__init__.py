@@ -1,0 +1,1 @@
+"""The benchmarks run, and their tables are those of their stored results."""
