@@ -100,7 +100,7 @@ class DecentralizedGossipStrategy(Strategy):
         self.cluster_environment: Any = None
         self.parallel_devices: list[torch.device] = []
         self._num_nodes = 1
-        self._backward_sync_control: Any = SimpleNamespace(no_backward_sync=self._accumulating)
+        self._backward_sync_control: Any = SimpleNamespace(no_backward_sync=self._no_sync)
         self._modules = ModuleList()
         self._loop = PlainLoop(self._modules, [], [])
         self._peers: Peers | None = None
@@ -295,9 +295,12 @@ class DecentralizedGossipStrategy(Strategy):
         is_default = self.settings.group_devices is None and (self.settings.mode.is_open or self.num_nodes > 1)
         return workers_here > 1 and (is_default or bool(self.settings.group_devices))
 
-    def _accumulating(self, module: Module, enabled: bool = True) -> AbstractContextManager[None]:
-        """Implement `fabric.no_backward_sync`, which spares a group the mean of a backward pass."""
-        return self._driver.engine.gradients.accumulating(enabled) if self._driver else nullcontext()
+    def _no_sync(self, module: Module, enabled: bool = True) -> AbstractContextManager[None]:
+        """Implement `fabric.no_backward_sync`, within which each worker of a group keeps its own gradients."""
+        if not (enabled and self._may_have_group and self._loop.optimizers()):
+            return nullcontext()
+        module = getattr(module, "_orig_mod", module)  # Fabric may have compiled it again
+        return self._begin().engine.gradients.sync.no_sync(module)
 
     @override
     def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:

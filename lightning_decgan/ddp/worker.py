@@ -120,6 +120,7 @@ class Worker:
             return
         self._training = self._training or self._begin_training()
         self._training.see_forward()
+        self._training.engine.gradients.sync.see_forward(wrapper.module, wrapper.require_backward_grad_sync)
 
     def average(self) -> None:
         """Give all wrapped networks the exact mean of all workers. A collective."""

@@ -34,7 +34,7 @@ _OTHERS = {
 
 
 class DistributedDataParallel(TorchWrapper):
-    """Has the arguments and attributes of torch's class, but leaves gradients alone and lets the network gossip."""
+    """Has the arguments and attributes of torch's class, but gossips, and averages gradients only in a group."""
 
     def __init__(self, module: Module, *args: Any, **kwargs: Any) -> None:
         call = inspect.signature(TorchWrapper.__init__).bind(self, module, *args, **kwargs)

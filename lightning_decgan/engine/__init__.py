@@ -3,6 +3,7 @@
 core.py         `Engine`, with one method for each phase of a training. Read this first
 exchanges.py    builds the exchange with the neighbours, and replaces it when the model or the compression changes
 gradients.py    averages the gradients among the workers of a machine; replicas.py keeps their weights equal
+no_sync.py      lets the program turn that averaging off
 averager.py     takes the average of all workers
 joiner.py       joins a run that has begun, and lets others join
 driver.py       calls the engine for a hand-written loop: a `Node`, Fabric, or a script for torchrun

@@ -7,16 +7,18 @@ take turns. A gradient that the program has set by itself is averaged before it 
 A member that has no data stands in for the others' passes and steps when it comes to its next meeting. `replicas.py`
 then gives it their weights.
 
+As under DDP, a module's gradients stay with each member while the program has turned its synchronization off.
+
 If members that do train are at different passes or optimizers, nobody can tell which of their passes belong together.
-From then on they keep their own gradients until an optimizer needs them, which is always right.
+They then keep their own gradients until an optimizer needs them, and return to the usual way after some steps in which
+all have done the same.
 """
 
 from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -26,6 +28,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from lightning_decgan.engine.no_sync import SyncSwitches
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.peers.group import Call, Group
 
@@ -35,6 +38,8 @@ _BACKWARD = "a backward pass"
 _READING = "a use of the gradients"
 _STEP = "a step of an optimizer"
 _IN_ORDER = _BACKWARD, _READING, _STEP  # if members are at different ones of these, the first is served first
+
+_FIRST_PATIENCE_STEPS = 8  # doubles whenever the members differ again, since each time costs a step's gradients
 
 after_backward: Callable[[Callable[[], None]], None] = torch.autograd.Variable._execution_engine.queue_callback
 
@@ -53,12 +58,14 @@ class _Request(NamedTuple):
         parameters: the parameters whose gradients this member wants averaged.
         sparse: those among them whose gradients are sparse.
         optimizer: as in `_Purpose`.
+        has_overflow: whether this member's gradients are not finite, and must not reach the others.
         value: what the leader passes to its followers.
     """
 
     parameters: str
     sparse: str
     optimizer: int
+    has_overflow: bool
     value: Any
 
 
@@ -71,6 +78,7 @@ class Gradients:
         is_training: returns whether a backward pass belongs to the training.
 
     Attributes:
+        sync: says for which modules the program has turned the averaging off.
         missed_steps: the optimizer steps that other members have taken without this one. The caller resets it.
     """
 
@@ -83,8 +91,10 @@ class Gradients:
         self._reached = set[Tensor]()  # the parameters whose gradients backward passes have changed since their mean
         self._averaged: dict[Tensor, weakref.ref[Tensor]] = {}  # the gradients that are means, until their step
         self._pass = -1  # autograd's number of the last backward pass that was seen
-        self._is_accumulating = False
-        self._pairs_passes = True
+        self.sync = SyncSwitches(module)
+        self._in_pass = set[Module]()  # the synchronized modules that the current backward pass has reached
+        self._unpaired_steps = 0  # for how many more steps gradients are averaged only when they are needed
+        self._patience_steps = 0
         self.missed_steps = 0
         group.stand_ins.append(self._serve)
 
@@ -112,15 +122,14 @@ class Gradients:
         self._hooks = {}
         self._bits = {}
 
-    @contextmanager
-    def accumulating(self, is_enabled: bool = True) -> Iterator[None]:
-        """Within the block, leave the gradients of backward passes to a later one, as DDP's `no_sync` does."""
-        before = self._is_accumulating
-        self._is_accumulating = is_enabled
-        try:
-            yield
-        finally:
-            self._is_accumulating = before
+    def end_step(self) -> None:
+        """Count a step of the group. All members must call this."""
+        self._unpaired_steps = max(self._unpaired_steps - 1, 0)
+
+    @property
+    def _pairs_passes(self) -> bool:
+        """Whether gradients are averaged at the end of each backward pass."""
+        return not self._unpaired_steps
 
     def complete(self, optimizer: Optimizer, is_step: bool, value: Any = None) -> Any:
         """Average those gradients of an optimizer that are not means yet.
@@ -130,9 +139,11 @@ class Gradients:
             is_step: whether it steps next. Otherwise the program is about to read its gradients.
             value: a JSON value, which is returned on all members as the leader has given it; None if it is elsewhere.
         """
-        if self._group.size == 1:
+        if self._group.size == 1 or _is_capturing():
             return value
         parameters = held([optimizer])
+        if not any(self.sync.is_synchronized(self.sync.owner(each)) or each in self._averaged for each in parameters):
+            return None  # an inner step on this member's own gradients, as in meta-learning
         if not self._bits.keys() >= {*parameters}:
             self.follow_parameters()
         first = next((self._bits[each].bit_length() for each in parameters if each in self._bits), -1)
@@ -152,22 +163,32 @@ class Gradients:
     @torch.compiler.disable
     def _see_gradient(self, parameter: Tensor) -> None:
         self._reached.add(parameter)
+        module = self.sync.owner(parameter)
+        if not self._is_training() or not self.sync.is_synchronized(module) or _is_capturing():
+            return
         number = torch._C._current_graph_task_id()
+        self._in_pass.add(module)
         if number != self._pass:
             self._pass = number
-            if self._pairs_passes and self._is_training() and not self._is_accumulating:
-                after_backward(self._end_backward)
+            after_backward(self._end_backward)
 
     def _end_backward(self) -> None:
-        if self._reached:
-            self._meet(_Purpose(_BACKWARD), lambda: self._reached)
+        modules = self._in_pass
+        self._in_pass = set()
+        self.sync.see_backward(modules)
+        if modules:
+            self._meet(
+                _Purpose(_BACKWARD), lambda: (each for each in self._reached if self.sync.owner(each) in modules)
+            )
 
     def _meet(self, purpose: _Purpose, parameters: Callable[[], Iterable[Tensor]], value: Any = None) -> Any:
         """Meet the other members until it is this call's turn, and return the leader's value."""
         while True:
             with_gradient = [each for each in parameters() if each in self._bits and each.grad is not None]
             sparse = [each for each in with_gradient if each.grad is not None and each.grad.is_sparse]
-            request = _Request(self._mask(with_gradient), self._mask(sparse), purpose.optimizer, value)
+            # A gradient scaler may have judged each member's own gradients by now. Those that it has found finite step.
+            has_overflow = purpose.what == _READING and not self._pairs_passes and not _are_finite(with_gradient)
+            request = _Request(self._mask(with_gradient), self._mask(sparse), purpose.optimizer, has_overflow, value)
             calls = self._group.meet(Call(purpose.what, request))
             self._serve(calls)
             if _due(calls) == purpose:
@@ -193,31 +214,35 @@ class Gradients:
         if due is None:
             return False
         purposes = [_purpose(call) for call in calls]
-        if self._pairs_passes and set(purposes) - {due, None}:
-            self._stop_pairing_passes()
+        if set(purposes) - {due, None}:
+            if self._pairs_passes:
+                self._stop_pairing_passes()
+            self._unpaired_steps = self._patience_steps
         if due.what == _STEP and purposes[self._group.rank] != due:
             self.missed_steps += 1
         requests = [_Request(*call.value) for call in calls if _purpose(call) == due]
         parameters = self._union(request.parameters for request in requests)
         if parameters and (self._pairs_passes or due.what != _BACKWARD):
             sparse = set(self._union(request.sparse for request in requests))
-            counts = [purpose is not None and purpose.optimizer == due.optimizer for purpose in purposes]
+            counts = [_counts_for(due, call) for call in calls]
             self._average(parameters, sparse, counts[self._group.rank], sum(counts))
         return True
 
     @torch.no_grad()
     def _stop_pairing_passes(self) -> None:
-        """Drop the means of this step, which may mix unrelated passes, and average no later pass at its end."""
-        self._pairs_passes = False
+        """Drop the means of this step, which may mix unrelated passes, and choose how long to wait."""
+        is_first_time = not self._patience_steps
+        self._patience_steps = max(2 * self._patience_steps, _FIRST_PATIENCE_STEPS)
         for parameter, mean in self._averaged.items():
             if parameter.grad is not None and mean() is parameter.grad:
                 parameter.grad.zero_()
         self._averaged = {}
-        if self._group.is_leader:
+        if self._group.is_leader and is_first_time:
             _log.warning(
                 "the workers of this machine make different backward passes, or step different optimizers. So this"
-                " step's gradients are dropped, and from now on they are averaged only when an optimizer steps. A"
-                " gradient scaler and torch's own clipping then see each worker's own gradients"
+                " step's gradients are dropped, and while that goes on they are averaged only when an optimizer steps."
+                " torch's own clipping then sees each worker's own gradients. For a pass that does not train, use"
+                " torch.autograd.grad or no_sync()"
             )
 
     @torch.inference_mode(False)
@@ -240,6 +265,24 @@ class Gradients:
                 parameter.grad = gradient
             self._averaged[parameter] = weakref.ref(parameter.grad)
             self._reached.discard(parameter)
+
+
+def _is_capturing() -> bool:
+    """Whether a CUDA graph is being captured. An all-reduce in it could not be aborted (pytorch#115388)."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+
+
+def _are_finite(parameters: list[Tensor]) -> bool:
+    """Whether the gradients of these parameters are finite."""
+    return all(each.grad is None or each.grad.to_dense().isfinite().all() for each in parameters)
+
+
+def _counts_for(due: _Purpose, call: Call) -> bool:
+    """Whether a member's gradients are a part of the mean that is due."""
+    if call.what not in _IN_ORDER:
+        return False
+    request = _Request(*call.value)
+    return request.optimizer == due.optimizer and not request.has_overflow
 
 
 def _purpose(call: Call) -> _Purpose | None:

@@ -80,6 +80,7 @@ class Replicas:
         reports: list[tuple[int, _T]] = self._group.gather(END_OF_STEP, lambda: (self._gradients.missed_steps, value))
         missed = [steps for steps, _ in reports]
         self._gradients.missed_steps = 0
+        self._gradients.end_step()
         if any(missed):
             self._repair([steps == min(missed) for steps in missed], with_optimizers=True)
         _, leaders_value = reports[0]

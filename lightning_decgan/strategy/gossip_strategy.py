@@ -281,9 +281,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def model(self) -> Module | None:
         model = super().model
-        if self.steps is None:
+        if self.steps is None or self.engine is None:
             return model
-        return like_ddp.Unwrapped(model, self.determine_ddp_device_ids())  # type: ignore[return-value]
+        return like_ddp.Unwrapped(model, self.determine_ddp_device_ids(), self.engine.gradients.sync)  # type: ignore[return-value]
 
     @model.setter
     def model(self, model: Module | None) -> None:
@@ -528,7 +528,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     def block_backward_sync(self) -> Any:
         if self.engine is None:
             return nullcontext()
-        return self.engine.gradients.accumulating()
+        return self.engine.gradients.sync.no_sync(self.module)
 
     def _gossip(self) -> None:
         if self.engine is not None and self.steps is not None:

@@ -6,7 +6,7 @@ import io
 import signal
 import threading
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from types import FrameType
 from typing import Any
@@ -17,6 +17,7 @@ from torch import Tensor
 
 from lightning_decgan.compat.lightning_api import SLURMEnvironment
 from lightning_decgan.compat.patches import Proxy, patch_signal
+from lightning_decgan.engine.no_sync import SyncSwitches
 from lightning_decgan.peers.backend import reduction
 from lightning_decgan.peers.protocols.collectives import Share
 from lightning_decgan.peers.protocols.objects import Objects
@@ -31,9 +32,18 @@ class Unwrapped(Proxy):
 
     module: Any
 
-    def __init__(self, module: Any, device_ids: list[int] | None) -> None:
+    def __init__(self, module: Any, device_ids: list[int] | None, sync: SyncSwitches) -> None:
         super().__init__(module)
-        vars(self).update(module=module, device_ids=device_ids, require_backward_grad_sync=True, no_sync=nullcontext)
+        vars(self).update(module=module, device_ids=device_ids, _sync=sync)
+
+    @property
+    def require_backward_grad_sync(self) -> bool:
+        """Whether a group averages the gradients of backward passes. It may be assigned to."""
+        return self._sync.is_synchronized(self.module)
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Return a context within which each worker of a group keeps its own gradients."""
+        return self._sync.no_sync(self.module)
 
     @property
     def process_group(self) -> Any:
@@ -45,7 +55,9 @@ class Unwrapped(Proxy):
         return nullcontext()
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name in vars(self):
+        if name == "require_backward_grad_sync":
+            self._sync.set_synchronized(self.module, value)
+        elif name in vars(self):
             vars(self)[name] = value
         else:
             setattr(self.module, name, value)

@@ -32,6 +32,10 @@ _STARTS_PROPORTIONAL = (
     "acts like SGD at first and like Adam later, so the factor on its learning rate makes early steps larger than under"
     " DDP. If the start is unstable, warm the rate up for longer, or set lr_scale=1"
 )
+_CLOSURES_DIFFER = (
+    "LBFGS decides from each machine's own gradients how often it calls its closure, so a collective in the closure"
+    " fails or pairs with the wrong call. Leave such collectives out, and set group_devices=False; or use DDP"
+)
 
 
 @dataclass
@@ -237,6 +241,8 @@ class Optimizers:
         """Prepare a step whose gradients are ready, and record in `step` how to undo that."""
         optimizer = step.optimizer
         step.is_prepared = True
+        if isinstance(optimizer, torch.optim.LBFGS) and self.scale.workers > 1:
+            self.scale.log_once(_CLOSURES_DIFFER)
         self._turn_off_sharding(step)
         self._scale_rates(step)
         self.momentum.see_step(optimizer)
