@@ -26,7 +26,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.peers.errors import GroupBroken, PeerError
-from lightning_decgan.peers.membership.members import FINISHED
+from lightning_decgan.peers.membership.members import FINISHED, TICK_SECONDS
 from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.protocols.transfer import check_not_over
@@ -38,6 +38,7 @@ _SLOT_BYTES, _LENGTH_BYTES = 1024, 8  # what is longer than a slot takes a secon
 _BUCKET_BYTES = 32 << 20
 _INTERRUPT_SECONDS = 3.0  # a shorter wait may be a part of a batch, which is better finished
 _PARTING_SECONDS = 2.0  # how long the last message of a member that has left may still take
+_LOST_A_MEMBER = "its group has lost a member"
 
 COLLECTIVE = "a collective of all workers"
 """The meeting that precedes such a collective."""
@@ -81,14 +82,12 @@ class Group:
             self._break(f"its members could not connect: {error}. With group_devices=False they need not")
         self.names, self.rank = [*names], rank
         self._collectives.arrive = self._arrive
-        with self._mesh.changed:
-            self._mesh.watchers.append(self._abort_if_lost)
+        if self.library == "NCCL":
+            self._abort_if_gone()
 
     def close(self) -> None:
         """Leave the group. Members that still wait for this one get an error."""
         if self._backend is not None:
-            with self._mesh.changed:
-                self._mesh.watchers.remove(self._abort_if_lost)
             self._mesh.tell(ungrouped=self._session)
             self._backend.close()
             self._collectives.arrive = lambda: None
@@ -263,11 +262,28 @@ class Group:
                     return f"worker {row.number} has ended its training"
         return ""
 
-    def _abort_if_lost(self) -> None:
-        """Free the GPU if a member dies, as the training thread may be waiting for it. Runs on the mesh's thread."""
-        losses = filter(None, map(self._mesh.members.lost.get, self.names))
-        if self._backend and self.library == "NCCL" and any(loss.reason != FINISHED for loss in losses):
-            threading.Thread(target=self._backend.abort, name="abort", daemon=True).start()
+    def has_sound_weights(self) -> bool:
+        """Wait a little for the GPU, and return whether it has finished every collective, with none aborted."""
+        return self._backend is None or self._backend.drain()
+
+    def _abort_if_gone(self) -> None:
+        """Free the GPU once a member is gone, as the training thread may be waiting for it. Repeats itself each tick.
+
+        Members that rejoin a run count each other as lost for a moment, but are still heard from.
+        """
+        mesh, backend = self._mesh, self._backend
+        if backend is None:
+            return
+        with mesh.changed:
+            members = mesh.members
+            lost = [name for name in self.names if name in members.lost and members.lost[name].reason != FINISHED]
+            is_gone = any(members.silence(name) > _PARTING_SECONDS for name in lost)
+        if not is_gone:
+            mesh.later(TICK_SECONDS, self._abort_if_gone)
+            return
+        if not backend.is_idle:  # a snapshot that is queued behind the collective must not reach other machines
+            mesh.evict(mesh.worker, _LOST_A_MEMBER)
+        threading.Thread(target=backend.abort, name="abort", daemon=True).start()
 
     def _break(self, reason: str) -> NoReturn:
         """Leave the run, so that the other machines go on at once, and raise an error that gives the reason."""
@@ -277,7 +293,7 @@ class Group:
         mesh.check()  # and so is a member's own error,
         if self._collectives.world.is_outside:
             check_not_over(mesh)  # or the end of a run that they have yet to join
-        mesh.evict(mesh.worker, "its group has lost a member")
+        mesh.evict(mesh.worker, _LOST_A_MEMBER)
         raise self._error
 
 

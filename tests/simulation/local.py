@@ -15,6 +15,7 @@ class Backend:
     """Has the methods of `LocalBackend`."""
 
     name = "gloo"
+    is_idle = True
 
     def __init__(self, file, rank, size, gpu=None):
         self._process, self._members, self._size = kernel.getcurrent().process, _stores[file], size
@@ -55,6 +56,9 @@ class Backend:
 
     def broadcast(self, flat, source, check):
         flat.copy_(self.all_gather(flat, check)[source])
+
+    def drain(self):
+        return self.is_idle
 
     def close(self):
         pass

@@ -7,12 +7,15 @@ file in a private folder, and their sockets are on the loopback, so nothing list
 from __future__ import annotations
 
 import ctypes
+import logging
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +23,19 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+_log = logging.getLogger("lightning_decgan")
+
 _CONNECT = timedelta(seconds=60)
 _POLL = timedelta(seconds=0.25)
 _GLOO_TIMEOUT = timedelta(days=20)  # the caller keeps the deadlines
 _NCCL_TIMEOUT = timedelta(minutes=5)  # members meet on the CPU first, so they wait only for each other's queued kernels
 _DRAIN_SECONDS = 10.0
+_NCCL_VARIABLES = {
+    "NCCL_NET": "Socket",
+    "NCCL_IB_DISABLE": "1",
+    "NCCL_SOCKET_IFNAME": "lo",
+    "NCCL_SOCKET_FAMILY": "AF_INET",
+}
 
 _last_closed: list[Any] = []  # closing gloo's sockets at once could cut off a member that still reads the last message
 
@@ -35,7 +46,7 @@ class LocalBackend:
     Args:
         file: the store, which must not exist before the first member comes.
         rank, size: this member's place, and the number of members.
-        gpu: this member's GPU, if every member has another one and NCCL should be used.
+        gpu: this member's GPU, if every member has another one and NCCL should be tried.
     """
 
     def __init__(self, file: Path, rank: int, size: int, gpu: torch.device | None = None) -> None:
@@ -46,11 +57,37 @@ class LocalBackend:
         self._size, self._gpu = size, gpu
         self._nccl: Any = None
         self._last_on_gpu: Any = None
+        self._was_cut_short = False
         if gpu is not None:
-            os.environ.update(NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1")  # scripts often name their real interface
-            options = dist.ProcessGroupNCCL.Options()
-            options._timeout = _NCCL_TIMEOUT
-            self._nccl = dist.ProcessGroupNCCL(dist.PrefixStore("nccl", store), rank, size, options)
+            self._try_nccl(store, rank, gpu)
+
+    def _try_nccl(self, store: dist.Store, rank: int, gpu: torch.device) -> None:
+        """Connect over NCCL. If that fails on any member, all go on with gloo."""
+        own_problem = ""
+        try:
+            with _nccl_on_loopback():
+                self._nccl = _connect_in_time("NCCL", partial(_connect_nccl, store, rank, self._size, gpu))
+        except (RuntimeError, ValueError) as error:
+            own_problem = " ".join(str(error).split()) or type(error).__name__
+        store.compare_set("problem", "", own_problem)  # the first one is the cause, and the others have waited for it
+        store.set(f"tried {rank}", "yes")
+        store.wait([f"tried {member}" for member in range(self._size)], 2 * _CONNECT)
+        problem = store.get("problem").decode()
+        if not problem:
+            return
+        self.abort()
+        self._gpu = None
+        if rank == 0:
+            _log.warning(
+                "NCCL does not work among this machine's GPUs, so they use gloo, which is slower. In Docker, try"
+                " --shm-size=1g. The cause: %s",
+                problem,
+            )
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the GPU has finished all collectives. One that is aborted leaves wrong numbers in its tensors."""
+        return not self._was_cut_short and (self._last_on_gpu is None or self._last_on_gpu.is_completed())
 
     @property
     def name(self) -> str:
@@ -98,15 +135,19 @@ class LocalBackend:
         """End the kernels that wait for a member that is gone. Any thread may call this."""
         nccl, self._nccl = self._nccl, None
         if nccl is not None:
+            self._was_cut_short = not self.is_idle
             nccl.abort()
+
+    def drain(self) -> bool:
+        """Give the GPU some seconds to finish its collectives, and return whether it has."""
+        deadline = time.perf_counter() + _DRAIN_SECONDS
+        while self._nccl and not self.is_idle and time.perf_counter() < deadline:
+            time.sleep(0.01)
+        return self.is_idle
 
     def close(self) -> None:
         """Let the GPU finish its last collective, and free NCCL's memory. No other member has to take part."""
-        deadline = time.perf_counter() + _DRAIN_SECONDS
-        while self._nccl and self._last_on_gpu and time.perf_counter() < deadline:
-            if self._last_on_gpu.is_completed():
-                break
-            time.sleep(0.01)
+        self.drain()
         self.abort()
         _last_closed.append(self._gloo)
 
@@ -117,6 +158,37 @@ def _connect_gloo(store: dist.Store, rank: int, size: int) -> Any:
     # In torch 2.6 a single call cannot have a timeout of its own (pytorch#158128), so the group has the long one.
     options._timeout = _GLOO_TIMEOUT
     return dist.ProcessGroupGloo(dist.PrefixStore("gloo", store), rank, size, options)
+
+
+def _connect_nccl(store: dist.Store, rank: int, size: int, gpu: torch.device) -> Any:
+    options = dist.ProcessGroupNCCL.Options()
+    options._timeout = _NCCL_TIMEOUT
+    nccl: Any = dist.ProcessGroupNCCL(dist.PrefixStore("nccl", store), rank, size, options)
+    if gpu.type == "cuda":
+        torch.cuda.set_device(gpu)  # a new thread defaults to the first GPU
+    # NCCL connects only at its first collective. Nothing waits for it on the training's stream, in case it never ends.
+    work = nccl.allreduce([torch.ones(1, device=gpu)], dist.AllreduceOptions())
+    deadline = time.perf_counter() + _DRAIN_SECONDS
+    while not work.is_completed():
+        if time.perf_counter() > deadline:
+            nccl.abort()
+            raise RuntimeError("its first all-reduce has not ended; NCCL_P2P_DISABLE=1 may help")
+        time.sleep(0.01)
+    work.wait()
+    return nccl
+
+
+@contextmanager
+def _nccl_on_loopback() -> Iterator[None]:
+    """Within the block, override the variables by which a script or a cluster has chosen NCCL's network."""
+    before = {name: os.environ[name] for name in _NCCL_VARIABLES if name in os.environ}
+    os.environ.update(_NCCL_VARIABLES)
+    try:
+        yield
+    finally:
+        for name in _NCCL_VARIABLES:
+            os.environ.pop(name, None)
+        os.environ.update(before)
 
 
 def _connect_in_time(library: str, connect: Callable[[], Any]) -> Any:

@@ -82,6 +82,9 @@ class OwnModel:
         is_leaving = is_signal or isinstance(error, KeyboardInterrupt | RunEnded | GroupBroken)
         if not self._is_needed or engine is None or not (is_leaving and self.has_trained):
             return
+        if not engine.group.has_sound_weights():
+            _log.warning("this machine does not save its model, which an unfinished collective may have spoilt")
+            return
         engine.optimizers.close()  # a group may break within a step, whose learning rates are scaled
         if self._before_validation:
             engine.consensus.restore()
