@@ -23,6 +23,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
+from lightning_decgan.compat.exits import watch_exits
 from lightning_decgan.compat.lightning_api import PACKAGE, ClusterEnvironment, set_rank_zero
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.engine.plain_loop import PlainLoop
@@ -226,6 +227,8 @@ class DecentralizedGossipStrategy(Strategy):
         super().setup_environment()
         place = partial(start.find_place, environment, self.num_nodes, "")
         self._peers = connect(settings, environment.world_size(), place)
+        if environment.world_size() > 1:
+            watch_exits()
         if settings.mode.is_open and settings.pace == "equal":
             # With fewer than `min_workers`, training pauses until others join. Here none can, so never pause.
             settings.min_workers = 1

@@ -14,6 +14,7 @@ from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.run.same_start import SameStart
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.peers.errors import name_of_failure
 
 
 class Node:
@@ -160,5 +161,5 @@ class Node:
         if error is None:
             self.close()
         else:
-            self.engine.peers.mesh.error_name = type(error).__name__ if isinstance(error, Exception) else ""
+            self.engine.peers.mesh.error_name = name_of_failure(error)
             self.engine.release()

@@ -2,4 +2,5 @@
 
 lightning_api.py   what the package takes from Lightning
 patches.py         every method that the package replaces
+exits.py           notices a script that fails by `sys.exit(1)`
 """

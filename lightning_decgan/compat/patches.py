@@ -2,7 +2,7 @@
 
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
-`ddp/exits.py` also replaces Python's own `sys.exit`, which has no code to compare.
+`exits.py` also replaces Python's own `sys.exit`, which has no code to compare.
 """
 
 from __future__ import annotations

@@ -6,8 +6,7 @@
     lag_limit.py   keeps the workers within a few steps of each other
     buffers.py     names the buffers that drift apart
     watch.py       warns of a script that trains without gossip
-    exits.py       notices a script that fails by `sys.exit(1)`, also one for Fabric
 
 `hooks.py` is imported during `import torch`, which may itself be part of any import of this package. So it,
-`wrapper.py`, `watch.py` and `exits.py` import only `compat/patches.py` at once, and the rest when they are called.
+`wrapper.py` and `watch.py` import only `compat/` at once, and the rest when they are called.
 """

@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from lightning_decgan.compat.exits import watch_exits
 from lightning_decgan.compat.patches import check_torch, misfit, patch
-from lightning_decgan.ddp.exits import watch_exits
 from lightning_decgan.ddp.watch import Watch
 
 # The first process of a worker that imports torch sets this variable, and the processes that it starts inherit it.

@@ -23,3 +23,18 @@ class WorkerFailed(PeerError):
 
 class RunEnded(PeerError):
     """The training ended before this worker could join it."""
+
+
+def name_of_failure(error: BaseException | None) -> str:
+    """Return the name of an exception's class if it means that a script has failed, and "" otherwise.
+
+    Example:
+        >>> [name_of_failure(each) for each in (OSError(), SystemExit(1), SystemExit(0), KeyboardInterrupt())]
+        ['OSError', 'SystemExit', '', '']
+    """
+    if isinstance(error, Exception):
+        return type(error).__name__
+    # A signal's handler exits with 128 + its number.
+    if isinstance(error, SystemExit) and error.code not in (None, 0, *range(129, 160)):
+        return "SystemExit"
+    return ""

@@ -1,5 +1,6 @@
 """A script without a Trainer that ends by `sys.exit(1)` has failed, like one that raises an error."""
 
+import os
 import subprocess
 import sys
 
@@ -32,6 +33,18 @@ fabric.backward(model(torch.ones(1, 2)).sum())
 optimizer.step()
 sys.exit(1)
 """
+ON_TWO_NODES = """
+import sys, torch
+from lightning.fabric import Fabric
+fabric = Fabric(strategy="decentralized_gossip", accelerator="cpu", devices=1, num_nodes=2)
+fabric.launch()
+model = torch.nn.Linear(2, 1)
+model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), lr=0.01))
+while fabric.world_size == 2:
+    optimizer.step()
+    if fabric.node_rank == 1:
+        sys.exit(1)
+"""
 CATCHES_ITS_EXIT = """
 import contextlib, sys, torch, threading
 threading._register_atexit(lambda: print("failed:", hasattr(sys, "last_value")))
@@ -56,6 +69,15 @@ def test_the_other_workers_of_a_script_for_torchrun_go_on_only_after_exit_code_0
 
 def test_a_fabric_loop_that_exits_with_an_error_is_started_again(tmp_path):
     assert "ended with exit code 1; it is started again" in run(tmp_path, FOR_FABRIC).stderr
+
+
+def test_a_fabric_loop_that_exits_with_an_error_has_failed_under_other_launchers_too(tmp_path):
+    (tmp_path / "train.py").write_text(ON_TWO_NODES)
+    shared = os.environ | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "DECGAN_KEY": "secret"}
+    options = {"cwd": tmp_path, "stderr": subprocess.PIPE, "text": True}
+    nodes = [subprocess.Popen([sys.executable, "train.py"], env=shared | {"NODE_RANK": n}, **options) for n in "01"]
+    first, _ = (node.communicate(timeout=100)[1] for node in nodes)
+    assert "its script has failed with SystemExit" in first
 
 
 def test_an_exit_that_the_script_catches_is_no_failure(tmp_path):

@@ -24,7 +24,7 @@ import numpy as np
 import psutil
 from typing_extensions import override
 
-from lightning_decgan.peers.errors import GivenUp, PeerError, WorkerFailed
+from lightning_decgan.peers.errors import GivenUp, PeerError, WorkerFailed, name_of_failure
 from lightning_decgan.peers.membership.members import FAILED, FINISHED, TICK_SECONDS, Endpoint, Members, Row, State
 from lightning_decgan.peers.transport.activity import current_transfer
 from lightning_decgan.peers.transport.dispatcher import Dispatcher, Message
@@ -321,12 +321,12 @@ class Mesh(Dispatcher):
 
     def _why_leaving(self) -> str:
         """Return the reason for the others' log. It leaves out the text of an error, which may quote a site's data."""
-        uncaught = getattr(sys, "last_value", None)
-        is_signal = getattr(uncaught, "code", None) in range(129, 160)  # a signal's handler exits with 128 + its number
-        has_failed = isinstance(uncaught, Exception) or (isinstance(uncaught, SystemExit) and not is_signal)
-        error_name = self.error_name or (type(uncaught).__name__ if has_failed else "")
-        # With a fixed number of workers, `fail` has told the others already.
-        return f"{FAILED} with {error_name}" if error_name and self.members.is_open else FINISHED
+        error_name = self.error_name or name_of_failure(getattr(sys, "last_value", None))
+        # With a fixed number of workers, `fail` ends them all. They should report that error, and not each other's end.
+        has_run_failed = self._has_failed or any(session == self.session for session, _ in self._failed)
+        if error_name and (self.members.is_open or not has_run_failed):
+            return f"{FAILED} with {error_name}"
+        return FINISHED
 
     def _is_heard(self, name: int) -> bool:
         """Whether a worker has been heard from recently. Heartbeats that others relay may take longer."""

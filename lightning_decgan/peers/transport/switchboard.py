@@ -333,7 +333,9 @@ class Switchboard:
         self._mesh.note_break(link.name)
         if link.name in members.lost or members.own.state is State.LEFT:
             return False
-        if members.is_open or link.is_local:
+        if link.is_local:  # its port tells whether the process has ended, and a busy one may take long to answer
+            return True
+        if members.is_open:
             members.suspect(link.name, reason)
         else:  # here an eviction is final, and on a clogged line a new link takes longer than a suspect has
             self._broken.add(link.name)
