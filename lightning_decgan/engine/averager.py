@@ -101,7 +101,7 @@ class Averager:
     def _report_distances(self, steps: int) -> None:
         distances = self._consensus.distances()
         tensors = self._consensus.inventory.tensors()
-        not_gossiped = distances.keys() - {*self._gossiper.vector.names, *self._layout.names_of_codebooks()}
+        not_gossiped = distances.keys() - {*self._gossiper.vector.all_tensors(), *self._layout.names_of_codebooks()}
         # Gossip reaches a moving average through the weight that it follows.
         averages = find_sources({name: tensors[name] for name in not_gossiped}, self._layout.tensors(), within=FAR)
         self._drift.see_average(steps, self._consensus.relative_distance or 0.0, distances, not_gossiped - {*averages})

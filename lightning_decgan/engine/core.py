@@ -184,7 +184,7 @@ class Engine:
         settings = self.settings
         lines = [
             *self.sites.describe_module(module),
-            *(f"gossips {name}" for name in self.gossiper.vector.names),
+            *(f"gossips {name}" for name in self.gossiper.vector.all_tensors()),
             f"topology: {self.exchanges.topology.describe()}",
             *settings.describe(),
             *training.describe(),
@@ -272,7 +272,7 @@ class Engine:
         self.optimizers.look_for_copies()
         share = self.replicas.end_step(self._corrected_share)
         if self.exchanges.follow_layout():
-            self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.tensors)}
+            self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.all_tensors().values())}
         if not self.steps:
             start_together(self._layout.codebooks.values(), self.peers.collectives)
         self.correction.end_batch(share, self.peers.mesh.view.workers)
@@ -406,7 +406,7 @@ class Engine:
 
     def watch_updates(self) -> None:
         """Start anew to look for tensors that change without gossiping, such as moving averages."""
-        self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.tensors)}
+        self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.all_tensors().values())}
         self.consensus.inventory.watch()
 
     def settle(self) -> None:

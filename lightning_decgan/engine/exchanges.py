@@ -83,6 +83,7 @@ class Exchanges:
                 self._bandwidth_check = BandwidthCheck(mesh)
             else:  # such a run is not repeatable in any case
                 self._compression = Auto()
+        layout.has_exact_buffers = self.may_use_auto
         vector = layout.follow()
         self._check_memory(vector, Sharers(), Sharers())  # before the buffers take it
         gossiper_class = Gossiper
@@ -142,6 +143,8 @@ class Exchanges:
         # The tensors that gossiped when the checkpoint was written must do so again, or its state would not fit.
         self.layout.also = state.get("names", caches(self._training.modules()[0]))
         self.layout.with_codebooks = "codebooks" in state
+        has_exact_buffers = self.layout.has_exact_buffers
+        self.layout.has_exact_buffers = "buffers" in state["exchange"]
         self.follow_layout()  # a callback may have unfrozen parameters by now
         # A learning rate search may have advanced the round counter.
         self._peers.swaps.open(self._settings.mode.has_rounds)
@@ -155,6 +158,7 @@ class Exchanges:
             self._switch_to_auto()
         mismatch = self.gossiper.load_state_dict(state, mismatch)
         self.layout.with_codebooks = True
+        self.layout.has_exact_buffers = has_exact_buffers
         # After this collective all workers continue with the same exchange number.
         mismatch = max(self._peers.collectives.gather_values("resuming", mismatch).values())
         if mismatch and self._peers.world.is_first:

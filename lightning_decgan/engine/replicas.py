@@ -130,7 +130,7 @@ class Replicas:
 
     def _untrained(self) -> list[Tensor]:
         vector = self._gossiper.vector
-        pairs = zip(vector.names, vector.tensors, strict=True)
+        pairs = vector.all_tensors().items()
         buffers = [
             tensor for name, tensor in pairs if not isinstance(tensor, Parameter) and name not in vector.codebooks
         ]

@@ -110,13 +110,14 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         compression: how messages are compressed: `"exact"` (not at all), `"auto"` (as much as the measured bandwidth of
             each link requires), `"sparse"`, `"bfloat16"`, `"int8"`, `PowerGossip(rank)`, or an object of your own
             (`gossip.compression.Compression`). With `None` the first of these rules that applies decides: (1) `"exact"`
-            with `buffers="average"` or `gossip_every` above 1; (2) `"auto"` with `decgan run`; (3) `"exact"` on a
+            with `gossip_every` above 1; (2) `"auto"` with `decgan run`; (3) `"exact"` on a
             single machine, with `outer`, or with `overlap=False`; (4) `"auto"` with `pace="own"` or `data="own"`; (5)
             `"exact"` until sending a message takes longer than a step, and `"auto"` from then on.
         gossip_every: exchange after every n-th batch; with `accumulate_grad_batches`, after every n-th step.
         outer: `OuterNesterov(lr, momentum)` adds momentum to what changed between two exchanges.
         buffers: `"local"` keeps buffers on each worker. `"average"` also gossips floating-point buffers (BatchNorm
-            statistics); it cannot be combined with `outer`, or with a compression other than `"bfloat16"`.
+            statistics), which `"auto"` sends exactly. It cannot be combined with `outer`, or with other compressions
+            but `"exact"` and `"bfloat16"`.
         evaluate: validate with the average of all workers, `"consensus"`, or with each worker's own model, `"local"`.
             With `pace="own"` workers may validate their own models instead, if computing the average would take more
             than 5 percent of the time since the last validation or checkpoint.

@@ -58,7 +58,7 @@ class Budget:
         has_rounds: whether a swap begins only after the previous one has ended. Otherwise latencies overlap, and do not
             reduce the message size.
         may_send_ahead: whether a link may have a second open swap.
-        codec_part: the fraction of a message's bytes that are the codec's; sites append some more.
+        codec_part: the fraction of a message's bytes that are the codec's; the rest is for sites and buffers.
     """
 
     def __init__(self, events: EventLog, rounds: int, device_bytes: int | None = None) -> None:

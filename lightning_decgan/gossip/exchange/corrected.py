@@ -82,7 +82,8 @@ class _Correcting(Exchange, ABC):
     def _add(self, link: Link, arrived: Arrived, point: Buffer, weight: float, tally: _Tally) -> bool:
         head = Head(*arrived.head)
         end = len(arrived.payload) - head.appendix_bytes
-        self.budget.codec_part = 1 / (1 + link.sent.appendix_bytes / max(link.message_bytes, 1))
+        further_bytes = link.sent.appendix_bytes + link.posted.buffer_bytes
+        self.budget.codec_part = 1 / (1 + further_bytes / max(link.message_bytes, 1))
         increments = self._buffer_for_difference(tally)
         if not super()._add(link, Arrived(arrived.head, arrived.payload[:end]), point, weight, tally):
             return False

@@ -303,7 +303,7 @@ class Gossiper:
             "number": self.number,
             "totals": vars(self.totals).copy(),
             "tag": self.exchange.tag,
-            "names": [*self.vector.names],
+            "names": [*self.vector.all_tensors()],
             "report": None,
             "increments": None,
             "exchange": self.exchange.state_dict(),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from threading import Event
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -13,6 +13,7 @@ from torch import Tensor
 
 from lightning_decgan.gossip.compression.auto import AutoCodec
 from lightning_decgan.gossip.compression.base import check_state
+from lightning_decgan.gossip.exchange.exact_buffers import Piece
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
 from lightning_decgan.gossip.tensors.fragments import Buffer, Span
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
@@ -60,6 +61,12 @@ class Posted:
     number: int
     head: Head
     message: Tensor = _NOTHING
+    buffers: list[Piece] = field(default_factory=list)
+
+    @property
+    def buffer_bytes(self) -> int:
+        """The size of the exact buffers that follow the message."""
+        return sum(piece.values.nbytes for piece in self.buffers)
 
 
 class Link:

@@ -29,6 +29,7 @@ from lightning_decgan.gossip.compression.exact import Exact
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.budget import Budget
 from lightning_decgan.gossip.exchange.drift import Drift
+from lightning_decgan.gossip.exchange.exact_buffers import ExactBuffers
 from lightning_decgan.gossip.exchange.forecast import Forecast
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
@@ -38,7 +39,7 @@ from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.outer import OuterNesterov, OuterState
 from lightning_decgan.gossip.tensors.device import has_streams
-from lightning_decgan.gossip.tensors.fragments import Buffer, Fragments, Recycler
+from lightning_decgan.gossip.tensors.fragments import Buffer, Fragments, Recycler, Span
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 
 if TYPE_CHECKING:
@@ -158,6 +159,7 @@ class Exchange:
             self._new_buffer = partial(Fragments, vector, self._recycler)
         self.snapshot: Any = self._new_buffer()
         self.increments: Any = self._new_buffer()
+        self._buffers = ExactBuffers(vector.exact or FlatVector([]))
         self.has_increments = True
         self.step = 0
         self.oldest_step = 0
@@ -224,6 +226,7 @@ class Exchange:
         partners = self._partners(number * self.rounds)
         if has_snapshot:
             self._write_codebooks()
+            self._buffers.take_snapshot()
         if isinstance(self.snapshot, Fragments):
             self._forecast.take(self.snapshot, (link for link in partners if link.auto))
             self._beside_training = self._vector.beside_training()
@@ -262,6 +265,7 @@ class Exchange:
                 self.increments.add_to_vector()
             else:
                 self._vector.add_(self.increments, unless=self.is_cancelled)
+            self._buffers.vector.add_(self._buffers.increments, unless=self.is_cancelled)
             for codebook in self._vector.codebooks.values():
                 codebook.read()
         self.budget.spend(time.thread_time() - began)
@@ -280,6 +284,7 @@ class Exchange:
         # A GPU copies the snapshot only after the batch's kernels that were queued before. So this wait includes
         # training time, and is not counted as time of the exchange.
         self._vector.wait_until_written()
+        self._buffers.begin_exchange()
         with self._beside_training:
             return self._swap(number, _Tally(step), tamper)
 
@@ -361,10 +366,17 @@ class Exchange:
             kept_points = sum(other.auto.has_point for other in self._links.values() if other.auto)
             link.auto.may_keep_point = kept_points < most_points(self._vector.size_bytes)
             link.auto.origin = self._origin
+        if link.auto and link.auto.blocks.count:
+            buffers = self._buffers.select(link.next_span, link.auto.blocks.count)
+        else:
+            buffers = self._buffers.select(Span(0, 1), blocks=1)
         posted = link.message(number, point, head._replace(step=self.step))
+        posted.buffers = buffers
         for codebook in self._vector.codebooks.values():
             codebook.note_post(posted)
         payload = posted.message
+        if buffers:
+            payload = torch.cat([payload, *(piece.values.view(torch.uint8) for piece in buffers)])
         if appendix is not None:
             payload = torch.cat([payload, appendix])
         if link.is_pending:
@@ -390,14 +402,15 @@ class Exchange:
             link.begin_anew()
             return False
         tally.swaps += 1
-        tally.bytes_sent += link.message_bytes
+        tally.bytes_sent += link.message_bytes + link.posted.buffer_bytes
         self._count_swap(link.neighbor, self._part_of_model(link), link.message_bytes)
         target = self._buffer_for_difference(tally)
         span = None
         if link.auto:
             span = link.auto.span  # reading moves on to the next fragment
             tally.decoded_blocks += span.blocks
-        distance = link.read_difference(head, arrived.payload, point, target, weight)
+        end = len(arrived.payload) - link.posted.buffer_bytes
+        distance = link.read_difference(head, arrived.payload[:end], point, target, weight)
         reason = link.outliers.check((link.sent.norm, head.norm), distance)
         if reason is not None:
             tally.rejected += 1
@@ -414,6 +427,7 @@ class Exchange:
                 codebook.note_swap(link.posted, link.last, weight, carried, has_outer=self._outer is not None)
             if target is not self.increments:  # the first difference was written there directly
                 self.increments.add_(target)
+            self._buffers.mix(link.posted.buffers, arrived.payload[end:], weight)
             tally.is_empty = False
         if link.auto is not None:
             speed = self._messenger.measure(link.neighbor)
@@ -493,17 +507,22 @@ class Exchange:
         outer_state = None
         if self._outer is not None:
             outer_state = self._outer.state_dict()
-        return {
+        state = {
             "topology": self.neighborhood.topology.describe(),
             "is_auto": isinstance(self._compression, Auto),
             "links": {neighbor: link.state_dict() for neighbor, link in self._links.items()},
             "outer": outer_state,
         }
+        if self._vector.exact is not None:
+            return state | {"buffers": self._buffers.increments.save()}
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> str:
         """Restore `state_dict`; returns "", or the mismatch (such as "another topology") that resets the links."""
         self._restarts_outer = False
         self.has_increments = True
+        if "buffers" in state:
+            self._buffers.increments.load(state["buffers"])
         if self._outer is not None and state["outer"] is not None:
             self._outer.load_state_dict(state["outer"])
         if state["links"] and state["topology"] != self.neighborhood.topology.describe():

@@ -32,6 +32,7 @@ class Layout:
         trained: parameters that count as trained before any optimizer is known to hold them.
         also: the names of tensors that gossip in any case, because they did in the run that is resumed.
         with_codebooks: false while loading a checkpoint of version 0.2.0, in which codebooks did not gossip.
+        has_exact_buffers: whether buffers travel apart from the weights, because these may be compressed.
         codebooks: the codebooks that gossip, by the names of their rows.
     """
 
@@ -43,6 +44,7 @@ class Layout:
         self.trained: set[Tensor] = set()
         self.also: Collection[str] = ()
         self.with_codebooks = True
+        self.has_exact_buffers = False
         self.codebooks: dict[str, Codebook] = {}
         self._identities: list[int] = []  # the ids of all objects from which the last vector was derived
 
@@ -52,15 +54,23 @@ class Layout:
         buffers = []
         if self._buffers == "average":
             buffers = list(self._module.buffers())
-        identities = [id(thing) for thing in (self.also, self.with_codebooks, *optimizers, *held(optimizers), *buffers)]
+        choices = self.also, self.with_codebooks, self.has_exact_buffers
+        identities = [id(thing) for thing in (*choices, *optimizers, *held(optimizers), *buffers)]
         if vector is not None and identities == self._identities:  # cheap enough to ask after every batch
             return vector
         named = self.tensors()
         self._identities = identities
-        if vector is not None and tuple(describe_tensors(named.items(), "tensor")) == vector.layout:
+        exact = {}
+        if self.has_exact_buffers:
+            exact = {name: named.pop(name) for name, _ in self._module.named_buffers() if name in named}
+        if vector is not None and _fits(vector, named) and _fits(vector.exact, exact):
             vector.rebind(named.values(), _anchor_offset(optimizers))
+            if vector.exact is not None:
+                vector.exact.rebind(exact.values())
         else:
             vector = FlatVector(named.items(), _anchor_offset(optimizers))
+            if exact:
+                vector.exact = FlatVector(exact.items())
         vector.copies = self._optimizers.copies
         vector.codebooks = self.codebooks
         return vector
@@ -131,6 +141,13 @@ class Layout:
             self.codebooks[f"{path} (codebook)"] = codebook
         for codebook in known.values():
             codebook.follow(is_first=True)
+
+
+def _fits(vector: FlatVector | None, named: dict[str, Tensor]) -> bool:
+    """Whether a vector is made for tensors of these names, shapes and dtypes."""
+    if vector is None:
+        return not named
+    return vector.layout == tuple(describe_tensors(named.items(), "tensor"))
 
 
 def caches(module: Module) -> set[str]:

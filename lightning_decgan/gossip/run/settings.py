@@ -117,7 +117,7 @@ class Settings:
             if codec is not None and not isinstance(codec, Auto):
                 raise ValueError(f"compression must be 'auto' with max_mbit, which it follows, found {codec}")
             codec = self.compression = Auto(self.max_mbit)
-        if self.buffers == "average" and codec not in (None, Exact(), BFloat16()):
+        if self.buffers == "average" and codec not in (None, Exact(), BFloat16()) and not isinstance(codec, Auto):
             raise ValueError(f"buffers must be 'local' with {codec}, whose errors could make variances negative")
         if self.outer is not None and self.buffers == "average":
             raise ValueError("buffers must be 'local' with an outer step, whose momentum could make variances negative")
@@ -141,7 +141,7 @@ class Settings:
 
         It may not with `gossip_every > 1`, because rare exchanges need larger messages than `Auto` may choose.
         """
-        return self.compression is None and self.buffers == "local" and self.gossip_every == 1
+        return self.compression is None and self.gossip_every == 1
 
     @property
     def mode(self) -> Mode:

@@ -68,6 +68,7 @@ class FlatVector:
         self.names = tuple(name for name, _ in named)
         self.copies: Sequence[Mapping[Tensor, Tensor]] = ()  # optimizers' copies of tensors, which get increments too
         self.codebooks: Mapping[str, Codebook] = {}  # the codebooks whose rows are among the tensors
+        self.exact: FlatVector | None = None  # further tensors that gossip, and are never compressed
         self.layout = tuple(describe_tensors(named, "tensor"))
         self.device = torch.device("cpu")
         if self.tensors:
@@ -85,7 +86,17 @@ class FlatVector:
     @property
     def tag(self) -> int:
         """A number below 2^31 made from names, shapes, dtypes and order: only vectors that share it may be swapped."""
-        return int.from_bytes(hashlib.sha256("\n".join(self.layout).encode()).digest()[:4]) >> 1
+        lines = self.layout
+        if self.exact is not None:
+            lines += self.exact.layout
+        return int.from_bytes(hashlib.sha256("\n".join(lines).encode()).digest()[:4]) >> 1
+
+    def all_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors by name, followed by the `exact` ones."""
+        named = dict(zip(self.names, self.tensors, strict=True))
+        if self.exact is not None:
+            named |= self.exact.all_tensors()
+        return named
 
     def rebind(self, tensors: Iterable[Tensor], anchor_offset: Callable[[Tensor], Tensor | None] | None = None) -> None:
         """Replace the tensors with others of the same names, shapes and dtypes."""
@@ -174,6 +185,8 @@ class FlatVector:
         self.free_device_memory()
         self._staging = None
         self.host_memory.unpin()
+        if self.exact is not None:
+            self.exact.leave_device()
 
     def over(self, memory: Tensor) -> FlatBuffer:
         """View `size_bytes` bytes of existing memory, such as a neighbour's message, as a buffer."""
