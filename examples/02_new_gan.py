@@ -10,7 +10,7 @@ import argparse
 
 from lightning.pytorch import Trainer
 
-from lightning_decgan import DecentralizedGANModule, DecentralizedGossipStrategy
+from lightning_decgan import DecentralizedGANModule
 from lightning_decgan.callbacks import GossipMonitor, SampleGrid
 from lightning_decgan.data import DigitsDataModule
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator
@@ -32,7 +32,7 @@ def main() -> None:
         ema_decay=0.99,
     )
     trainer = Trainer(
-        strategy=DecentralizedGossipStrategy(topology="ring"),
+        strategy="decentralized_gossip",
         accelerator="cpu",
         num_nodes=options.machines,
         devices=options.workers,

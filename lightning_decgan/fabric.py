@@ -41,6 +41,7 @@ from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse, report_refusal
 from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.strategy.assignable import AssignableSettings
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.data import own_data
@@ -63,7 +64,7 @@ _TOO_LATE = (
 
 # This is not a `DDPStrategy`, which Fabric refuses on Apple's GPU. The methods that it borrows from that class need
 # neither the DDP wrapper nor gloo.
-class DecentralizedGossipStrategy(Strategy):
+class DecentralizedGossipStrategy(AssignableSettings, Strategy):
     """Trains a Fabric loop by gossip: neighbours average their parameters after the optimizers have stepped.
 
     Args:
@@ -113,6 +114,11 @@ class DecentralizedGossipStrategy(Strategy):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> DecentralizedGossipStrategy:
         return self  # a model that is set up holds the strategy, and may be copied for a moving average
+
+    @property
+    @override
+    def _has_begun(self) -> bool:
+        return self._peers is not None
 
     # ---- for the loop ----
 
@@ -208,6 +214,7 @@ class DecentralizedGossipStrategy(Strategy):
             start.check_fork(self._start_method, self.parallel_devices)
             DDPStrategy._configure_launcher(self)  # type: ignore[arg-type]
         workers = start.count_workers(self._set_ranks(), self.num_nodes, self.num_processes)
+        self.settings.machines = self.num_nodes
         self.settings.make_topology(workers)  # raises any error before a process is started
         # If this were set earlier, Fabric would refuse a checkpoint plugin of the user's.
         self._checkpoint_io = self._checkpoint_io or _Checkpoints()

@@ -5,7 +5,6 @@ defaults:
   - override /strategy: gossip
   - override /loss: r1
 
-topology: ring
 steps: 1500
 validate_every_steps: 500
 lr: 2e-3

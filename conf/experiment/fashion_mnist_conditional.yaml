@@ -6,7 +6,6 @@ defaults:
   - override /loss: hinge
   - override /lr_schedule: linear
 
-topology: ring
 num_classes: 10
 batch_size: 16
 steps: 12000

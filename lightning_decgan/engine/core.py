@@ -42,6 +42,7 @@ from lightning_decgan.gossip import EventLog
 from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.isolation import Isolation
+from lightning_decgan.gossip.exchange.stall import StallWarning
 from lightning_decgan.gossip.joining.training import Training
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.model.layout import Layout
@@ -115,6 +116,7 @@ class Engine:
         self.recorder = Recorder(mesh)
         self.drift = Drift(self.events, has_sites=lambda: bool(self.correction.share))
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
+        self._stall_warning = StallWarning(mesh, settings, self.events)
 
         # Who takes part, and how far each has come.
         self.sites = Sites(peers, settings)
@@ -280,6 +282,8 @@ class Engine:
             self.exchanges.follow_bandwidth()
             self.freshness.count_step(self.optimizers.pace_factor)
             self.gossiper.step()
+            self._stall_warning.see_step(self.gossiper, self.exchanges.may_use_auto)
+            self.exchanges.check_topology()
             self._isolation.see_batch(self.steps, self.gossiper.totals.swaps, self.group.size)
         else:
             self.gossiper.totals.steps += 1

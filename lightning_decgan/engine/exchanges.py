@@ -30,6 +30,7 @@ from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.topology import PowerTopology, merges_well
+from lightning_decgan.topology.members import is_substitute
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -191,6 +192,16 @@ class Exchanges:
             if self._peers.world.is_first:
                 check.tell_user()
             self._switch_to_auto()
+
+    def check_topology(self) -> None:
+        """Warn once if the topology does not exist for the present groups, so that another has taken its place."""
+        present = self.gossiper.exchange.neighborhood.topology
+        if is_substitute(present) and present.workers > 1 and self._group.has_first:
+            detail = (
+                f"the topology {self.topology.name} does not exist for the {present.workers} machines or workers that"
+                " gossip now. They use a ring, with what is left of its edges. The default topology fits any number"
+            )
+            self._drift.events.add_once("topology", self.gossiper.totals.steps, None, detail)
 
     def renew(self) -> None:
         """Replace the exchange with one that has no links yet."""

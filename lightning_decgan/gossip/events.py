@@ -22,7 +22,7 @@ class GossipEvent:
             worker with the best weights is gone).
             Gossip: `"payload_rejected"`, `"not_published"`, `"apart"` (the workers' models do not converge to each
             other), `"no_swaps"` (this one has not gossiped for long), `"network"` (what `compression="auto"` has
-            chosen).
+            chosen), `"stalled"` (a setting makes steps wait for the network), `"topology"` (it had to be replaced).
             Paces: `"behind"` (this worker skips steps), `"pace"` (why a slower worker cannot skip steps, so that all
             wait for it), `"waits"` (what that costs), `"waits_for_site"`, `"average"` (a moving average lags).
             After joining: `"copied"` (the attributes that this worker has got), `"differs"` (those that it could not

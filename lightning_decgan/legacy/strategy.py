@@ -76,9 +76,9 @@ def _adapt_parts(setup: Function, self: Strategy, trainer: Any) -> None:
         if restore.accepts(lookahead, "parameter") and not restore.accepts(lookahead):
             restore.warn(f"{type(optimizer).__name__}.lookahead", "the name anchor_offset")
             vars(optimizer)["anchor_offset"] = lookahead
-    is_users = not type(self.compression).__module__.startswith("lightning_decgan.")
-    if self.compression is not None and is_users:
-        self.compression = AnyCompression(self.compression)
+    is_users = not type(self.settings.compression).__module__.startswith("lightning_decgan.")
+    if self.settings.compression is not None and is_users:
+        self.settings.compression = AnyCompression(self.settings.compression)
 
 
 @restore.method(Strategy, "sys.exit(): the others go on when a worker ends")

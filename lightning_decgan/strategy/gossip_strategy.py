@@ -72,11 +72,6 @@ if TYPE_CHECKING:
     from lightning_decgan.compat.lightning_api import Trainer
 
 
-def _setting(name: str) -> Any:
-    """Return a property that reads and writes the attribute `name` of the strategy's `Settings`."""
-    return property(lambda self: getattr(self.settings, name), lambda self, value: setattr(self.settings, name, value))
-
-
 def _batches_begun(progress: Any) -> int:
     """Return how many batches of the current epoch have begun, by Lightning's batch progress."""
     if progress.is_last_batch:  # a loader without a length is asked for its first batch before the counter is reset
@@ -95,6 +90,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     A worker is one process with one device. In a run on several machines, the workers of each machine form a group
     (`group_devices`): they all-reduce their gradients as under DDP, and gossip as one.
+
+    Before `fit`, assigning to a setting of the gossip, as in `strategy.rounds = 2`, works like the argument. During a
+    training only `min_workers` and `evaluate` can change.
 
     Args:
         topology: who talks to whom: a name (`"ring"`, `"exponential"`, `"one_peer_exponential"`, `"random_matching"`,
@@ -183,9 +181,6 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     strategy_name = "decentralized_gossip"
     is_for_one_device = False  # whether `decgan run` has put this strategy into a Trainer for one device
-    rounds, overlap, max_delay, compression = map(_setting, ("rounds", "overlap", "max_delay", "compression"))
-    gossip_every, outer, buffers, seed, pace = map(_setting, ("gossip_every", "outer", "buffers", "seed", "pace"))
-    on_failure, min_workers, world_timeout = map(_setting, ("on_failure", "min_workers", "world_timeout"))
 
     def __init__(
         self,
@@ -258,6 +253,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         run.on_members = self.files.follow_members
         self.steps: Steps | None = None  # the training loop of the current `fit`
         self._adapter: TrainerAdapter | None = None
+        self._planned_workers = 0  # until a Trainer has this strategy
         plugins = accelerator, parallel_devices, cluster_environment, checkpoint_io, precision_plugin
         super().__init__(run, workers_per_device, *plugins, process_group_backend=BACKEND, start_method=start_method)
         rerouting.allow_apples_gpu()
@@ -276,6 +272,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @evaluate.setter
     def evaluate(self, model: str) -> None:
+        check_choice("evaluate", model, ("consensus", "local"))
         self.evaluations.model = model
 
     @property
@@ -302,7 +299,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         # This is the first point at which the number of workers is known, and the last before any process starts.
         assert self.cluster_environment is not None
         workers = start.count_workers(self.cluster_environment, self.num_nodes, self.num_processes)
-        self.run.topology = self.settings.make_topology(workers)
+        self.settings.machines = self.num_nodes
+        self._planned_workers = workers
+        self._follow_settings()
         # If this were set earlier, the Trainer would refuse a checkpoint plugin of the user's.
         self._checkpoint_io = self._checkpoint_io or WholeFiles()
         if hasattr(sys, "ps1") or sys.flags.interactive:
@@ -312,6 +311,16 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self._launcher = ScriptLauncher(self)
         else:
             self._launcher = SpawnLauncher(self, self._start_method)
+
+    @override
+    def _follow_settings(self) -> None:
+        if self._planned_workers:
+            self.run.topology = self.settings.make_topology(self._planned_workers)
+
+    @property
+    @override
+    def _has_begun(self) -> bool:
+        return self.steps is not None
 
     # ---- start ----
 

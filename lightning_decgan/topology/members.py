@@ -48,6 +48,19 @@ class MemberTopology(Topology):
         return self.rule.resized(workers)
 
 
+class _Substitute(GraphTopology):
+    """The graph that `rebuild` uses where a rule has none."""
+
+
+def is_substitute(topology: Topology) -> bool:
+    """Whether `rebuild` has made this topology in the place of one that does not exist for its members."""
+    if isinstance(topology, MemberTopology):
+        return is_substitute(topology.rule)
+    if isinstance(topology, PowerTopology):
+        return is_substitute(topology.topology)
+    return isinstance(topology, _Substitute)
+
+
 def is_split(topology: Topology, members: Collection[int], lost_edges: Iterable[tuple[int, int]] = ()) -> bool:
     """Whether the remaining workers are in groups that are not connected in any round.
 
@@ -123,4 +136,4 @@ def _what_is_left(topology: Topology, members: list[int], joints: Iterable[tuple
     if topology.period is not None:  # otherwise everybody may meet everybody, and the fewest edges are the cheapest
         old = set(members) & set(topology.members)
         graph.add_edges_from((one, other) for one in old for other in topology.links(one) if other in old)
-    return GraphTopology(nx.relabel_nodes(graph, {member: place for place, member in enumerate(members)}))
+    return _Substitute(nx.relabel_nodes(graph, {member: place for place, member in enumerate(members)}))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
@@ -53,6 +54,8 @@ class Settings:
     group_devices: bool | None = None
 
     def __post_init__(self) -> None:
+        self._given = dict(vars(self))
+        self.machines = int(os.environ.get("GROUP_WORLD_SIZE", "0"))  # as torchrun or a front end knows; else 0
         options = Launch.read().options
         for name in (kind.value for kind in Declared):
             setattr(self, name, check_names(name, getattr(self, name)) + check_names(name, options.get(name, ())))
@@ -80,11 +83,20 @@ class Settings:
         self._is_open = is_open_run()
         self.override(options)
 
+    def assign(self, name: str, value: Any) -> None:
+        """Change a setting as if it had been given from the start: validate it, and choose the defaults anew."""
+        changed = Settings(**self._given | {name: value})
+        changed.override(self._options)
+        self._given = changed._given
+        for field in fields(self):
+            setattr(self, field.name, getattr(changed, field.name))
+
     def override(self, options: Mapping[str, Any]) -> None:
         """Override the script's settings with the options of `decgan run`, and validate all settings.
 
         The options may come from another machine, so they never undo `data="own"`.
         """
+        self._options = dict(options)
         if self.data == "own":
             options = {**options, "data": "own"}
         vars(self).update({name: options[name] for name in RUN_OPTIONS if name in options})
@@ -180,6 +192,11 @@ class Settings:
         elif self.min_workers > workers:
             raise ValueError(f"min_workers must be at most {workers}, as many as there are, found {self.min_workers}")
         check_workers(workers)
+        if self.group_devices and self.machines and not self.mode.is_open:
+            try:
+                return build_topology(self.topology, self.machines, seed=self.seed, rounds=self.rounds)
+            except ValueError as error:
+                raise ValueError(f"{error} (with group_devices=True, each machine is one worker)") from error
         return build_topology(self.topology, workers, seed=self.seed, rounds=self.rounds)
 
     def describe(self) -> list[str]:

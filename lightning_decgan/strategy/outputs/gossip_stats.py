@@ -1,4 +1,4 @@
-"""Provides the strategy's read-only figures, for callbacks such as `GossipMonitor` and for users."""
+"""Provides the strategy's figures, for callbacks such as `GossipMonitor` and for users."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import itertools
 from typing import Any
 
 from lightning_decgan.gossip import GossipEvent, GossipReport, GossipTotals
+from lightning_decgan.strategy.assignable import AssignableSettings
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.topology import Topology, rebuild
 
 
-class Monitoring:
+class Monitoring(AssignableSettings):
     """The part of `DecentralizedGossipStrategy` that reports on the gossip."""
 
     run: Run
@@ -25,6 +26,10 @@ class Monitoring:
         if self.run.engine is not None:
             workers = [*self.run.engine.roster.sizes(workers)]
         return topology if [*workers] == [*topology.members] else rebuild(topology, workers)
+
+    @topology.setter
+    def topology(self, topology: Any) -> None:
+        self._assign(topology, "topology")
 
     @property
     def events(self) -> list[GossipEvent]:

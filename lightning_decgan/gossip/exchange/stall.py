@@ -1,0 +1,51 @@
+"""Warns when steps wait for the network because of a setting, and says what to set."""
+
+from __future__ import annotations
+
+from lightning_decgan.gossip.events import EventLog
+from lightning_decgan.gossip.exchange.gossiper import Gossiper
+from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.peers.transport.mesh import Mesh
+
+_TOLERATED = 0.4  # the fraction by which waiting may lengthen the steps
+_LEAST_SECONDS = 0.05  # a busy processor may cause a wait of this length
+
+
+class StallWarning:
+    """Compares the waits for exchanges with the steps. A wait for a slower neighbour does not count."""
+
+    def __init__(self, mesh: Mesh, settings: Settings, events: EventLog) -> None:
+        self._mesh = mesh
+        self._settings = settings
+        self._events = events
+
+    def see_step(self, gossiper: Gossiper, may_use_auto: bool) -> None:
+        """Warn once if the line has held up the last exchange. Call this after `Gossiper.step`."""
+        report = gossiper.last_report
+        cures = self._cures(may_use_auto)
+        if report is None or not cures:
+            return
+        steps = max(gossiper.every, report.late_steps + 1)
+        tolerated_seconds = max(_TOLERATED * steps * gossiper.step_seconds, _LEAST_SECONDS)
+        if report.wait_seconds < tolerated_seconds or self._seconds_on_line(report.bytes_sent) < tolerated_seconds:
+            return
+        detail = (
+            f"a step of {gossiper.step_seconds:.2g} s waits another {report.wait_seconds / steps:.2f} s for the"
+            f" network, as an exchange sends {report.bytes_sent / 1e6:.3g} MB. To end that, set {' and '.join(cures)}"
+        )
+        self._events.add_once("stalled", gossiper.totals.steps, None, detail)
+
+    def _cures(self, may_use_auto: bool) -> list[str]:
+        cures = []
+        if not may_use_auto:
+            cures.append("compression='auto'")
+        if not self._settings.overlap:
+            cures.append("overlap=True")
+        return cures
+
+    def _seconds_on_line(self, size_bytes: int) -> float:
+        """Return how long these bytes take on the slowest measured connection to another machine."""
+        mesh = self._mesh
+        here = mesh.members.own.endpoint.machine
+        speeds = [mesh.measure(worker) for worker, row in mesh.view.rows.items() if row.endpoint.machine != here]
+        return max((size_bytes / each.bytes_a_second for each in speeds if each and not each.is_lower_bound), default=0)
