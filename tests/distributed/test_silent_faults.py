@@ -251,12 +251,15 @@ def test_logged_values_are_paired_by_their_names(found):
     ]
 
 
-@pytest.mark.parametrize(("case", "tensor"), [("PullsApart", "net.2.weight"), ("LearnsWithoutOptimizer", "memory")])
-def test_the_log_says_once_that_workers_stay_apart_and_again_at_the_end(found, case, tensor):
+@pytest.mark.parametrize(
+    ("case", "tensor", "cure"),
+    [("PullsApart", "net.2.weight", "lower lr_scale"), ("LearnsWithoutOptimizer", "memory", "buffers='average'")],
+)
+def test_the_log_says_once_that_workers_stay_apart_and_again_at_the_end(found, case, tensor, cure):
     first, last = found[case][0]["warnings"]
     assert first.startswith("the workers' models do not converge to each other")
     assert last.startswith("the final model may be poor, as it is the average of models that differ widely")
-    assert all(tensor in text and "Likely causes" in text for text in (first, last))
+    assert all(tensor in text and cure in text for text in (first, last))
 
 
 def test_sites_that_drift_apart_are_told_early_which_setting_helps(found):

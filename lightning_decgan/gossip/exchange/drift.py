@@ -13,11 +13,10 @@ FAR = 0.5
 
 _IN_A_ROW = 20  # consecutive swaps with one neighbour that must be far apart or fail before a warning
 _FIRST_STEPS = 50  # steps without a warning: weights that start at zero are far apart relative to their norm
-_CAUSES = (
-    "Likely causes: code that writes over the weights, such as an optimizer with a copy of its own; weights that change"
-    " without an optimizer; workers with very different data; a learning rate that is too high for so little gossip"
-    " (compression, gossip_every)"
+_ADVICE_FOR_WEIGHTS = (
+    "The steps part them faster than gossip joins them: lower lr_scale (--lr-scale) or the learning rate"
 )
+_ADVICE_FOR_UNTRAINED = "No optimizer trains that tensor: make it a buffer, and set buffers='average'"
 _ADVICE_FOR_SITES = (
     "With different data at each site, most models recover from this. But a GAN may improve for a while and then get"
     " worse for good. If yours does, start again with lr_scale=0.5 (--lr-scale 0.5), or give it the site as its class"
@@ -29,13 +28,13 @@ class Drift:
 
     Args:
         events: gets the warnings.
-        has_sites: returns whether this worker's gradients are corrected for its own data, which adds advice.
+        has_sites: returns whether this worker's gradients are corrected for its own data, which changes the advice.
     """
 
     def __init__(self, events: EventLog, has_sites: Callable[[], bool] = lambda: False) -> None:
         self.events, self._has_sites = events, has_sites
         self._in_a_row = Counter[int]()  # per neighbour, the consecutive swaps that were far apart or failed
-        self._finding = ""  # what was wrong with the last average, if anything
+        self._finding = ""  # what was wrong with the last average, if anything, and its cure
 
     def see_swap(
         self, step: int, neighbor: int, distance: float, norm: float, names: Sequence[str], difference: Buffer
@@ -46,7 +45,7 @@ class Drift:
         elif self._count_bad_swap(neighbor):
             farthest = _largest(zip(names, difference.squared_norms(), strict=True))
             finding = f"their distance is {distance / norm:.2g} times their norm, most of it in {farthest}"
-            self._warn(step, neighbor, finding)
+            self._warn(step, neighbor, f"{finding}. {self._advice}")
 
     def see_failure(self, step: int, neighbor: int, reason: str) -> None:
         """Record a swap that was not applied, and warn if that keeps happening."""
@@ -70,10 +69,10 @@ class Drift:
         self._finding = ""
         if relative_distance > FAR:
             self._finding = f"they are {relative_distance:.2g} of the norm away from their mean, farthest in"
-            self._finding += f" {_largest(distances.items()) or 'their vectors'}"
+            self._finding += f" {_largest(distances.items()) or 'their vectors'}. {self._advice}"
         elif far:
             self._finding = f"no exchange carries {_largest(far.items())}, where they are up to"
-            self._finding += f" {max(far.values()):.2g} of the norm away from their mean"
+            self._finding += f" {max(far.values()):.2g} of the norm away from their mean. {_ADVICE_FOR_UNTRAINED}"
         if self._finding:
             self._warn(step, None, self._finding)
 
@@ -81,7 +80,7 @@ class Drift:
         """Warn if the last average, which is the result of the training, was taken of workers that were far apart."""
         if self._finding:
             detail = f"the final model may be poor, as it is the average of models that differ widely: {self._finding}"
-            self.events.add("apart", step, None, f"{detail}. {self._advice}")
+            self.events.add("apart", step, None, detail)
 
     def _count_bad_swap(self, neighbor: int) -> bool:
         """Count a swap that was far apart or failed, and return whether it is time to warn."""
@@ -91,10 +90,10 @@ class Drift:
 
     @property
     def _advice(self) -> str:
-        return f"{_CAUSES}. {_ADVICE_FOR_SITES}" if self._has_sites() else _CAUSES
+        return _ADVICE_FOR_SITES if self._has_sites() else _ADVICE_FOR_WEIGHTS
 
     def _warn(self, step: int, neighbor: int | None, finding: str) -> None:
-        detail = f"the workers' models do not converge to each other: {finding}. {self._advice}"
+        detail = f"the workers' models do not converge to each other: {finding}"
         self.events.add_once("apart", step, neighbor, detail)
 
 

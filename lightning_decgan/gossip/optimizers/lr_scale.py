@@ -139,7 +139,7 @@ class LearningRateScale:
         return math.sqrt(min(self.workers, MOST_WORKERS))
 
     def _explain(self) -> str:
-        why = f"the square root of {self._root**2:.2g} workers, so as to make up for each one's noisier gradients"
+        why = f"the square root of the {self._root**2:.2g} models that gossip, to make up for their noisier gradients"
         return f"{self._root:.2g}, {why}; lr_scale=1 turns that off"
 
     def _wants_factor(self, optimizer: Optimizer) -> bool:
