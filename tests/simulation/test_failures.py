@@ -33,7 +33,8 @@ def test_a_node_that_raises_has_failed_and_not_ended_its_run(lab, error, on_fail
 @simulated
 def test_a_busy_worker_of_this_machine_whose_connection_ends_is_not_taken_for_dead(lab):
     _, second = start(lab, [lab.network.add()] * 2)
-    second.node.engine.peers.mesh.link_to(0).writer.transport.abort()
+    (link,) = second.node.engine.peers.mesh.links.values()
+    link.writer.transport.abort()
     lab.workers[1].freeze(6)
     lab.finish(60)
     assert all(each.has_succeeded and not each.said("worker_lost") for each in lab.workers)

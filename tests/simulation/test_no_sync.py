@@ -127,6 +127,7 @@ def test_an_odd_pass_lets_no_overflow_through_and_is_soon_forgotten(lab, overflo
         network, scaler = layer(), torch.amp.GradScaler("cpu")
         optimizer = torch.optim.SGD(network.parameters(), 1.0)
         with Node(network, [optimizer]) as node:
+            node.engine.replicas.scaler = scaler  # as a Trainer and Fabric do
             for step in range(16):
                 if (step, node.rank) == (2, 0):
                     loss_of(network).backward()
@@ -141,7 +142,8 @@ def test_an_odd_pass_lets_no_overflow_through_and_is_soon_forgotten(lab, overflo
                 node.step()
         return seen, network.weight.item()
 
-    assert in_a_group(lab, program) == [(1, -14)] * 2
+    found = in_a_group(lab, program)
+    assert found == [(1, -14)] * 2, found
 
 
 @simulated

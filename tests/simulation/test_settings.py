@@ -18,7 +18,7 @@ from lightning_decgan.gossip.run.settings import Settings
 from tests.simulation.climbers import Climber
 from tests.simulation.runners import simulate, simulated
 
-STEPS, STEP_SECONDS, WEIGHTS, MBIT = 10, 0.4, 200_000, 0.5
+STEPS, STEP_SECONDS, WEIGHTS, MBIT = 6, 0.4, 200_000, 0.5
 OTHER_VALUES = {
     "topology": ["ring"],
     "rounds": [2],

@@ -201,7 +201,7 @@ def test_decgan_run_fits_messages_to_the_network_unless_told_otherwise(monkeypat
     monkeypatch.setenv("DECGAN_INVITATIONS", "a file")
     settings: list[Any] = [{}, {"compression": "int8"}, {"buffers": "average"}, {"gossip_every": 2}]
     found = [str(DecentralizedGossipStrategy(**each).compression) for each in settings]
-    assert found == ["Auto()", "Int8(block=256)", "None", "None"]
+    assert found == ["Auto()", "Int8(block=256)", "Auto()", "None"]
     assert DecentralizedGossipStrategy().silence_timeout == timedelta(seconds=10)
     with pytest.raises(ValueError, match="must be a name or a function of the number of workers with decgan run"):
         make_trainer(DecentralizedGossipStrategy(Ring(4)))

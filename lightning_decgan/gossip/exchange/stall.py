@@ -30,8 +30,8 @@ class StallWarning:
         if report.wait_seconds < tolerated_seconds or self._seconds_on_line(report.bytes_sent) < tolerated_seconds:
             return
         detail = (
-            f"a step of {gossiper.step_seconds:.2g} s waits another {report.wait_seconds / steps:.2f} s for the"
-            f" network, as an exchange sends {report.bytes_sent / 1e6:.3g} MB. To end that, set {' and '.join(cures)}"
+            f"training has waited {report.wait_seconds:.2f} s for an exchange of {report.bytes_sent / 1e6:.3g} MB,"
+            f" while a step takes {gossiper.step_seconds:.2g} s. To avoid such waits, set {' and '.join(cures)}"
         )
         self._events.add_once("stalled", gossiper.totals.steps, None, detail)
 
@@ -47,5 +47,7 @@ class StallWarning:
         """Return how long these bytes take on the slowest measured connection to another machine."""
         mesh = self._mesh
         here = mesh.members.own.endpoint.machine
-        speeds = [mesh.measure(worker) for worker, row in mesh.view.rows.items() if row.endpoint.machine != here]
-        return max((size_bytes / each.bytes_a_second for each in speeds if each and not each.is_lower_bound), default=0)
+        with mesh.changed:
+            elsewhere = [row.name for row in mesh.view.rows.values() if row.endpoint.machine != here]
+            rates = [mesh.router.speedometer(name).rough_rate for name in elsewhere if mesh.router.first_hop(name)]
+        return max((size_bytes / rate for rate in rates), default=0.0)

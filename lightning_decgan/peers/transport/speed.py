@@ -55,6 +55,13 @@ class Speedometer:
         return Speed(self._rate, min(latencies), self._is_lower_bound)
 
     @property
+    def rough_rate(self) -> float:
+        """The bytes a second by however few measurements; infinite if no message was large enough to be timed."""
+        if self._is_lower_bound or not self._rate:
+            return math.inf
+        return self._rate
+
+    @property
     def timed_bytes(self) -> int:
         """The smallest message size that takes long enough to be timed."""
         wanted = _TIMED_SECONDS * self._rate if self._rate else _FIRST_TIMED_BYTES
