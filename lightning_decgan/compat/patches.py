@@ -77,7 +77,7 @@ PATCHES = {
 
 _NAMES = {target.replace(":", ".").rpartition(".")[2] for target in PATCHES}
 
-_NEWEST_TORCH = "2.14"
+_NEWEST_TORCH = "2.16"
 # The functions of torch.distributed on which patches rely, each with the arguments and global names that it must have.
 _EXPECTED = {
     "_object_to_tensor": {"_pickler"},

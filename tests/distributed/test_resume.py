@@ -482,7 +482,7 @@ def test_a_checkpoint_is_of_the_moment_also_if_only_one_worker_has_changed_since
 
 def test_a_checkpoint_is_unpickled_only_if_the_user_says_so(pair: Outcomes) -> None:
     for message, last_step in pair["path"]:
-        assert "holds pathlib.PosixPath: loading that can run code" in message
+        assert "PosixPath: loading that can run code" in message
         assert "weights_only=False" in message
         assert last_step == 12
 

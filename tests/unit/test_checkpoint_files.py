@@ -211,7 +211,7 @@ def test_removing_a_checkpoint_removes_its_shards_and_nothing_else(tmp_path: Pat
 def test_a_shard_is_unpickled_only_if_the_user_says_so(tmp_path: Path) -> None:
     path = tmp_path / "x.ckpt"
     shard = add_shard(path, Path("somewhere"))
-    with pytest.raises(CheckpointError, match=r"holds pathlib\.PosixPath: loading that can run code"):
+    with pytest.raises(CheckpointError, match=r"holds pathlib\.(_local\.)?PosixPath: loading that can run code"):
         open_shard(path, shard)
     assert open_shard(path, shard, weights_only=False) == {"own": Path("somewhere")}
 

@@ -54,6 +54,7 @@ def test_of_the_buffers_only_those_of_unknown_kind_stay():
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
 def test_the_weights_of_a_scripted_network_leave():
     model = nn.Sequential(torch.jit.script(nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))))
     (sharing := sharing_of(model)).declarations.check()

@@ -259,7 +259,7 @@ class _Headers(io.BufferedReader):
     """A tar that is being listed: tarfile takes as much memory for a name as the header asks for."""
 
     def read(self, size: int | None = -1, /) -> bytes:
-        if size is None or not 0 <= size <= _MEGABYTE:
+        if size is None or not 0 <= size < _MEGABYTE:  # newer Pythons read a larger header a megabyte at a time
             raise tarfile.ReadError(f"a header of {size} bytes")
         return super().read(size)
 
