@@ -69,7 +69,7 @@ def radii_of(starter, name, options):
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("starter", "name", "options"),
-    [("", "fabric_gan.py", "--devices=2 --epochs=6"), (DECGAN_RUN, "plain_loop.py", "--steps=2000")],
+    [("", "fabric_gan.py", "--devices=2"), (DECGAN_RUN, "plain_loop.py", "--steps=3000")],
     ids=["Fabric", "plain loop"],
 )
 def test_a_gan_in_a_loop_of_its_own_learns_a_ring_on_two_workers(starter, name, options):
@@ -85,7 +85,7 @@ def test_a_fabric_gan_that_torchrun_has_begun_goes_on_under_decgan_run():
 
 @pytest.mark.skipif(not SYSTEM_FOLDER.exists(), reason="needs Debian's dataset-fashion-mnist")
 def test_a_generator_with_an_input_fills_a_hole(monkeypatch, capsys):
-    monkeypatch.setattr(sys, "argv", ["inpainting.py", "--batches=80", "--workers=1"])
+    monkeypatch.setattr(sys, "argv", ["inpainting.py", "--batches=200", "--workers=1"])
     runpy.run_path(str(EXAMPLES / "inpainting.py"), run_name="__main__")
     before, after = re.search(r"gone from (\S+) to (\S+)", capsys.readouterr().out).groups()
     assert float(after) < float(before)
