@@ -16,7 +16,7 @@ _FIRST_STEPS = 50  # steps without a warning: weights that start at zero are far
 _ADVICE_FOR_WEIGHTS = (
     "The steps part them faster than gossip joins them: lower lr_scale (--lr-scale) or the learning rate"
 )
-_ADVICE_FOR_UNTRAINED = "No optimizer trains that tensor: make it a buffer, and set buffers='average'"
+_ADVICE_FOR_UNTRAINED = "No optimizer trains the first of these: make it a buffer, and set buffers='average'"
 _ADVICE_FOR_SITES = (
     "With different data at each site, most models recover from this. But a GAN may improve for a while and then get"
     " worse for good. If yours does, start again with lr_scale=0.5 (--lr-scale 0.5), or give it the site as its class"
@@ -69,7 +69,8 @@ class Drift:
         self._finding = ""
         if relative_distance > FAR:
             self._finding = f"they are {relative_distance:.2g} of the norm away from their mean, farthest in"
-            self._finding += f" {_largest(distances.items()) or 'their vectors'}. {self._advice}"
+            advice = _ADVICE_FOR_UNTRAINED if far and max(far.values()) == max(distances.values()) else self._advice
+            self._finding += f" {_largest(distances.items()) or 'their vectors'}. {advice}"
         elif far:
             self._finding = f"no exchange carries {_largest(far.items())}, where they are up to"
             self._finding += f" {max(far.values()):.2g} of the norm away from their mean. {_ADVICE_FOR_UNTRAINED}"
