@@ -77,7 +77,7 @@ class Wide(Ring):
     [
         ("topology=torus workers=6 topology.shape=[3,2]", Torus(6, (3, 2))),
         ("experiment=digits topology=torus workers=6 topology.shape=[3,2]", Torus(6, (3, 2))),
-        ("experiment=fashion_mnist_by_label topology.workers=5", Ring(5)),
+        ("experiment=fashion_mnist_by_label topology.workers=5", build_topology("one_peer_exponential", 5)),
         ("topology=random_ring seed=3 topology.rounds_per_draw=2", build_topology("random_ring", 4, seed=3, rounds=2)),
         (f"topology._target_={__name__}.Wide", Wide(4)),
         ("topology._target_=lightning_decgan.topology.Ring topology.workers=7", Ring(7)),
