@@ -1,5 +1,6 @@
 """Marks are put wherever a program can keep samples and names, and all bytes that a site sends are searched."""
 
+import faulthandler
 import os
 import time
 import zlib
@@ -41,6 +42,7 @@ def sample(place):
 
 def listen(folder):
     """Go to this site's folder, and record each message before it is compressed and encrypted."""
+    faulthandler.dump_traceback_later(300, file=2)  # shows where a worker waits, should the run hang
     enqueue = Link._enqueue
 
     def record(link, message, lane):
