@@ -44,6 +44,7 @@ def main() -> None:
     if options.checkpoint.exists():
         fabric.load(options.checkpoint, state)
 
+    torch.manual_seed(1000 * state["epoch"] + fabric.global_rank)  # each worker draws its own latents
     while state["epoch"] < options.epochs:
         for real in loader:
             fake = generator(torch.randn(len(real), 8, device=fabric.device))

@@ -25,14 +25,15 @@ from typing_extensions import override
 
 from lightning_decgan.compat.exits import watch_exits
 from lightning_decgan.compat.lightning_api import PACKAGE, ClusterEnvironment, set_rank_zero
+from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.engine.plain_loop import PlainLoop
-from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules
 from lightning_decgan.gossip.run.connection import connect
 from lightning_decgan.gossip.run.same_start import SameStart
+from lightning_decgan.gossip.run.seeds import SameNoiseNotice, Seeds, draw_own_random_numbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.run.step_boundary import StepBoundary
@@ -107,6 +108,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         self._loop = PlainLoop(self._modules, [], [])
         self._peers: Peers | None = None
         self._driver: LoopDriver | None = None
+        self._same_noise: SameNoiseNotice | None = None
         self._same_start: SameStart | None = None
         self._boundary = StepBoundary()
         self._until_optimizer = ExitStack()  # holds the hook `_refuse_step` until an optimizer is set up
@@ -372,11 +374,27 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         if is_late:
             counts = [count + 1 if count == steps - 1 else count for count in self._loop.batch_record().schedules]
             move_schedules(self._loop.schedulers, [], BatchRecord(schedules=counts))
-        consistency.draw_own_random_numbers(self._peers.mesh.worker, steps)
+        self._seed(driver.engine)
         return driver
+
+    def _seed(self, engine: Engine) -> None:
+        """Leave the script's seeds as DDP would, unless workers skip steps: then seed them as a `Node` does."""
+        mesh = engine.peers.mesh
+        device = engine.gossiper.vector.device
+        if self.settings.pace == "own":
+            draw_own_random_numbers(mesh.worker, engine.steps)
+            return
+        if engine.steps:  # a resumed run must not repeat the noise of its first steps
+            Seeds.read(device).derive("resumed", engine.steps).apply(device)
+        if not engine.sites.is_private:
+            cure = "call torch.manual_seed(seed + fabric.global_rank) after fabric.setup"
+            self._same_noise = SameNoiseNotice(mesh, engine.events, device, cure)
 
     def _end_step(self, driver: LoopDriver) -> None:
         steps = self._loop.steps + 1
+        if self._same_noise is not None:
+            self._same_noise.end_step(steps)
+            self._same_noise.begin_step()
         # An optimizer that has been idle for some batches is not waited for. When it steps again, this exchange may
         # fall between two optimizers' steps of one batch.
         with hidden_from_autograd(held(self._loop.optimizers()) if len(self._boundary.idle_steps) > 1 else ()):

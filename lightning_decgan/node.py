@@ -10,8 +10,8 @@ from torch.optim import Optimizer
 
 from lightning_decgan.engine import plain_loop
 from lightning_decgan.engine.driver import LoopDriver
-from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.run.same_start import SameStart
+from lightning_decgan.gossip.run.seeds import draw_own_random_numbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.peers.errors import name_of_failure
@@ -72,7 +72,7 @@ class Node:
         self.engine = self._driver.engine
         self._has_joined = peers.world.is_outside
         self._driver.begin()
-        consistency.draw_own_random_numbers(peers.mesh.worker, self.engine.steps)
+        draw_own_random_numbers(peers.mesh.worker, self.engine.steps)
 
     @property
     def progress(self) -> int:
@@ -142,7 +142,7 @@ class Node:
         else:
             self.engine.gossiper.exchange.begin_outer_step()
         self._driver.begin_step()
-        consistency.draw_own_random_numbers(self.engine.peers.mesh.worker, self.engine.steps)
+        draw_own_random_numbers(self.engine.peers.mesh.worker, self.engine.steps)
 
     def close(self) -> None:
         """End the training, and give the module the mean of all workers. All workers must call this."""

@@ -5,7 +5,7 @@ stop:
 progress_bar:
   _target_: lightning_decgan.callbacks.BatchProgressBar
   steps: ${steps}
-own_random_numbers:                 # under DDP; gossip strategies do it by themselves
+own_random_numbers:                 # each worker augments in its own way
   _target_: lightning_decgan.callbacks.OwnRandomNumbers
 sample_grid:
   _target_: lightning_decgan.callbacks.SampleGrid

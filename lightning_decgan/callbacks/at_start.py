@@ -8,7 +8,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer, TrainerFn
-from lightning_decgan.gossip.model.consistency import draw_own_random_numbers
+from lightning_decgan.gossip.run.seeds import draw_own_random_numbers
 from lightning_decgan.malloc import keep_freed_memory
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.data.resume import draw_alike, get_random_state, go_on_from
@@ -31,16 +31,17 @@ class KeepMemory(Callback):
 
 
 class OwnRandomNumbers(Callback):
-    """Gives each worker random numbers of its own, which DDP does not do after `seed_everything`.
+    """Gives each worker random numbers of its own, although the script has called `seed_everything`.
 
-    Otherwise N workers draw the same latents, and so N times the same generated images. Gossip strategies do this by
-    themselves and are left alone.
+    Otherwise N workers draw the same latents, and so N times the same generated images. Leave it out if chance decides
+    what a step does, such as whether the discriminator trains: the workers would decide differently.
 
     Example:
         >>> from lightning.pytorch import Trainer
         >>> trainer = Trainer(strategy="ddp", accelerator="cpu", devices=2, callbacks=[OwnRandomNumbers()])
     """
 
+    own_attributes = ("_before",)
     _before: dict[str, Any] | None = None  # the script's random numbers
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
@@ -50,9 +51,15 @@ class OwnRandomNumbers(Callback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Seeds `random`, NumPy and torch anew on all workers but the first."""
-        if not isinstance(trainer.strategy, DecentralizedGossipStrategy):
-            self._before = get_random_state()
-            draw_own_random_numbers(trainer.global_rank)
+        strategy = trainer.strategy
+        worker = trainer.global_rank
+        self._before = get_random_state()
+        if isinstance(strategy, DecentralizedGossipStrategy):
+            if strategy.run.data_order.has_restored and strategy.is_fitting:
+                return  # the checkpoint has brought this worker's own numbers
+            if strategy.is_open:  # ranks change there
+                worker = strategy.worker
+        draw_own_random_numbers(worker)
 
     def on_test_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Does so again for an evaluation outside of `fit`, for which Lightning has seeded all workers alike."""

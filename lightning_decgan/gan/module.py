@@ -10,6 +10,7 @@ import inspect
 import math
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Self, TypeAlias
 
 import numpy as np
@@ -28,7 +29,7 @@ from lightning_decgan.gan.losses import LossSpec, get_loss
 from lightning_decgan.gan.objective import Objective
 from lightning_decgan.gan.penalties import LazyPenalty, Penalty
 from lightning_decgan.gan.replay import Replay
-from lightning_decgan.gan.sampling import seeded
+from lightning_decgan.gan.sampling import is_seeded, seeded
 from lightning_decgan.gan.step import (
     Losses,
     adversarial_loss,
@@ -131,6 +132,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         torch.Size([2, 1, 8, 8])
     """
 
+    draws_own_latents = True  # so the gossip strategy need not point out that the workers have one seed
     # What the gossip strategy may copy between sites, and what it never copies between workers.
     shared_attributes: Sequence[str] = ("batches_seen", "given_as_objects", "same_for_all")
     own_attributes: Sequence[str] = (
@@ -241,6 +243,26 @@ class DecentralizedGANModule(LightningModule, Objective):
         self._last_finite = "none"
 
     # What depends on the gossip strategy
+
+    @override
+    def sample_latent(self, n: int) -> Tensor:
+        """Latents ``(n, latent_dim)`` from N(0, I), on the generator's device. Each worker draws different ones."""
+        with self._own_random_numbers():
+            return super().sample_latent(n)
+
+    def _own_random_numbers(self) -> AbstractContextManager[None]:
+        """Draw differently on each worker within the block. Workers that drew alike before it do so after it."""
+        if self._trainer is None or self.trainer.state.stage is None or is_seeded.get():
+            return nullcontext()
+        strategy = self.trainer.strategy
+        if getattr(strategy, "is_open", False):  # ranks change there
+            worker = strategy.worker  # type: ignore[attr-defined]
+        elif self.trainer.world_size > 1:
+            worker = self.global_rank
+        else:
+            return nullcontext()
+        seed = int(torch.randint(2**32, (), device="cpu"))
+        return seeded(seed + (worker << 32), self._sampling_device)
 
     @override
     def before_clipping(self, optimizer: Optimizer) -> None:
@@ -384,7 +406,9 @@ class DecentralizedGANModule(LightningModule, Objective):
         generator_optimizer = self._on_turn(optimizers[1], self.generator_every_steps)
         self._losses = {}
         if discriminator_optimizer is not None or generator_optimizer is not None:
-            step, latent = SCHEDULES[self.schedule], self.sample_latent(len(real))
+            with self._own_random_numbers():  # a subclass may draw its latents in another way
+                latent = self.sample_latent(len(real))
+            step = SCHEDULES[self.schedule]
             self._losses = step(self, real, latent, discriminator_optimizer, generator_optimizer, labels)
         if generator_optimizer is not None and self.ema_generator is not None and self.ema_decay is not None:
             updates = self.batches_seen // self.generator_every_steps

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 
 import numpy as np
 import torch
@@ -25,6 +26,10 @@ def evaluating(network: nn.Module) -> Iterator[None]:
             module.training = True
 
 
+is_seeded = ContextVar("is_seeded", default=False)
+"""Whether the code runs within :func:`seeded`."""
+
+
 @contextmanager
 def seeded(seed: int | None, device: torch.device) -> Iterator[None]:
     """Random numbers from ``seed`` on the CPU and on ``device`` within the block; None: from the global state.
@@ -41,7 +46,18 @@ def seeded(seed: int | None, device: torch.device) -> Iterator[None]:
     """
     if seed is None:
         yield
-    elif device.type == "cpu":
+        return
+    token = is_seeded.set(True)
+    try:
+        with _forked(seed, device):
+            yield
+    finally:
+        is_seeded.reset(token)
+
+
+@contextmanager
+def _forked(seed: int, device: torch.device) -> Iterator[None]:
+    if device.type == "cpu":
         if seed >= 2**32:  # of which torch would use the last 32 bits only
             seed = int(np.random.SeedSequence(seed).generate_state(1)[0])
         with torch.random.fork_rng(devices=[]):

@@ -482,6 +482,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         assert steps is not None
         assert self._adapter is not None
         steps.edits.close()
+        steps.draws.read_seeds()
         if run.stage is Stage.TRAINING and finished_fits.take_result(run):
             run.stage = Stage.OVER
             raise _TunerExitException  # Lightning's way to return from `fit` without training
@@ -504,11 +505,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self._adapter.begin_training()
             engine.begin(is_resumed=restored is not None)
             steps.begin_training()
-        if not run.data_order.go_on():  # reseed only here, as all workers must first split their data alike
-            if self.is_open:  # ranks change there
-                consistency.draw_own_random_numbers(self.worker, engine.steps)
-            else:
-                consistency.draw_own_random_numbers(self.global_rank, engine.steps)
+        has_random_state = run.data_order.go_on()
+        if engine.steps and not has_random_state and self.settings.mode.has_rounds:
+            steps.draws.seed("resumed", engine.steps)  # or the run would repeat the noise of its first steps
         steps.edits.open()
 
     # ---- a batch ----

@@ -23,7 +23,6 @@ from lightning_decgan.compat.lightning_api import (
     _FitLoop,
 )
 from lightning_decgan.compat.patches import Proxy, patch, patch_class, patched
-from lightning_decgan.gossip.model import consistency
 from lightning_decgan.strategy.internals import REST_KEY, stop_and_save_callbacks, validation_loop
 
 
@@ -190,7 +189,8 @@ class FirstHooks(Callback):
 
         This must happen before the user's hooks, which may set a seed themselves.
         """
-        consistency.draw_own_random_numbers(trainer.global_rank, trainer.fit_loop.total_batch_idx + 1)
+        if not trainer.sanity_checking:
+            trainer.strategy.steps.draws.seed("validation", trainer.current_epoch, trainer.global_step)
 
     def on_validation_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Record the count of collectives at the first batch, to see later whether validation steps call any.

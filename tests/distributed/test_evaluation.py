@@ -305,7 +305,9 @@ def _test_with_noise() -> list[float]:
     """What a worker draws in a test, and what its script draws next."""
     seed_everything(1, verbose=False)
     model = Noisy()
-    make_trainer("decentralized_gossip", 2).test(model, model.val_dataloader(), verbose=False)
+    make_trainer("decentralized_gossip", 2, callbacks=[OwnRandomNumbers()]).test(
+        model, model.val_dataloader(), verbose=False
+    )
     return [float(model.noise), float(torch.rand(()))]
 
 
@@ -415,7 +417,7 @@ def test_evaluation_without_training_starts_from_worker_zero(two: Outcomes) -> N
     assert torch.equal(*two["without fit"])
 
 
-def test_each_worker_tests_with_its_own_noise_and_the_script_goes_on_alike(two: Outcomes) -> None:
+def test_each_worker_can_test_with_its_own_noise_and_the_script_goes_on_alike(two: Outcomes) -> None:
     (first, after_first), (second, after_second) = two["noise"]
     assert first != second
     assert after_first == after_second

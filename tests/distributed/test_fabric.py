@@ -183,8 +183,8 @@ def test_workers_begin_alike_and_a_step_ends_at_the_mean_of_their_updates(found)
     assert other == pytest.approx(after, abs=1e-12)
 
 
-def test_workers_with_one_seed_draw_different_noise(found):
-    assert len({*found["noise"]}) == 2
+def test_workers_with_one_seed_draw_alike_as_under_ddp(found):
+    assert len({*found["noise"]}) == 1
 
 
 @pytest.mark.parametrize("order", ORDERS)

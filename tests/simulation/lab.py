@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import torch
 import torch._dynamo  # every optimizer imports this, so let it happen before the processes are forked
 from lightning.pytorch.trainer import call
@@ -106,6 +107,12 @@ class Lab:
     def run(self, program, machine=None, join=None, variables=()):
         """Start a worker as `decgan run` does, by default on a new machine. It begins a run, or joins at `join`."""
         return self.run_several([program], machine, join, variables)[0]
+
+    def separate_random_numbers(self):
+        """Give each process its own generators of Python and NumPy too. That slows each switch between processes."""
+        for read, write in ((random.getstate, random.setstate), (np.random.get_state, np.random.set_state)):
+            self.kernel.variables.append((read, write))
+            self.initial_values.append(read)
 
     def run_several(self, programs, machine=None, join=None, variables=()):
         """Start a worker for each program, as one `decgan run --workers N` does. They share the machine's uplink."""

@@ -68,5 +68,5 @@ def test_workers_under_ddp_get_numbers_of_their_own_the_same_in_every_run():
     assert drawn[1] != numbers(1, DDPStrategy(), seed=4)
 
 
-def test_gossip_has_done_so_already():
-    assert numbers(1, DecentralizedGossipStrategy()) == numbers(0, DecentralizedGossipStrategy())
+def test_workers_under_gossip_get_the_same():
+    assert numbers(1, DecentralizedGossipStrategy()) == numbers(1, DDPStrategy())

@@ -1,13 +1,13 @@
 """Copies the changes that hooks make to the model between two epochs from the first worker to the others.
 
-DDP keeps such changes equal: it broadcasts the first worker's buffers, and its workers draw the same random numbers, so
-a network that is initialized again is the same everywhere. Here the first worker sends such tensors when an epoch
-begins.
+DDP broadcasts the first worker's buffers. And a network that is initialized again must be the same everywhere, also if
+the workers have different seeds. So the first worker sends such tensors when an epoch begins.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -43,6 +43,16 @@ class Edits:
     def open(self) -> None:
         """Record fingerprints of the tensors, and the state of the random generators, before hooks run."""
         self._before = fingerprints(self._tensors()), _random_states()
+
+    @contextmanager
+    def reseeding(self) -> Iterator[None]:
+        """Let the block seed the random generators, without that counting as a draw."""
+        states = _random_states()
+        yield
+        if self._before is not None:
+            tensors, states_when_opened = self._before
+            if all(map(torch.equal, states, states_when_opened)):
+                self._before = tensors, _random_states()
 
     def close(self) -> None:
         """Record what the hooks have changed since `open`; parameters count only if random numbers were drawn."""

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-import random
 import re
 import site
 import sysconfig
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
-import numpy as np
 import torch
 
 from lightning_decgan.gossip.model.layout import caches
@@ -23,18 +21,6 @@ from lightning_decgan.peers.protocols.collectives import Collectives
 
 _MOST_DIFFERENCES = 5  # an error message lists at most this many differences of a kind
 _LIBRARIES = (sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages())
-
-
-def draw_own_random_numbers(worker: int, steps: int = 0) -> None:
-    """Reseed torch, NumPy and `random` from the worker's number and the step count.
-
-    So workers draw different noise, and a resumed run does not repeat its noise. Worker 0 keeps its seed at step 0.
-    """
-    if worker or steps:
-        seed = int(np.random.SeedSequence((torch.initial_seed() % 2**64, worker, steps)).generate_state(1)[0])
-        torch.manual_seed(seed)
-        np.random.seed(seed)
-        random.seed(seed)
 
 
 def describe_module(module: torch.nn.Module, with_buffers: bool = True, left_out: Collection[str] = ()) -> list[str]:

@@ -262,11 +262,14 @@ class OwnSteps(Steps):
         super()._enter_epoch()
         self._run.follow_members()
         self._join_states.send_to_newcomers()
+        with self.edits.reseeding():
+            self.draws.seed("start of epoch", self._trainer.current_epoch)
 
     @override
     def end_epoch(self, original: Callable[[], None]) -> None:
         if self._join_state is None:
             self._loaders.end_epoch(self._epochs.batches_trained)
+            self.draws.seed("end of epoch", self._trainer.current_epoch)
             super().end_epoch(original)
         else:  # This worker has just joined, and the run has already left this epoch.
             internals.forget_logged_values(self._trainer)

@@ -7,12 +7,12 @@ from contextlib import ExitStack
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import MisconfigurationException
-from lightning_decgan.gossip.model import consistency
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import resume
 from lightning_decgan.strategy.evaluation.means import Means
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.loop.draws import Draws
 from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
@@ -28,8 +28,8 @@ class Evaluations:
         has_mean: whether the workers average their models for the current validation.
         has_collectives: whether the user's code calls collectives in validation steps; None until that is known.
         validates_as: the rank and the world size for which the validation loaders were made.
-        scripts_state: the random state from before a call of the Trainer's `fit`, `validate`, `test` or `predict`. The
-            script continues from it when that call returns.
+        draws: derives the seeds of the current or last `fit`.
+        scripts_state: the random state from before `fit`. The script continues from it when that call returns.
         last_state: the training's random state at the end of the last `fit`.
     """
 
@@ -42,7 +42,7 @@ class Evaluations:
         self.validates_as: tuple[int, int] | None = None
         self.scripts_state: dict[str, Any] = {}
         self.last_state: dict[str, Any] = {}
-        self._state_before_validation: dict[str, Any] = {}
+        self.draws: Draws | None = None
         self._calls_before_batches = 0
         self._until_predicted = ExitStack()
 
@@ -58,24 +58,24 @@ class Evaluations:
     @property
     def state_of_training(self) -> dict[str, Any]:
         """The random state from which a resumed run should continue; empty if that is the current state."""
-        return self._state_before_validation if self._run.stage and self._run.trainer.validating else self.last_state
+        if self._run.stage and self.draws is not None:
+            return self.draws.outside_state
+        return self.last_state
 
     def prepare_validation(self) -> None:
         """Save the random state and update the loaders, when a validation is due after this batch."""
         assert self._run.engine is not None
-        self._state_before_validation = resume.get_random_state()  # restored after the validation
+        assert self.draws is not None
+        self.draws.save()  # a validation does not change what the training draws
         if self._run.settings.mode.has_rounds:
             # An exchange from an earlier step may still be in flight. Apply it now, before hooks swap in other weights.
             self._run.engine.settle()
         self._follow_ranks()
 
     def begin(self) -> None:
-        """Prepare the model, the loaders and the random numbers at the start of a validation, test or prediction."""
+        """Prepare the model and the loaders at the start of a validation, test or prediction."""
         run = self._run
         if run.stage is None:
-            # From the same random numbers all workers would generate the same images.
-            self.scripts_state = resume.get_random_state()
-            consistency.draw_own_random_numbers(run.trainer.global_rank)
             return
         # In the sanity check all workers still have the same model.
         if self.has_mean and not (run.trainer.sanity_checking and self.model == "consensus"):
@@ -121,8 +121,8 @@ class Evaluations:
                 resume.go_on_from(before)  # all workers must agree on the script's next draws, such as a data split
             return
         run.engine.consensus.restore()
-        if not run.trainer.sanity_checking:
-            resume.set_random_state(self._state_before_validation)
+        if self.draws is not None:
+            self.draws.restore(keeps_new_seed=False)
 
     def apply_mean(self) -> None:
         """Give the model the average of all workers, unless evaluation is local. All workers must call this."""

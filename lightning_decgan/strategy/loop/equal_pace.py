@@ -31,6 +31,11 @@ class EqualSteps(Steps):
         self._is_even = True  # whether all workers are taken to have equally many batches
         self._has_streams = False  # whether there are several workers, and the data of one has no length
 
+    @property
+    @override
+    def _may_miss_batches(self) -> bool:
+        return not self._is_even
+
     @override
     def _enter_epoch(self) -> None:
         self._engine.clock.is_shared = False  # batch records are not sent until a worker has to follow the others

@@ -18,6 +18,7 @@ from typing import Any
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.averaging.edits import Edits
+from lightning_decgan.gossip.run.seeds import SameNoiseNotice
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.stop import Stop
 from lightning_decgan.peers.transport.activity import Activity
@@ -28,6 +29,7 @@ from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.program import has_hook
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
+from lightning_decgan.strategy.loop.draws import Draws
 from lightning_decgan.strategy.loop.hook_edits import Notices
 from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
 from lightning_decgan.strategy.loop.uneven_inputs import Ends
@@ -44,6 +46,7 @@ class Steps:
     """Runs the batches and epochs of one `fit`.
 
     Attributes:
+        draws: keeps the random numbers of the workers in step.
         edits: detects the changes that hooks make to the model.
         own_model: saves this machine's model when it leaves, or when the training ends.
     """
@@ -71,6 +74,8 @@ class Steps:
         self._early_ends = Ends("begun", engine.peers, engine.clock)
         self._may_end_early = has_hook(self._trainer, "on_train_batch_start")
         self.own_model = OwnModel(run, checkpoints)
+        self.draws = evaluations.draws = Draws(engine.gossiper.vector.device)
+        self._same_noise: SameNoiseNotice | None = None
         self.edits = Edits(run.module)
         self._notices = Notices(engine, self.edits, self._trainer)
         self.edits.open()
@@ -89,10 +94,18 @@ class Steps:
 
     # ---- what differs with the pace ----
 
+    @property
+    def _may_miss_batches(self) -> bool:
+        """Whether some workers may train a batch that others leave out."""
+        return True
+
     def begin_training(self) -> None:
         """Start the timers and enter the first epoch. Call this after `Engine.begin` has started or joined the run."""
         self._time_limits.begin_timing()
         self._evaluations.means.begin_training()
+        if not self._run.sites.is_private and not getattr(self._run.module, "draws_own_latents", False):
+            cure = "add the callback lightning_decgan.callbacks.OwnRandomNumbers()"
+            self._same_noise = SameNoiseNotice(self._mesh, self._engine.events, self._run.module.device, cure)
         self._enter_epoch()
 
     def has_trained(self) -> None:
@@ -151,7 +164,10 @@ class Steps:
                     original(
                         rerouting.Batches(internals.fetcher(self._trainer), lambda: self._begin_batch(participants))
                     )
+                if self._same_noise is not None:
+                    self._same_noise.end_step(self._engine.steps)
             finally:
+                self.draws.restore(keeps_new_seed=True)
                 self._world.participants = participants
 
         if not is_training:
@@ -171,10 +187,16 @@ class Steps:
             return Steps._fetch(self)
         self.edits.close()
         self._before_batch()
-        self._engine.begin_batch((self._trainer.current_epoch, self._batches.current.ready + 1))
+        position = self._trainer.current_epoch, self._batches.current.ready + 1
+        self._engine.begin_batch(position)
         self._run.follow_members()
         self._has_met_group = False
         fetched = self._fetch()
+        if self._may_miss_batches:
+            self.draws.save()
+            self.draws.seed("batch", *position)
+        if self._same_noise is not None:
+            self._same_noise.begin_step()
         if not self._batches.total.ready:  # latent diffusion models set their scale in the first `on_train_batch_start`
             self.edits.open()
         return fetched
@@ -245,6 +267,7 @@ class Steps:
             self._evaluations.prepare_validation()
             with self.own_model.validating():
                 self._run_validation(lambda: original(fetcher))
+            self.draws.restore(keeps_new_seed=False)  # in case that this worker has left the validation out
         else:
             original(fetcher)
         self.follow_stop()
