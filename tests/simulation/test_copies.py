@@ -133,6 +133,22 @@ def test_a_slow_line_carries_six_bits_for_each_number_that_training_changes(lab,
 
 
 @simulated
+def test_an_early_copy_is_small_although_the_average_moves_only_every_few_steps(lab):
+    def training_step(self):
+        self.notes().setdefault("first", None)
+        time.sleep(1.0)
+        if self.node.progress % 5 == 0:
+            self.average.data.lerp_(self.weight.data + RATE, 0.1)
+        return -(self.weight * self.way).sum()
+
+    Tuner.training_step = training_step
+    first, _, sent = begin(lab)
+    lab.wait(4)
+    first_state(lab, Tuner(lab, first))
+    assert sent[first.machine] < 1.8 * NUMBERS
+
+
+@simulated
 def test_a_copy_is_small_right_after_a_mean_too(lab):
     consensus.WORTH_ASKING_BYTES = 100 * NUMBERS  # so that one worker takes a mean as several would
     Tuner.on_train_batch_end = lambda self, *_: self.trainer.world_size == 1 and self.node.engine.take_average()

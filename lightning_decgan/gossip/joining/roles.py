@@ -57,7 +57,9 @@ class Roles:
             held_tensors = held(self._training.optimizers())
             trained = {memory_of(each) for each in held_tensors if each.requires_grad and is_large(each)}
             named = parameters_of(self._training).items()
-            self._history.add({name: each for name, each in named if memory_of(each) not in trained})
+            untrained = {name: each for name, each in named if memory_of(each) not in trained}
+            # The first samples are so close together that an average which moves every few steps may miss some.
+            self._history.add(untrained, keeps_all=self._batches <= 2 * _SAMPLE_BATCHES)
 
     def find(self, origin: Mapping[str, Tensor]) -> dict[Hashable, Role]:
         """Return the roles by `memory_of` their tensors. `origin` holds the initial values of what gossips."""

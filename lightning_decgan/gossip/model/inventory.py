@@ -94,16 +94,18 @@ class History:
     """Tells tensors that keep changing, as moving averages do, from those that were only changed once."""
 
     def __init__(self) -> None:
-        self._samples = deque[dict[str, Tensor]](maxlen=_RECENT_SAMPLES)
+        self._samples = deque[dict[str, Tensor]]()
 
-    def add(self, tensors: Mapping[str, Tensor]) -> None:
-        """Keep a few numbers of each tensor. This does not wait for a GPU."""
+    def add(self, tensors: Mapping[str, Tensor], keeps_all: bool = False) -> None:
+        """Keep a few numbers of each tensor, and forget old ones unless `keeps_all`. This does not wait for a GPU."""
         self._samples.append({name: sample(tensor, _SAMPLED_NUMBERS).clone() for name, tensor in tensors.items()})
+        while len(self._samples) > _RECENT_SAMPLES and not keeps_all:
+            self._samples.popleft()
 
     def keeps_changing(self, name: str) -> bool:
-        """Whether a tensor has differed in each of the last three calls of `add`."""
+        """Whether a tensor has changed more than once between the samples that are kept."""
         samples = [each[name].cpu() for each in self._samples if name in each]
-        return len(samples) == _RECENT_SAMPLES and not any(torch.equal(*pair) for pair in pairwise(samples))
+        return sum(not torch.equal(*pair) for pair in pairwise(samples)) > 1
 
 
 def named_tensors(modules: Sequence[Module]) -> dict[str, Tensor]:
