@@ -36,6 +36,7 @@ from torch.optim import Optimizer
 from lightning_decgan.engine.averager import Averager
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.gradients import Gradients
+from lightning_decgan.engine.influence import Influence
 from lightning_decgan.engine.joiner import Joiner
 from lightning_decgan.engine.replicas import Replicas
 from lightning_decgan.gossip import EventLog
@@ -53,7 +54,6 @@ from lightning_decgan.gossip.run.clock import BatchRecord, Clock, Position
 from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.grouping import Grouping
 from lightning_decgan.gossip.run.mode import PacePolicy
-from lightning_decgan.gossip.run.pace import share_of
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.same_start import SameStart
@@ -112,7 +112,7 @@ class Engine:
         module = training.modules()[0]
 
         # What is reported to the user.
-        self.events = EventLog(mesh.worker)
+        self.events = EventLog(mesh.worker, is_follower=lambda: not self.group.is_leader)
         self.recorder = Recorder(mesh)
         self.drift = Drift(self.events, has_sites=lambda: bool(self.correction.share))
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
@@ -123,6 +123,7 @@ class Engine:
         self.group = Group(collectives, interrupt)
         mesh.note(group=None)
         self.roster = Roster(mesh, self.events, self.sites.among)
+        self._influence = Influence(peers, settings, self.policy, self.group, self.roster)
         self.clock = Clock(mesh, is_shared=False)
         self.pacing = Pacing(peers, self.clock, self.roster)
         self.freshness = Freshness()
@@ -246,7 +247,7 @@ class Engine:
         self.exchanges.assign_codebook_restarts()
         if self.policy.has_barrier:
             collectives.gather_values("the beginning of a batch", None)
-        factors = self.replicas.follow_leader("the beginning of a batch", self._factors())
+        factors = self.replicas.follow_leader("the beginning of a batch", self._influence.factors())
         self.replicas.compare()
         self.gradients.follow_parameters()
         self.optimizers.is_training = True
@@ -272,7 +273,7 @@ class Engine:
         if self.same_start is not None:  # a scaler may have skipped the step, or the loop updates the weights itself
             self.same_start.tell(self._training.optimizers(), has_trained=True)
         self.optimizers.look_for_copies()
-        share = self.replicas.end_step(self._corrected_share)
+        share = self.replicas.end_step(self._influence.corrected_share)
         if self.exchanges.follow_layout():
             self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.all_tensors().values())}
         if not self.steps:
@@ -422,7 +423,7 @@ class Engine:
         """Compute the mean of all workers and store it in `consensus`; all workers must call this."""
         if self.settings.mode.has_rounds:  # a checkpoint then holds each member's own weights
             self.settle()
-        self.averager.take(self._mass_in_mean())
+        self.averager.take(self._influence.mass_in_mean())
         self.recorder.flush()
 
     def average(self) -> None:
@@ -468,40 +469,6 @@ class Engine:
         self.recorder.close()
 
     # ---- internals ----
-
-    @property
-    def _has_weights(self) -> bool:
-        """Whether workers are weighted by their speeds or their sites, rather than equally."""
-        return self.policy.weights_by_speed or self.roster.has_sites
-
-    def _mass_in_mean(self) -> float:
-        """Return the weight of this worker's group in the mean of all workers."""
-        if self._has_weights:
-            return self.roster.weight.mass
-        if self.settings.mode.has_rounds:  # `_factors` weights the groups
-            return 1.0
-        return self.group.size
-
-    def _factors(self) -> tuple[float, float]:
-        """Return the factor on this worker's steps, and the number of groups N for the factor √N."""
-        if self._has_weights:
-            return self.roster.weight.factor, self.roster.effective_workers
-        sizes = self.roster.sizes(self.peers.world.workers)
-        workers = sizes.total()
-        factor = 1.0
-        if self.settings.mode.has_rounds:  # all leaders weigh the same in a swap, so a larger group takes larger steps
-            factor = self.group.size * len(sizes) / workers
-        return factor, workers / max(sizes.values())
-
-    @property
-    def _corrected_share(self) -> float:
-        """This worker's share in the training if its gradients are corrected for its site's data, else 0."""
-        mesh = self.peers.mesh
-        if len(mesh.view.workers) <= self.group.size or not self.settings.corrects(self.roster.has_sites):
-            return 0.0
-        if self.settings.mode.has_rounds:
-            return self.group.size / len(mesh.view.workers)
-        return share_of(mesh.worker, self.roster.weighting.weights)
 
     def _before_update(self, optimizer: Optimizer) -> list[Callable[[], None]]:
         """Prepare for an optimizer's step, whose closure has run; returns what to call after the step."""

@@ -111,8 +111,9 @@ class Joiner:
             if about is not None:
                 entry.check_consistency(mesh, about)
             else:
-                reason = mesh.members.own.reason
-                _log.warning("worker %d was evicted: %s. It joins the others again.", mesh.worker, reason)
+                if worker.group.is_leader:
+                    reason = mesh.members.own.reason
+                    _log.warning("worker %d was evicted: %s. It joins the others again.", mesh.worker, reason)
                 entry.wait_for_own_side(mesh)
             with Activity("joining the run"):
                 self._enter(is_new=about is not None)
@@ -124,11 +125,9 @@ class Joiner:
         worker.watch_updates()
         worker.roster.is_new = True
         worker.publish_status()
-        others = len(mesh.view.workers) - 1
-        noun = "others"
-        if others == 1:
-            noun = "other"
-        detail = f"worker {mesh.worker} has joined {others} {noun}, which took {time.perf_counter() - began:.1f} s"
+        who = "this machine" if worker.group.size > 1 else "this worker"
+        seconds = time.perf_counter() - began
+        detail = f"{who} has joined the run, which took {seconds:.1f} s"
         worker.events.add("joined", worker.clock.furthest.steps, mesh.worker, detail)
 
     @waiting(Wait.JOINING)

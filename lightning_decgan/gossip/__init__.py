@@ -18,7 +18,8 @@ Each part imports only from those below it.
 from lightning_decgan.gossip.events import EventLog, GossipEvent
 from lightning_decgan.gossip.exchange.gossiper import Gossiper, GossipTotals
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
-from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport
+from lightning_decgan.gossip.exchange.report import GossipReport
+from lightning_decgan.gossip.exchange.rounds import Exchange
 from lightning_decgan.gossip.outer import OuterNesterov
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector, describe_tensors
 

@@ -6,7 +6,10 @@ import collections
 import logging
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
+
+from lightning_decgan.utils.terminal import log_detail
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -50,6 +53,20 @@ class GossipEvent:
 
 _FREQUENT = ("payload_rejected", "not_published", "network")  # may happen at every step
 _ROUTINE = ("worker_joined", "worker_left", "joined", "copied", "whole", "network", "epoch", "same_noise")
+# All members of a group have these together, so only their leader shows them.
+_OF_A_GROUP = (
+    "joined",
+    "copied",
+    "differs",
+    "dropped",
+    "behind",
+    "average",
+    "rates",
+    "waits",
+    "set_back",
+    "split",
+    "whole",
+)
 _DAY_SECONDS = 86_400.0
 
 
@@ -57,6 +74,10 @@ class EventLog:
     """Logs the events of one worker, and keeps the last 100 of each kind.
 
     For kinds that may occur at every step, only the first 100 events of a day are kept and logged.
+
+    Args:
+        worker: this worker's number.
+        is_follower: returns whether another worker speaks for this one's group.
 
     Example:
         >>> log = EventLog(worker=2)
@@ -67,8 +88,9 @@ class EventLog:
 
     LIMIT = 100
 
-    def __init__(self, worker: int) -> None:
+    def __init__(self, worker: int, is_follower: Callable[[], bool] = bool) -> None:
         self.worker = worker
+        self._is_follower = is_follower
         self.events: list[GossipEvent] = []
         self._counts: collections.Counter[tuple[str, float]] = collections.Counter()  # by kind and day
         self._lock = threading.Lock()  # the gossip thread and the training thread both write
@@ -78,8 +100,8 @@ class EventLog:
         if all(event.kind != kind for event in self.events):
             self.add(kind, step, neighbor, detail)
 
-    def add(self, kind: str, step: int, neighbor: int | None, detail: str) -> None:
-        """Record and log an event."""
+    def add(self, kind: str, step: int, neighbor: int | None, detail: str, is_shown: bool = True) -> None:
+        """Record an event, and log it. Unless it `is_shown`, only a log file gets it."""
         with self._lock:
             kind_today = kind, time.time() // _DAY_SECONDS
             self._counts[kind_today] += 1
@@ -91,5 +113,20 @@ class EventLog:
             event = GossipEvent(kind, step, self.worker, neighbor, detail, time.time())
             self.events.append(event)
             is_last = kind in _FREQUENT and self._counts[kind_today] == self.LIMIT
-        level = logging.INFO if kind in _ROUTINE else logging.WARNING
-        _log.log(level, "%s%s", event, f" (no more {kind!r} are logged today)" if is_last else "")
+        if not is_shown or (kind in _OF_A_GROUP and self._is_follower()):
+            log_detail(str(event))
+            return
+        if is_last:
+            detail += f" (no more {kind!r} are logged today)"
+        if kind in _FREQUENT and neighbor is not None:
+            detail = f"with worker {neighbor}: {detail}"
+        _log.log(_level(kind), "worker %d, step %d: %s [%s]", self.worker, step, detail, kind)
+
+
+def show_summary(kind: str, step: int, text: str) -> None:
+    """Log one line for several events of one kind, which were not shown themselves."""
+    _log.log(_level(kind), "step %d: %s [%s]", step, text, kind)
+
+
+def _level(kind: str) -> int:
+    return logging.INFO if kind in _ROUTINE else logging.WARNING

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+import sys
 import time
 from collections import defaultdict
 from dataclasses import astuple, dataclass, replace
 
 from lightning_decgan.payoff.figures import Figures, Machine, by_machine, figures_of
 from lightning_decgan.payoff.summary import describe, describe_slow_line, estimate
+from lightning_decgan.peers.errors import GroupBroken
 from lightning_decgan.peers.membership.members import Row
 from lightning_decgan.peers.membership.status import Status
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
@@ -100,7 +102,8 @@ class Recorder:
     def close(self) -> None:
         """Stop measuring. If several machines have trained, log the figures once on each."""
         self._update()
-        if not self._is_closed and self._is_speaker and len(machines := self.machines) > 1:
+        is_quiet = self._is_closed or isinstance(sys.exception(), GroupBroken)  # the figures would hide that line
+        if not is_quiet and self._is_speaker and len(machines := self.machines) > 1:
             _log.info("%s", "\n".join(describe(machines)))
         self._is_closed = True
 

@@ -1,5 +1,12 @@
 """The errors that can occur between workers."""
 
+import logging
+import sys
+import traceback
+from types import TracebackType
+
+from lightning_decgan.utils.terminal import log_detail
+
 
 class PeerError(RuntimeError):
     """This worker cannot continue because of a problem with the other workers."""
@@ -23,6 +30,20 @@ class WorkerFailed(PeerError):
 
 class RunEnded(PeerError):
     """The training ended before this worker could join it."""
+
+
+def shorten_tracebacks() -> None:
+    """Let an uncaught `GroupBroken` print one line. Its traceback shows only where this worker was waiting."""
+    earlier_hook = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
+        if isinstance(error, GroupBroken):
+            log_detail("".join(traceback.format_exception(error)))
+            logging.getLogger("lightning_decgan").error("%s", error)
+        else:
+            earlier_hook(kind, error, frames)
+
+    sys.excepthook = hook
 
 
 def name_of_failure(error: BaseException | None) -> str:

@@ -25,8 +25,8 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.peers.errors import GroupBroken, PeerError
-from lightning_decgan.peers.membership.members import FINISHED, TICK_SECONDS
+from lightning_decgan.peers.errors import GroupBroken, PeerError, shorten_tracebacks
+from lightning_decgan.peers.membership.members import FINISHED, GROUP_BROKEN, TICK_SECONDS
 from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.protocols.transfer import check_not_over
@@ -38,7 +38,6 @@ _SLOT_BYTES, _LENGTH_BYTES = 1024, 8  # what is longer than a slot takes a secon
 _BUCKET_BYTES = 32 << 20
 _INTERRUPT_SECONDS = 3.0  # a shorter wait may be a part of a batch, which is better finished
 _PARTING_SECONDS = 2.0  # how long the last message of a member that has left may still take
-_LOST_A_MEMBER = "its group has lost a member"
 
 COLLECTIVE = "a collective of all workers"
 """The meeting that precedes such a collective."""
@@ -282,18 +281,19 @@ class Group:
             mesh.later(TICK_SECONDS, self._abort_if_gone)
             return
         if not backend.is_idle:  # a snapshot that is queued behind the collective must not reach other machines
-            mesh.evict(mesh.worker, _LOST_A_MEMBER)
+            mesh.evict(mesh.worker, GROUP_BROKEN)
         threading.Thread(target=backend.abort, name="abort", daemon=True).start()
 
     def _break(self, reason: str) -> NoReturn:
         """Leave the run, so that the other machines go on at once, and raise an error that gives the reason."""
         mesh = self._mesh
+        shorten_tracebacks()
         self._error = GroupBroken(f"the workers of this machine cannot go on as a group: {reason}")
         self._interrupt()  # if all members were asked to leave, that is the reason
         mesh.check()  # and so is a member's own error,
         if self._collectives.world.is_outside:
             check_not_over(mesh)  # or the end of a run that they have yet to join
-        mesh.evict(mesh.worker, _LOST_A_MEMBER)
+        mesh.evict(mesh.worker, GROUP_BROKEN)
         raise self._error
 
 

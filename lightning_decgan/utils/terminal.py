@@ -27,6 +27,17 @@ def show_log() -> None:
         logging.getLogger(f"{package}.utilities.rank_zero").addFilter(_leave_bar_before)
 
 
+def log_detail(text: str, level: int = logging.INFO) -> None:
+    """Write a line to the program's log files, and not to the terminal. At the level DEBUG it is shown everywhere."""
+    if _log.isEnabledFor(logging.DEBUG):
+        _log.debug("%s", text)
+        return
+    record = logging.LogRecord(_log.name, level, __file__, 0, text, None, None)
+    for handler in (*_log.handlers, *logging.getLogger().handlers):
+        if isinstance(handler, logging.FileHandler) and level >= handler.level:
+            handler.handle(record)
+
+
 def fitting(parts: Iterable[str], columns: int = COLUMNS) -> list[str]:
     """Return the parts that fit into a line if commas join them. Earlier parts go first.
 

@@ -233,7 +233,7 @@ def test_a_group_that_loses_a_member_is_started_again_and_loses_no_step(decgan, 
     words = "run", "--address", "127.0.0.1", "--port", free_port(), "--workers", 2, "--restarts", 1, "--group-devices"
     result = decgan(*words, "script.py", cwd=tmp_path)
     assert result.code == 0
-    assert "worker 1 of this machine ended with exit code -9; it is started again, with the rest of its" in result.err
+    assert "(local rank 1) was killed by signal 9; it is started again, with the rest of its" in result.err
     assert [(tmp_path / f"end-{rank}").read_text() for rank in "01"] == ["10.0", "10.0"]
 
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 
-from lightning_decgan.callbacks import FidelityCallback
+from lightning_decgan.callbacks import FidelityCallback, OwnRandomNumbers
 from lightning_decgan.metrics import ClassifierFeatures, network_digest
 from lightning_decgan.peers.protocols import averages
 from lightning_decgan.peers.protocols.collectives import Collectives

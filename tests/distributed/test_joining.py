@@ -218,7 +218,7 @@ def test_a_worker_that_was_killed_comes_back_and_one_that_leaves_does_not(
     processes = subprocess.run(["ps", "-ww", "-eo", "args"], capture_output=True, text=True).stdout
     assert f"--join 127.0.0.1:{lab.port} " in processes, "without the key: other users could join"
     os.kill(lab.pids()[0], signal.SIGKILL)  # who began the run
-    lab.wait_until(lambda: "3: worker_joined" in lab.log(0).read_text())
+    lab.wait_until(lambda: "3) has joined the run" in lab.log(0).read_text())
     guest.send_signal(signal.SIGTERM)
     lab.wait_until(lambda: "worker_left" in lab.log(0).read_text())
     assert guest.wait(30) == 128 + signal.SIGTERM
@@ -241,7 +241,8 @@ def test_a_run_grows_from_one_worker_to_eight_and_shrinks_to_one(lab: Lab) -> No
     lab.wait_until(lambda: last_epoch()[1:] == [1, 40])
     assert (four.wait(60), three.wait(60)) == (128 + signal.SIGUSR1, 128 + signal.SIGINT)
     log = lab.log(0).read_text()
-    assert (log.count("worker_left"), log.count("worker_lost")) == (7, 0), "all have said goodbye"
+    have_left = ", ".join(re.findall(r"workers? ([\d, ]+)\) has left", log)).split(", ")
+    assert (len(have_left), log.count("worker_lost")) == (7, 0), "all have said goodbye"
 
 
 def test_whoever_is_left_alone_goes_on_after_its_worker_has_died(lab: Lab) -> None:
@@ -314,5 +315,5 @@ def test_a_run_that_begins_anew_at_its_address_joins_those_who_have_gone_on(
     lab.wait_until(lambda: lab.epochs(lab.pids()[-1])[-1].is_of(1))  # the newcomer's epoch is a whole pass again
     lab.begin(steps=100_000)
     lab.wait_until(lambda: "worker_joined" in lab.log(1).read_text())
-    lab.wait_until(lambda: ": joined" in lab.log(2).read_text())
+    lab.wait_until(lambda: "[joined]" in lab.log(2).read_text())
     assert "split" not in lab.log(1).read_text()

@@ -134,14 +134,14 @@ def check(seed, expected):
         (_, first_rates, _), _ = workers[0]
         messages = []
         for (_, rates, wrong), log in workers:
-            warnings = "".join(line for line in log.splitlines() if ": differs: " in line)
+            warnings = "".join(line for line in log.splitlines() if "[differs]" in line)
             assert all(attribute in warnings for attribute in wrong), f"{name}: {wrong}\n{log}"
             messages += wrong
             if any(rate != pytest.approx(first_rates.get(batch, rate)) for batch, rate in rates.items()):
                 assert "has planned the learning rates" in log, f"{name}: other rates\n{log}"
                 messages.append("rates")
         counts[f"{name}: {'differs, and is told why' if messages else 'right'}"] += 1
-        counts[f"{name}: has skipped"] += any(": behind: " in log for _, log in workers)
+        counts[f"{name}: has skipped"] += any("[behind]" in log for _, log in workers)
     return +counts
 
 

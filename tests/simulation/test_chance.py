@@ -34,8 +34,6 @@ def run(lab, callback=Callback, draws_own_latents=True):
             drawn[kind][moment].append(value or toss())
 
         class Tossing(DecentralizedGANModule):
-            own_attributes = (*DecentralizedGANModule.own_attributes, "drawn")
-
             def sample_latent(self, n):
                 latent = torch.randn(n, 2)
                 if torch.is_grad_enabled():

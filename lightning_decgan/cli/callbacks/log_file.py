@@ -24,6 +24,7 @@ from lightning_decgan.data.images import LINE_SECONDS
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.strategy import internals
 from lightning_decgan.utils.temporary import changed
+from lightning_decgan.utils.terminal import log_detail
 
 _HYDRA_FORMAT = "[%(asctime)s][%(name)s][%(levelname)s] - %(message)s"
 
@@ -64,21 +65,13 @@ class LogFile(Callback):
         self._logged_at = time.perf_counter()
         if values and (trainer.is_global_zero or is_open_run()):  # with `decgan run` each worker has its own folder
             text = ", ".join(f"{name}={value:.4g}" for name, value in values.items())
-            write_to_file(f"step {training_batches(trainer)}: {text}")
+            log_detail(f"step {training_batches(trainer)}: {text}")
 
 
 def _losses(trainer: Trainer) -> dict[str, float]:
     """Return what the module has logged for the progress bar."""
     shown, _ = internals.last_logged(trainer)
     return {name: value for name, value in shown.items() if isinstance(value, int | float) and "/" not in name}
-
-
-def write_to_file(text: str, level: int = logging.INFO) -> None:
-    """Write a line to the log file, and not to the terminal."""
-    record = logging.LogRecord("lightning_decgan", level, __file__, 0, text, None, None)
-    for handler in logging.getLogger().handlers:
-        if isinstance(handler, logging.FileHandler):
-            handler.handle(record)
 
 
 @contextmanager
@@ -90,7 +83,7 @@ def warnings_in_file() -> Iterator[None]:
 
 def _also_to_file(show: Any) -> Any:
     def show_and_write(message: Warning | str, category: type[Warning], *args: Any, **kwargs: Any) -> None:
-        write_to_file(f"{category.__name__}: {message}", logging.WARNING)
+        log_detail(f"{category.__name__}: {message}", logging.WARNING)
         show(message, category, *args, **kwargs)
 
     return show_and_write

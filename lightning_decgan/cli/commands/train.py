@@ -48,6 +48,7 @@ from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import WORKERS_LOST, is_open_run
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.utils.temporary import changed, restored_environment
+from lightning_decgan.utils.terminal import log_detail
 
 if TYPE_CHECKING:
     from lightning_decgan.cli.run_folder.run_facts import Run
@@ -175,7 +176,7 @@ def train(
     from lightning_decgan.callbacks.run_summary import RunSummary, cause_of, mark_failed
     from lightning_decgan.callbacks.sample_grid import REAL, SampleGrid
     from lightning_decgan.cli.build import check_numbers, make_run, warnings_logged_once
-    from lightning_decgan.cli.callbacks.log_file import warnings_in_file, write_to_file
+    from lightning_decgan.cli.callbacks.log_file import warnings_in_file
     from lightning_decgan.cli.callbacks.stopping import SaveAndStop, stops_on_signals
     from lightning_decgan.cli.contradictions import without_effect
     from lightning_decgan.compat.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
@@ -240,7 +241,7 @@ def train(
     summary = json.loads(summary_path.read_text()) if summary_path is not None and summary_path.is_file() else None
     lines = report(summary, run_dir) if summary else [f"results:    {run_dir}"]
     for line in lines:
-        write_to_file(line)
+        log_detail(line)
     print("\n".join(lines), flush=True)
     if signals and HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN:
         raise KeyboardInterrupt  # this run was at its end already; those that would follow are not begun

@@ -181,6 +181,8 @@ class Supervisor:
         """
         journal, now = self._journal, time.perf_counter()
         how = f"worker {place} of this machine ended with exit code {code}"
+        if code < 0:
+            how = f"a worker of this machine (local rank {place}) was killed by signal {-code}"
         is_final = code in (BAD_INPUT, WORKERS_LOST) or journal.has(Note.OVER) or journal.has(Note.FIXED)
         counts = code != JOINS_AGAIN
         # An error before the first batch would only come again. A signal, as for lack of memory, may not.

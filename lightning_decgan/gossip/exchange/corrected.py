@@ -18,7 +18,8 @@ from lightning_decgan.gossip.exchange.correction import Correction, CorrectionOf
 from lightning_decgan.gossip.exchange.ledger import Stamp
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
-from lightning_decgan.gossip.exchange.rounds import Exchange, _Tally
+from lightning_decgan.gossip.exchange.report import Tally
+from lightning_decgan.gossip.exchange.rounds import Exchange
 from lightning_decgan.gossip.tensors.fragments import Buffer
 from lightning_decgan.peers.protocols.swaps import Arrived
 
@@ -79,7 +80,7 @@ class _Correcting(Exchange, ABC):
         super()._post(link, number, point, head, appendix)
 
     @override
-    def _add(self, link: Link, arrived: Arrived, point: Buffer, weight: float, tally: _Tally) -> bool:
+    def _add(self, link: Link, arrived: Arrived, point: Buffer, weight: float, tally: Tally) -> bool:
         head = Head(*arrived.head)
         end = len(arrived.payload) - head.appendix_bytes
         further_bytes = link.sent.appendix_bytes + link.posted.buffer_bytes

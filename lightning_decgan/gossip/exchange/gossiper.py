@@ -24,7 +24,8 @@ from typing import Any
 
 import torch
 
-from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport, Tamper
+from lightning_decgan.gossip.exchange.report import GossipReport
+from lightning_decgan.gossip.exchange.rounds import Exchange, Tamper
 from lightning_decgan.gossip.model.reloads import Reloads
 from lightning_decgan.gossip.tensors.device import BatchTimer, has_streams
 from lightning_decgan.gossip.tensors.fragments import Fragments, Span

@@ -40,7 +40,8 @@ from lightning_decgan.gossip.exchange.gossiper import Gossiper
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
-from lightning_decgan.gossip.exchange.rounds import Exchange, GossipReport, Tamper, _Tally
+from lightning_decgan.gossip.exchange.report import GossipReport, Tally
+from lightning_decgan.gossip.exchange.rounds import Exchange, Tamper
 from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness
 from lightning_decgan.gossip.run.pace import Weight, Weighting
 from lightning_decgan.gossip.tensors.fragments import Fragments
@@ -241,7 +242,7 @@ class OwnPaceExchange(Exchange):
         return (self._link(neighbor, self._plans) for neighbor in self._planned)
 
     @override
-    def _swap(self, number: int, tally: _Tally, tamper: Tamper | None) -> GossipReport:
+    def _swap(self, number: int, tally: Tally, tamper: Tamper | None) -> GossipReport:
         self._amount_increment = 0.0
         if not self._head.is_stale:  # a stale worker must not take the weights of an equally old neighbour for fresh
             self._least_fresh_amount = -math.inf
@@ -278,13 +279,13 @@ class OwnPaceExchange(Exchange):
                 self._open[neighbor] = later_masses
         return self._finish(tally, has_snapshot=bool(self._planned))
 
-    def _has_room(self, link: Link, tally: _Tally) -> bool:
+    def _has_room(self, link: Link, tally: Tally) -> bool:
         """Whether the increments have room for the answer to a link's open swap. The first answer always fits."""
         if not (link.auto and tally.decoded_blocks):
             return True
         return tally.decoded_blocks + link.auto.span.blocks <= self.budget.most_blocks(link.auto.blocks)
 
-    def _complete(self, link: Link, arrived: Arrived, mass: float, tally: _Tally) -> None:
+    def _complete(self, link: Link, arrived: Arrived, mass: float, tally: Tally) -> None:
         """Add a swap to the increments, unless it would set one end back. Both ends reach the same decision."""
         own = link.sent
         theirs = Head(*arrived.head)

@@ -12,11 +12,9 @@ from __future__ import annotations
 
 import itertools
 import math
-import statistics
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -34,6 +32,7 @@ from lightning_decgan.gossip.exchange.forecast import Forecast
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
+from lightning_decgan.gossip.exchange.report import GossipReport, Tally
 from lightning_decgan.gossip.model.memory import most_fragment_bytes, most_points
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.momentum import Momentum
@@ -52,51 +51,6 @@ Tamper = Callable[[Any], None]
 _NO_BUFFER = FlatVector([]).new_buffer()
 _MOST_IDLE_ROUNDS = 1000  # a link that has not been used for more rounds is dropped
 _MOST_NON_FINITE_ROUNDS = 3  # a worker leaves the run after this many consecutive rounds with non-finite parameters
-
-
-@dataclass(frozen=True)
-class GossipReport:
-    """The cost and the outcome of one exchange on this worker.
-
-    Attributes:
-        step: the batch after which the snapshot was taken, counted from 1.
-        rounds: the number of gossip rounds.
-        swaps: the number of finished swaps, one per neighbour and round.
-        bytes_sent: the bytes that were sent; the same number was received.
-        exchange_seconds: the time from the snapshot until the increments are ready and the snapshot has been sent.
-            Most of it overlaps with training.
-        wait_seconds: how long the training thread waited for the exchange.
-        late_steps: by how many steps the increments came late.
-        rejected: the number of swaps that were not added.
-        neighbor_distance: the mean of `|s_j - s_i|` over the first round's neighbours, or `None` if there were none.
-            With `Auto`, `Sparse` and `PowerGossip` it covers only what was sent.
-    """
-
-    step: int
-    rounds: int
-    swaps: int
-    bytes_sent: int
-    exchange_seconds: float
-    wait_seconds: float = 0.0
-    late_steps: int = 0
-    rejected: int = 0
-    neighbor_distance: float | None = None
-
-
-@dataclass
-class _Tally:
-    """The counters of the exchange that is in progress; `core_started` is the thread's CPU time at its start."""
-
-    step: int
-    started: float = field(default_factory=lambda: time.perf_counter())
-    core_started: float = field(default_factory=lambda: time.thread_time())
-    waited_seconds: float = 0.0
-    swaps: int = 0
-    bytes_sent: int = 0
-    rejected: int = 0
-    distances: list[float] = field(default_factory=list)
-    decoded_blocks: int = 0
-    is_empty: bool = True  # nothing has been written to the increments
 
 
 class Exchange:
@@ -286,9 +240,9 @@ class Exchange:
         self._vector.wait_until_written()
         self._buffers.begin_exchange()
         with self._beside_training:
-            return self._swap(number, _Tally(step), tamper)
+            return self._swap(number, Tally(step), tamper)
 
-    def _swap(self, number: int, tally: _Tally, tamper: Tamper | None) -> GossipReport:
+    def _swap(self, number: int, tally: Tally, tamper: Tamper | None) -> GossipReport:
         """Go through the rounds of an exchange. Each round mixes the result of the one before."""
         point = self.snapshot
         for rounds_done in range(self.rounds):
@@ -300,7 +254,7 @@ class Exchange:
                 del tally.distances[distances_before:]
         return self._finish(tally, has_snapshot=True)
 
-    def _mix_round(self, round: int, point: Buffer, tally: _Tally, tamper: Tamper | None) -> None:
+    def _mix_round(self, round: int, point: Buffer, tally: Tally, tamper: Tamper | None) -> None:
         """Swap `point`, s_i, with each neighbour j of a round, and add `W[i, j] (s_j - s_i)` to the increments."""
         weights = self.neighborhood.weights(round)
         # The fragments of a round are sized to fit together. After a change of members that takes a few swaps.
@@ -389,7 +343,7 @@ class Exchange:
         if isinstance(self.snapshot, Fragments):
             self.snapshot.zero_()
 
-    def _add(self, link: Link, arrived: Arrived, point: Buffer, weight: float, tally: _Tally) -> bool:
+    def _add(self, link: Link, arrived: Arrived, point: Buffer, weight: float, tally: Tally) -> bool:
         """Add a swap to the increments; returns whether it was accepted. Both ends reach the same decision."""
         head = Head(*arrived.head)
         if head.version != link.sent.version:
@@ -434,7 +388,7 @@ class Exchange:
             self.budget.follow(link.auto, link.neighbor, speed, tally.step, all_links=self._round_links)
         return reason is None and not is_outdated
 
-    def _buffer_for_difference(self, tally: _Tally) -> Any:
+    def _buffer_for_difference(self, tally: Tally) -> Any:
         """Return where the next difference is written. The first goes straight to the increments, to save a copy."""
         if tally.is_empty:
             return self.increments
@@ -448,7 +402,7 @@ class Exchange:
             return link.message_bytes / max(self._vector.size_bytes, 1)
         return 1.0
 
-    def _finish(self, tally: _Tally, has_snapshot: bool) -> GossipReport:
+    def _finish(self, tally: Tally, has_snapshot: bool) -> GossipReport:
         """Complete the increments with the outer step, if there is one, and return the report of the exchange."""
         self.has_increments = not tally.is_empty or self._outer is not None
         if tally.is_empty:
@@ -467,18 +421,7 @@ class Exchange:
             self._outer.point.add_(self.increments)
         if self.has_increments and isinstance(self.increments, FlatBuffer):
             self._vector.prefetch(self.increments)
-        distance = None
-        if tally.distances:
-            distance = statistics.fmean(tally.distances)
-        return GossipReport(
-            step=tally.step,
-            rounds=self.rounds,
-            swaps=tally.swaps,
-            bytes_sent=tally.bytes_sent,
-            exchange_seconds=time.perf_counter() - tally.started,
-            rejected=tally.rejected,
-            neighbor_distance=distance,
-        )
+        return tally.report(self.rounds)
 
     @property
     def allowed_delay(self) -> int:

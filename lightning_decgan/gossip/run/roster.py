@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.run.grouping import leaders_of
+from lightning_decgan.gossip.run.member_changes import report_changes
 from lightning_decgan.gossip.run.pace import (
     Stopwatch,
     Weight,
@@ -24,7 +25,7 @@ from lightning_decgan.gossip.run.pace import (
     weigh_sites,
 )
 from lightning_decgan.gossip.run.sites import Site
-from lightning_decgan.peers.membership.members import FAILED, FINISHED, View, seating
+from lightning_decgan.peers.membership.members import View, seating
 from lightning_decgan.peers.membership.status import Status
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.peers.transport.speed import Speed
@@ -185,34 +186,9 @@ class Roster:
             return False
         self._events.worker = self._mesh.worker  # this worker may have rejoined under another number
         self._last_report_time = -math.inf  # makes a report due
-        if self._mesh.worker in before.workers:
-            for worker in sorted({*view.workers} - {*before.workers}):
-                detail = f"worker {worker} has joined the run from the machine {view.rows[worker].endpoint.host}"
-                self._events.add("worker_joined", step, worker, detail)
-        lost = {*self.lost}
-        for worker in sorted({*before.workers} - {*view.workers, self._mesh.worker}):
-            reason = view.gone.get(worker, "it joins the others again")
-            if reason == FINISHED:
-                self._events.add("worker_left", step, worker, reason)
-            else:
-                self._events.add("worker_lost", step, worker, reason)
-                lost.add(worker)
-        self.lost = tuple(sorted(lost - {*view.workers}))
-        self._warn_if_cut_off(before, view)
+        lost = report_changes(self._events, self._mesh.members.own, before, view, step)
+        self.lost = tuple(sorted({*self.lost, *lost} - {*view.workers}))
         return True
-
-    def _warn_if_cut_off(self, before: View, view: View) -> None:
-        """Warn if all other machines have vanished. This one cannot tell whether they or it has been away."""
-        here = self._mesh.members.own.endpoint.machine
-        reasons = {worker: view.gone[worker] for worker in before.workers if worker in view.gone}
-        vanished = [before.rows[worker] for worker, why in reasons.items() if not why.startswith((FINISHED, FAILED))]
-        is_only_machine = all(view.rows[worker].endpoint.machine == here for worker in view.workers)
-        has_lost_rest = any(row.endpoint.machine != here or len(view.workers) == 1 for row in vanished)
-        if is_only_machine and has_lost_rest and view.workers[:1] == (self._mesh.worker,):
-            _log.warning(
-                "this machine has lost all others. If it was asleep or offline, they may have finished the training"
-                " without it: then take the model from one of them"
-            )
 
     def report(self, step: int) -> None:
         """Publish this worker's speed, and recompute the averaging weights of all workers."""

@@ -279,7 +279,8 @@ class Sites:
         if not (text := "\n".join(texts)):
             return
         on_this_machine = (number for number, row in rows.items() if _machine(row) == _machine(own_row))
-        is_first_on_machine = own_row.number == min(on_this_machine)
+        leader, *_ = own_row.status.get("group") or [own_row.name]  # the members of a joining group are not in `rows`
+        is_first_on_machine = own_row.number == min(on_this_machine) and leader == own_row.name
         if text != self._last_logged and is_first_on_machine:
             self._last_logged = text
             _log.log(level, "%s", text)

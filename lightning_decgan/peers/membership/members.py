@@ -37,6 +37,7 @@ TICK_SECONDS = 0.5
 # The reasons why a worker can be gone.
 FINISHED = "it has ended its run"
 FAILED = "its script has failed"
+GROUP_BROKEN = "one worker of its group has died or hangs"
 ENDED = "its process has ended"
 CLOSED = "its connection was closed, by its machine or by a tunnel on the way"
 SILENT = "it has not answered"

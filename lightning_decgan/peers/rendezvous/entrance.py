@@ -42,7 +42,9 @@ class Entrance:
                 _log.info("%s can join from now on by: decgan run --join %s ...", who, invitation)
         should_log = is_first_of_machine(own, active)
         guests = {row.name for row in active if row.endpoint.machine != own.endpoint.machine}
-        cut_off = {row.name for row in known if row.state is State.ACTIVE} & (self._guests - guests)
+        gone = [row for row in known if row.name in self._guests - guests]
+        said_goodbye = {row.endpoint.machine for row in gone if row.state is State.LEFT}  # so their lines work
+        cut_off = {row.name for row in gone if row.state is State.ACTIVE and row.endpoint.machine not in said_goodbye}
         if self._row is not None and self._row.name in cut_off and listener is not None and should_log:
             text = "this machine keeps calling %s. If the run goes on there under a new address, %s"
             _log.warning(text, self._row.endpoint.host, _explain_new_address(self._row))

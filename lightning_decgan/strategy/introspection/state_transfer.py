@@ -24,6 +24,7 @@ from lightning_decgan.strategy.introspection.program import DATA_PATHS, ProgramS
 from lightning_decgan.strategy.introspection.snapshots import NotCopied, Snapshots
 from lightning_decgan.strategy.introspection.variables import is_variable, name_of
 from lightning_decgan.strategy.introspection.versions import has_state, is_number
+from lightning_decgan.utils.terminal import fitting, log_detail
 
 # The room for undeclared attributes: in the copy of the training, and in the message at the first batch.
 COPY_BYTES, JOIN_STATE_BYTES = 32_000_000, 2_000_000
@@ -167,8 +168,19 @@ class StateTransfer:
 
 
 def _names(paths: set[str]) -> str:
-    """List paths for the log, with one entry for the same attribute of numbered layers."""
-    return ", ".join(sorted({re.sub(r"\.\d+\.", ".*.", path.removeprefix("self.")) for path in paths}))
+    """List paths for the terminal, in about a line. The log file gets all of them.
+
+    The same attribute of numbered layers has one entry, and an inner object stands for its private attributes.
+    """
+    full = sorted({re.sub(r"\.\d+\.", ".*.", path.removeprefix("self.")) for path in paths})
+    names = sorted({name.partition("._")[0] for name in full})
+    shown = fitting(names) or names[:1]
+    if shown != full:
+        log_detail(f"the next message is about {', '.join(full)}")
+    text = ", ".join(shown)
+    if len(shown) < len(names):
+        text += f" and {len(names) - len(shown)} more"
+    return text
 
 
 def _kind(value: Any) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -39,6 +40,8 @@ def take_over(arguments: dict[str, Any], make_strategy: Callable[..., Any]) -> N
     """
     global _has_named_one
     current_launcher()  # sets up the log
+    # Lightning's own code causes this warning of torch. Each worker would repeat it whenever its loaders are made anew.
+    warnings.filterwarnings("ignore", r"`isinstance\(treespec, LeafSpec\)` is deprecated")
     strategy = arguments["strategy"] or "auto"
     devices = arguments["devices"]
     # An object is recognized by the names of its class and its base classes.
