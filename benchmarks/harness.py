@@ -278,10 +278,7 @@ def run_workers(
     answers: dict[int, Any] = {}
     results = _CONTEXT.Queue()
     shaped = ShapedNetwork(workers // devices, **network) if network else nullcontext()
-    # The socket keeps the port from everybody who does not ask to share it, as servers do.
-    with shaped as nodes, socket.socket() as holder, tempfile.TemporaryDirectory() as folder:
-        holder.bind(("127.0.0.1", 0))
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with shaped as nodes, hold_port() as holder, tempfile.TemporaryDirectory() as folder:
         meeting = ("127.0.0.1", holder.getsockname()[1]) if nodes is None else (nodes.address(0), 29_500)
         processes = []
         for worker in range(workers):
@@ -314,6 +311,19 @@ def run_workers(
                 process.kill()
                 process.join()
     return dict(sorted(answers.items()))
+
+
+def hold_port() -> socket.socket:
+    """Return a socket that keeps a port from everybody who does not ask to share it, as servers do.
+
+    The port is free on all addresses. Otherwise the first worker would listen at another, where nobody looks for it.
+    """
+    holder = socket.socket(socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET)
+    if holder.family == socket.AF_INET6:
+        holder.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+    holder.bind(("", 0))
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return holder
 
 
 def _main(place: Any, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
