@@ -3,6 +3,9 @@
 # arXiv:1704.00028): 64 images a step over four workers, five steps of the critic to one of the generator, and a
 # learning rate that falls to zero over 100,000 steps of the generator. A tenth of the 50,000 training images is held
 # back for scores (data.validation_fraction).
+#
+# It differs from the authors' code (igul222/improved_wgan_training), which alternates plain Adam
+# (optim=adam model.schedule=alternating), gives the generator a batch of 128, and adds noise to dequantize the images.
 defaults:
   - override /data: cifar10
   - override /model: resnet

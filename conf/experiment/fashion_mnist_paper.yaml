@@ -11,6 +11,8 @@ batch_size: 16
 steps: 1080  # an epoch of four workers has 859
 validate_every_steps: 120
 lr: 4e-3
+optim:
+  betas: [0.5, 0.9]  # the rate was chosen for these
 lr_scale: 1  # as in the paper
 model:
   ema_decay: 0.99
