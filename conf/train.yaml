@@ -30,6 +30,7 @@ discriminator:
 steps: 2000                 # batches a worker trains on
 validate_every_steps: 500   # batches between two validations: scores, sample grid, checkpoint
 ckpt_path: null             # a checkpoint to go on from with other options; resume=RUN takes that run's options as well
+init_from: null             # a run or a checkpoint whose networks and weights this run begins with, at step 0
 
 run_dir: ${hydra:runtime.output_dir}
 
@@ -53,6 +54,8 @@ hydra:
 
       Examples:
         decgan train FOLDER                          your own images, also in a .zip or .tar; short for data=FOLDER
+        decgan train FOLDER init_from=RUN            fine-tune the networks of an earlier run
+        decgan train FOLDER mirror=true              train on mirror images too
         decgan train experiment=digits
         decgan train topology=one_peer_exponential workers=8 strategy.rounds=2
         decgan train partition=dirichlet alpha=0.1

@@ -1,4 +1,4 @@
-# Everything but scores: for images without labels, whose feature network nobody could train.
+# Everything but scores, and so no best checkpoint.
 stop:
   _target_: lightning_decgan.callbacks.StopAfterBatches
   steps: ${steps}

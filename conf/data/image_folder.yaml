@@ -1,5 +1,5 @@
 # @package _global_
-# A folder of images, or a zip or tar of one. Folders in it are classes; without classes use callbacks=no_scores.
+# A folder of images, or a zip or tar of one. Folders in it are classes.
 image_size: 64
 channels: 3
 

@@ -260,7 +260,10 @@ def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
         other = [name for name in mine.keys() | found.keys() if mine.get(name) != found.get(name)]
         if other:
             name = min(other)
-            advice = f"; to go on with that run's options: decgan train resume={shlex.quote(config.ckpt_path)}"
+            advice = (
+                "; to begin a new run with its weights, say init_from in the place of ckpt_path; to go on with that"
+                f" run's options: decgan train resume={shlex.quote(config.ckpt_path)}"
+            )
             raise UsageError(
                 f"ckpt_path {config.ckpt_path} is of other networks than this run's: {name} is"
                 f" {found.get(name, 'missing')} there and {mine.get(name, 'missing')} here{advice}"

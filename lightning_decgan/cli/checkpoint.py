@@ -8,6 +8,7 @@ the user says that the file can be trusted. Nothing is unpickled.
 from __future__ import annotations
 
 import copy
+import logging
 import unicodedata
 import warnings
 from collections.abc import Iterator, Mapping
@@ -39,6 +40,8 @@ from lightning_decgan.strategy.checkpoints import format as shards
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 from lightning_decgan.utils.files import import_from_here
 from lightning_decgan.version import __version__
+
+log = logging.getLogger(__name__)
 
 KEY = "decgan"
 SPLIT_KEY = "decgan_split"
@@ -119,6 +122,9 @@ class EmbedConfig(Callback):
                 warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
                 for _ in range(trainer.fit_loop.total_batch_idx + 1 or pl_module.batches_seen):
                     scheduler.step()
+        if trainer.lr_scheduler_configs and trainer.is_global_zero:
+            rates = dict.fromkeys(f"{optimizer.param_groups[0]['lr']:.3g}" for optimizer in trainer.optimizers)
+            log.info("the schedule goes on at step %d, with lr=%s", pl_module.batches_seen, " and ".join(rates))
 
 
 def _split_of(trainer: Trainer | None) -> str | None:
@@ -253,18 +259,7 @@ def load_trained(run: str | Path, *, trust_targets: bool = False) -> TrainedMode
         lightning_decgan.cli.arguments.UsageError: /nowhere must be a run's folder or a checkpoint, found no /nowhere
     """
     path = find_checkpoint(Path(run))
-    if path.suffix.lower() in (".onnx", ".pt2"):
-        raise UsageError(f"{path} is for other programs; for this one: decgan export RUN -o generator.ckpt")
-    if path != SMALL_GENERATOR:
-        warn_of_old_torch()
-    try:
-        content = torch.load(path, map_location="cpu", weights_only=True)
-    except Exception as error:  # bytes that are no checkpoint can raise anything
-        reason = one_line(error).split(". ")[0]
-        raise UsageError(f"{path} cannot be read as a checkpoint of plain tensors and values: {reason}") from error
-    if not isinstance(content, dict) or not isinstance(content.get(KEY), str) or "state_dict" not in content:
-        raise UsageError(f"{path} was not written by decgan train; load it in Python with load_from_checkpoint")
-    config = _parse_config(content[KEY], path, trust_targets)
+    content, config = read_checkpoint(path, trust_targets)
     if trust_targets:
         import_from_here()
     try:
@@ -284,6 +279,22 @@ def load_trained(run: str | Path, *, trust_targets: bool = False) -> TrainedMode
         return TrainedModel(model.eval(), config, path, list(manifest["shards"]), split, names, site)
     except Exception as error:  # what a file says may be refused in any way
         raise UsageError(f"no model can be made of {path}: {one_line(error)}{version_advice(content)}") from error
+
+
+def read_checkpoint(path: Path, trust_targets: bool) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the content of a checkpoint of `decgan train`, and its options; raises a UsageError if it is none."""
+    if path.suffix.lower() in (".onnx", ".pt2"):
+        raise UsageError(f"{path} is for other programs; for this one: decgan export RUN -o generator.ckpt")
+    if path != SMALL_GENERATOR:
+        warn_of_old_torch()
+    try:
+        content = torch.load(path, map_location="cpu", weights_only=True)
+    except Exception as error:  # bytes that are no checkpoint can raise anything
+        reason = one_line(error).split(". ")[0]
+        raise UsageError(f"{path} cannot be read as a checkpoint of plain tensors and values: {reason}") from error
+    if not isinstance(content, dict) or not isinstance(content.get(KEY), str) or "state_dict" not in content:
+        raise UsageError(f"{path} was not written by decgan train; load it in Python with load_from_checkpoint")
+    return content, _parse_config(content[KEY], path, trust_targets)
 
 
 def version_advice(checkpoint: Mapping[str, Any]) -> str:

@@ -61,6 +61,13 @@ def cutout(images: Tensor) -> Tensor:
     return images * ~(inside[0] & inside[1]).unsqueeze(1)
 
 
+def mirror_half(images: Tensor) -> Tensor:
+    """Flip each image from left to right with probability 1/2. This is for real images alone: it enlarges the data."""
+    if images.ndim != 4:
+        raise ValueError(f"mirror needs images (n, C, H, W), found the shape {tuple(images.shape)}")
+    return torch.where(_uniform(images, 0.0, 1.0) < 0.5, images.flip(3), images)
+
+
 AUGMENTATIONS: dict[str, Callable[[Tensor], Tensor]] = {
     "color": color,
     "translation": translation,

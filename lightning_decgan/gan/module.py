@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from lightning_decgan.compat.lightning_api import LightningModule, OptimizerLRScheduler
 from lightning_decgan.data.base import ImageDataModule
-from lightning_decgan.gan.augment import DiffAugment
+from lightning_decgan.gan.augment import DiffAugment, mirror_half
 from lightning_decgan.gan.checks import check_networks, check_range, each_of, treats_samples_independently
 from lightning_decgan.gan.ema import averaged_copy, precisely, update_average
 from lightning_decgan.gan.losses import LossSpec, get_loss
@@ -51,7 +51,7 @@ SCHEDULES = {
 }
 """How the two players take turns within a batch."""
 
-DEFAULT_OPTIMIZER = functools.partial(OptimisticAdam, betas=(0.5, 0.9))
+DEFAULT_OPTIMIZER = functools.partial(OptimisticAdam, betas=(0.0, 0.99))
 
 LOOK_EVERY = 50
 """Batches between two looks at the losses on a GPU, where looking waits for the device."""
@@ -86,8 +86,11 @@ class DecentralizedGANModule(LightningModule, Objective):
         augment: What real and generated images go through before the discriminator sees them: a policy of
             :class:`~lightning_decgan.gan.augment.DiffAugment` such as ``"color,translation,cutout"``, or a
             differentiable callable.
+        mirror: Flip half of the real images from left to right, so that the generator learns both. Leave it off for
+            letters and whatever else has a right way round.
         optimizer: A callable ``(params, lr=...) -> torch.optim.Optimizer``, or the name of a class in
-            :mod:`lightning_decgan.optim` or :mod:`torch.optim`; each player has one.
+            :mod:`lightning_decgan.optim` or :mod:`torch.optim`; each player has one. The default is
+            ``OptimisticAdam`` with ``betas=(0.0, 0.99)``.
         generator_lr: Learning rate of the generator.
         discriminator_lr: Learning rate of the discriminator.
         lr_scheduler: A callable ``optimizer -> scheduler``; stepped once per training batch.
@@ -173,6 +176,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         joint: bool | None = None,
         keep_memory: bool = True,
         compile_networks: bool = False,
+        mirror: bool = False,
     ) -> None:
         super().__init__()
         self.automatic_optimization = False
@@ -196,6 +200,11 @@ class DecentralizedGANModule(LightningModule, Objective):
             latent_dim = getattr(generator, "latent_dim", None) if latent_dim is None else latent_dim
             self.latent_dim = check_integer("latent_dim", latent_dim, 1)
             self.num_classes = getattr(generator, "num_classes", None)
+        if mirror not in (False, True):
+            raise TypeError(f"mirror must be True or False, found {mirror!r}")
+        if mirror and self._takes_input:
+            raise ValueError("mirror must be False for a generator with an input: flip both images in your data set")
+        self.mirror = bool(mirror)
         check_choice("schedule", schedule, SCHEDULES)
         self.schedule = schedule
         self.generator_every_steps = check_integer("generator_every_steps", generator_every_steps, 1)
@@ -398,6 +407,8 @@ class DecentralizedGANModule(LightningModule, Objective):
             if self._joint is None:  # in each fit anew, as layers may be in another mode
                 self.joint = treats_samples_independently(self, real, labels)
             self._has_checked_range = True
+        if self.mirror:
+            real = mirror_half(real)
         if labels is not None:
             real, labels = self.class_replay.mix(self, real, labels)
 

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Subset
 
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.groups import learn_groups
@@ -111,6 +111,7 @@ def train_classifier_features(
     seed: int = 0,
     device: torch.device | str = "cpu",
     groups: int | None = None,
+    most_images: int | None = None,
 ) -> ClassifierFeatures:
     """Train a :class:`ClassifierFeatures` on the labels of a DataModule, or load the one trained before.
 
@@ -123,10 +124,9 @@ def train_classifier_features(
         epochs: Passes over the training images; None: enough for about 60,000 images, from 4 to 30.
         seed: Of the initial weights and the order of images.
         device: Where it is trained; the network returned is on the CPU.
-        groups: Learn this many groups of similar images in the place of the labels, for data that has none.
-
-    Raises:
-        ValueError: If the data has fewer than two classes.
+        groups: Learn this many groups of similar images in the place of the labels. None: one for each
+            hundred images, from 4 to 32, if the data has fewer than two classes.
+        most_images: Train on at most this many images, spread evenly over the data.
 
     Example:
         >>> import tempfile
@@ -138,21 +138,22 @@ def train_classifier_features(
     """
     datamodule.prepare_data()
     datamodule.setup("fit")
+    train, name = datamodule.train_dataset, f"{datamodule.name}_cnn"
+    if groups is None and (datamodule.num_classes or 0) < 2:
+        groups = min(max((len(train) + len(datamodule.val_dataset)) // 100, 4), 32)
     classes = (datamodule.num_classes or 0) if groups is None else check_integer("groups", groups, 2, 1024)
-    if classes < 2:
-        raise ValueError(
-            f"a classifier needs data with at least two classes, found {classes} in {datamodule.name!r}: DINOv2 scores"
-            " images without classes (decgan evaluate --features facebook/dinov2-small, decgan train callbacks=dinov2);"
-            " callbacks=no_scores trains without scores"
-        )
+    if most_images is not None and check_integer("most_images", most_images, 2) < len(train):
+        train = Subset(train, [row * len(train) // most_images for row in range(most_images)])
+        name += f"_{most_images}"
     if epochs is None:
-        epochs = min(max(round(60_000 / len(datamodule.train_dataset)), 4), 30)
+        epochs = min(max(round(60_000 / len(train)), 4), 30)
     key = digest(_VERSION, datamodule.fingerprint(), epochs, seed, torch.device(device).type, *[groups] * bool(groups))
     with one_thread(), torch.random.fork_rng(devices=[]):  # more threads only slow so small a network down
         torch.random.default_generator.manual_seed(seed)  # torch.manual_seed would seed accelerators as well
-        name = f"{datamodule.name}_cnn"
         network = ClassifierFeatures(datamodule.channels, datamodule.image_size, classes, name=name)
-        tensors = cached(f"{name}-{key[:16]}", lambda: _train(network, datamodule, epochs, device, groups), cache_dir)
+        tensors = cached(
+            f"{name}-{key[:16]}", lambda: _train(network, datamodule, train, epochs, device, groups), cache_dir
+        )
     network.accuracy = tensors.pop("accuracy").item()
     network.load_state_dict(tensors)
     return network.eval().requires_grad_(False)
@@ -161,12 +162,13 @@ def train_classifier_features(
 def _train(
     network: ClassifierFeatures,
     datamodule: ImageDataModule,
+    train: Subset,
     epochs: int,
     device: torch.device | str,
     groups: int | None,
 ) -> dict[str, Tensor]:
     """Train by AdamW with a one-cycle learning rate; return the weights and the validation accuracy."""
-    train, validation, workers = datamodule.train_dataset, datamodule.val_dataset, datamodule.num_workers
+    validation, workers = datamodule.val_dataset, datamodule.num_workers
     collate = learn_groups(train, groups).collate if groups else None
     loader = DataLoader(
         train, min(64, len(train)), shuffle=True, drop_last=True, num_workers=workers, collate_fn=collate

@@ -13,7 +13,8 @@ from lightning_decgan.cli.arguments import usable_cores
 from lightning_decgan.cli.build import make
 from lightning_decgan.cli.checkpoint import load_trained
 from lightning_decgan.cli.options.config import compose
-from lightning_decgan.cli.options.own_images import Folder, choose, with_recipe
+from lightning_decgan.cli.options.own_images import with_recipe
+from lightning_decgan.cli.options.recipe import Folder, choose
 from lightning_decgan.gan import R3GANGenerator
 from lightning_decgan.gan.networks.layers import ResizeConv2d
 from lightning_decgan.metrics.cache import network_digest
@@ -57,6 +58,31 @@ def test_a_sweep_is_scored_on_the_same_groups_whatever_classes_its_runs_have(tmp
         for index, config in enumerate(configs)
     )
     assert network_digest(first) == network_digest(second)
+
+
+@pytest.mark.parametrize(("size", "gpus"), [(16, 0), (128, 0), (128, 2)])
+def test_typing_the_options_that_are_shown_changes_nothing(classes, monkeypatch, size, gpus):
+    monkeypatch.setattr("torch.cuda.device_count", lambda: gpus)
+    words = [f"data={classes}", f"image_size={size}"]
+    shown = with_recipe(words)[1].partition("yours to set:")[2].split()
+    expected = compose(words)
+    assert compose([*words, *shown]) == expected
+    assert compose([*words, *(word for word in shown if word.startswith(("loss=", "model=")))]) == expected
+
+
+def test_augmentation_goes_by_how_often_each_image_is_seen():
+    def is_augmented(images, gpus, **typed):
+        return choose(Folder(images, 64, False, None), 2, gpus, **typed)["model.augment"] is not None
+
+    assert (is_augmented(5000, gpus=0), is_augmented(5000, gpus=1)) == (False, True)
+    assert (is_augmented(500, gpus=0, steps=1000), is_augmented(500, gpus=0)) == (False, True)
+
+
+def test_on_a_gpu_larger_images_get_no_smaller_generator(classes, monkeypatch):
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 1)
+    configs = [compose([f"data={classes}", f"image_size={size}"]) for size in (64, 256)]
+    small, large = (sum(each.numel() for each in make(config, "model.generator").parameters()) for config in configs)
+    assert 5e6 < small < large
 
 
 def test_what_was_typed_decides_about_the_rest():

@@ -91,11 +91,11 @@ def test_the_seed_decides_the_network(tmp_path):
     assert not same_weights(one, train_classifier_features(Squares(), cache_dir=tmp_path, epochs=1, seed=1))
 
 
-def test_data_without_classes_cannot_train_a_classifier():
+def test_data_without_classes_trains_a_classifier_of_groups():
     data = Squares()
     data.num_classes = None
-    with pytest.raises(ValueError, match="at least two classes, found 0 in 'squares'"):
-        train_classifier_features(data)
+    network = train_classifier_features(data, epochs=1, most_images=16)
+    assert (network.head.out_features, network.name) == (4, "squares_cnn_16")
 
 
 @pytest.mark.parametrize(("channels", "image_size"), [(1, 8), (3, 33), (2, 64)])

@@ -79,7 +79,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         "--features",
         default="cnn",
         metavar="NETWORK",
-        help="cnn: a classifier trained on the data's labels (default); OWNER/MODEL: a vision model of the Hugging"
+        help="cnn: a classifier of the data's labels or groups (default); OWNER/MODEL: a vision model of the Hugging"
         " Face hub, such as facebook/dinov2-small; inception: the network of the published FID; MODULE:NAME: one of"
         " your own, imported from there",
     )

@@ -31,7 +31,7 @@ from lightning_decgan.cli.arguments import UsageError, announce_torch, as_usage_
 from lightning_decgan.cli.commands.report import write_report
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.config import command_line, hidden_files
+from lightning_decgan.cli.options.config import command_line, hidden_files, keep_stored_betas, trained_steps
 from lightning_decgan.cli.options.own_images import with_recipe
 from lightning_decgan.cli.options.own_networks import drop_recipe_settings
 from lightning_decgan.cli.options.words import COMPLETION_FLAGS, asks_for_sweep, only_asks, options_in, plain_words
@@ -179,12 +179,18 @@ def train(
     from lightning_decgan.cli.callbacks.log_file import warnings_in_file
     from lightning_decgan.cli.callbacks.stopping import SaveAndStop, stops_on_signals
     from lightning_decgan.cli.contradictions import without_effect
+    from lightning_decgan.cli.pretrained import Pretrained
     from lightning_decgan.compat.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
     from lightning_decgan.data import ImageDataModule
     from lightning_decgan.strategy.launchers import let_parametrized_layers_travel
 
-    if offer is not None:
+    keep_stored_betas(config, typed or {})
+    pretrained = None
+    if offer is not None:  # the run has the networks and their weights
         joining.take_offer(config, offer, typed or {})
+    elif config.get("init_from") is not None:
+        pretrained = Pretrained.read(str(config.init_from))
+        pretrained.take_networks(config, typed or {})
     with as_usage_error(OmegaConfBaseException):
         OmegaConf.to_container(config, resolve=True)
     check_numbers(config)
@@ -205,6 +211,8 @@ def train(
         seed_everything(config.seed, workers=True, **({"verbose": False} if takes(seed_everything, "verbose") else {}))
         with warnings_logged_once(told):
             trainer, model, datamodule = make_run(config, offer)
+        if pretrained is not None:
+            log.info("%s", pretrained.load_into(model))
         for line in without_effect(config, typed or {}, trainer):
             log.warning("%s", line)
         run_dir = claim_folder(config, typed)
@@ -306,7 +314,12 @@ def report(summary: dict[str, Any], run_dir: Path) -> list[str]:
             lines.append(f"samples:    {summary['last_sample_grid']}")
         end = f"{summary.get('file_suffix') or ''}.ckpt"
         files = {"checkpoint": f"checkpoints/last{end}", "best": f"checkpoints/best{end}"} | files
-    lines += [f"{name + ':':<11} {run_dir / file}" for name, file in files.items() if (run_dir / file).is_file()]
+    for name, file in files.items():
+        if (path := run_dir / file).is_file():
+            lines.append(f"{name + ':':<11} {path}")
+            if name == "best":
+                with suppress(UsageError):  # it may hold only weights
+                    lines[-1] += f" (step {trained_steps(str(path))})"
     return lines + _name_kept(run_dir)
 
 

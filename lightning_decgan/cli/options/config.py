@@ -6,7 +6,7 @@ import inspect
 import itertools
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
@@ -32,7 +32,7 @@ _NOT_TO_RESUME_WITH = ("--config-name", "-cn", "++optim.", "++model.optimizer")
 _CHANGE_OTHERS = {"loss", "lr_schedule", "experiment", "debug"}
 """Groups whose options set values of other sections; they have none of their own."""
 _OUTPUT = re.compile(r"""^(\+*(?:hydra\.run\.dir|run_dir))=(?!.*new_folder:)(['"]?)(.+)\2$""")
-_PATH = re.compile(r"([\w.+]*(?:root|dir|path)=)(.+)")
+_PATH = re.compile(r"([\w.+]*(?:root|dir|path|init_from)=)(.+)")
 _VALUES = re.compile(r"['\"$\[{]|.*,")
 _UNUSUAL = re.compile(r"[^A-Za-z0-9_/.:%+@?|* -]")
 _VALUE = re.compile(r"\+?((?!hydra\.)[A-Za-z_][\w.]*)=")
@@ -74,6 +74,8 @@ def command_line(words: Sequence[str]) -> tuple[str, list[str]]:
             if key in typed and (Path(typed[key]) / name).exists():
                 raise UsageError(f"{key} must be a new folder, found {name} of another run in {typed[key]}")
     name, checkpoint = CONFIG_NAME, typed.get("ckpt_path")
+    if typed.get("init_from", "null") != "null" and (checkpoint not in (None, "null") or "resume" in typed):
+        raise UsageError("say either init_from, which begins a new run, or resume or ckpt_path, which go on with one")
     if "resume" in typed:
         name, checkpoint = _RESUMED, str(find_checkpoint(Path(typed["resume"])))
         words = _resume(checkpoint, [word for word in words if not word.lstrip("+").startswith("resume=")])
@@ -159,6 +161,7 @@ def _resume(checkpoint: str, words: list[str]) -> list[str]:
         raise UsageError(f"resume must be the folder of a run or a checkpoint in it, found no {file}")
     config = read_options(file)
     config.ckpt_path = os.path.abspath(checkpoint)
+    config.pop("init_from", None)  # the checkpoint has newer weights, and that file may be gone
     config.run_dir = "${hydra:runtime.output_dir}"
     changes = []
     for word in words:
@@ -189,6 +192,17 @@ def trained_steps(checkpoint: str) -> int:
         return int(content["loops"]["fit_loop"]["epoch_loop.batch_progress"]["total"]["processed"])
     except Exception as error:  # bytes that are no checkpoint can raise anything
         raise UsageError(f"{checkpoint} cannot be resumed: it is no checkpoint of a training") from error
+
+
+def keep_stored_betas(config: DictConfig, typed: Collection[str]) -> None:
+    """Let `ckpt_path` go on with the checkpoint's betas, unless others were asked for. It may have an older default."""
+    import torch
+
+    default = OmegaConf.load(config_dir() / "optim" / "oadam.yaml").betas
+    if config.ckpt_path and "optim.betas" not in typed and OmegaConf.select(config, "optim.betas") == default:
+        with suppress(Exception):  # a file that cannot be resumed is refused later, with the reason
+            content = torch.load(config.ckpt_path, map_location="cpu", weights_only=True, mmap=True)
+            config.optim.betas = [*map(float, content["optimizer_states"][0]["param_groups"][0]["betas"])]
 
 
 def check_keys(config: DictConfig) -> None:

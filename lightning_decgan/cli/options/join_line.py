@@ -15,7 +15,7 @@ _TYPED_EVERYWHERE = re.compile(r"data(\..+)?|experiment|num_classes|(model|optim
 def words_for_others(words: Sequence[str]) -> list[str]:
     """Return the words behind `train` with which another machine joins a run that was started with these.
 
-    That machine does not have the checkpoint from which a run resumes. It gets the weights and most options from the
+    That machine does not have the checkpoint from which a run starts. It gets the weights and most options from the
     run, and types only how to find the data, and the Python classes that it does not take from another machine.
 
     Example:
@@ -23,7 +23,7 @@ def words_for_others(words: Sequence[str]) -> list[str]:
         (['photos', 'steps=500'], ['data=photos'])
     """
     typed = options_in(plain_words(words))
-    if not typed.keys() & {"resume", "ckpt_path"}:
+    if not typed.keys() & {"resume", "ckpt_path", "init_from"}:
         return [*words]
     if "resume" in typed:
         from lightning_decgan.cli.run_folder.run_facts import typed_options

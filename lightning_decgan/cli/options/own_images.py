@@ -1,4 +1,4 @@
-"""`decgan train data=FOLDER`: a recipe made from the images in a folder and the machine. `choose` decides."""
+"""`decgan train data=FOLDER`: looks at the images, and gives Hydra the recipe that `recipe.py` chooses for them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 import shlex
 import textwrap
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,106 +16,22 @@ from omegaconf import OmegaConf
 from lightning_decgan.cli.arguments import UsageError, as_usage_error, usable_cores
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.joining import SHARED, RunOffer
+from lightning_decgan.cli.options.recipe import Folder, choose, size_for
 from lightning_decgan.cli.options.words import asks_for_sweep, nearest, own_folders
 from lightning_decgan.cli.run_folder.runs import holds_run, path_option
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.checks import check_integer
 
 if TYPE_CHECKING:
+    from lightning_decgan.cli.pretrained import Pretrained
     from lightning_decgan.data.folder.contents import Contents
 
 RECIPE = "own_images"
 LEAST_IMAGES, LEAST_IMAGES_A_CLASS = 64, 20
-MOST_GROUPS, LEAST_IMAGES_A_GROUP = 32, 100
-_LEAST_SCORED_GROUPS = 4
+_MOST_CLASSIFIED_IMAGES = 15_000  # with more, training the classifier for the scores would delay the run
+_DECIDING = "image_size", "workers", "batch_size", "steps"  # the recipe's other options depend on these
 SPARE_SLOTS = 96
 """Under `decgan run` the networks have room for at least so many classes of machines that join."""
-
-
-@dataclass(frozen=True)
-class Folder:
-    """What a recipe depends on.
-
-    Args:
-        images: how many are trained on or held back.
-        side_pixels: the shorter side of a typical image.
-        is_grey: whether no image has colours.
-        classes: how many; None without classes.
-    """
-
-    images: int
-    side_pixels: int
-    is_grey: bool
-    classes: int | None
-
-
-def choose(
-    folder: Folder, cores: int, gpus: int, image_size: int | None = None, workers: int | None = None, model: str = ""
-) -> dict[str, Any]:
-    """The options that suit a folder and a machine, by their names on the command line.
-
-    Args:
-        folder: what is trained on.
-        cores: of this machine.
-        gpus: of this machine.
-        image_size: if the user has set it.
-        workers: if the user has set them.
-        model: if the user has set it.
-
-    Example:
-        >>> options = choose(Folder(images=1448, side_pixels=64, is_grey=False, classes=None), cores=2, gpus=0)
-        >>> options["image_size"], options["model"], options["workers"], options["batch_size"]
-        (64, 'dcgan_resize', 2, 8)
-    """
-    from lightning_decgan.data.folder.cache import MOST_PREPARED_BYTES
-
-    image_size = image_size or _size_for(folder.side_pixels)
-    workers = workers or gpus or min(cores, 4)
-    channels = 1 if folder.is_grey else 3
-    # Above 64 pixels R3GAN draws better than the DCGAN after the same time. It needs smaller batches.
-    is_r3gan = image_size > 64 and (not model or model.startswith("r3gan"))
-    batch_size = max(1, (2048 // image_size if is_r3gan else 64) // (1 if gpus else workers))
-    # Up to 64 pixels, many small steps with the hinge loss get furthest in the same time.
-    is_quick = model in ("dcgan_resize", "projected") or (image_size <= 64 and not model)
-    quick = {"model": "dcgan_resize", "loss": "hinge", "lr": 1e-3, "optim.betas": [0.0, 0.99]}
-    batch_size = 8 if is_quick and not gpus else batch_size
-    width = (64 if gpus else 16) // (1 if image_size <= 64 else 2)
-    loaders = max(2, min(cores // workers, 8)) if gpus else 2  # a GPU would wait while photographs are decoded
-    groups = min(MOST_GROUPS, folder.images // LEAST_IMAGES_A_GROUP)
-    r3gan = {
-        "model": "r3gan_small",
-        "loss": "relativistic_pairing",
-        "model.penalty_weight": round(image_size**2 / 2048),  # the squared slope falls with the number of pixels
-        "lr": 1e-3,
-    }
-    options = {
-        "image_size": image_size,
-        "channels": channels,
-        "num_classes": folder.classes or (groups if groups > 1 else None),
-        "model": "dcgan_spectral",
-        "model.generator.width": width,
-        "model.discriminator.width": width,
-        "model.augment": "translation" if folder.images < 1000 else None,  # it slows learning
-        "model.ema_decay": 0.998 if gpus else 0.995,
-        "loss": "r1",
-        "model.penalty_every_steps": 4,
-        "lr": 5e-4,
-        "lr_scale": 1,  # the rates here were chosen with gossip
-        "lr_schedule": "linear",
-        "data.num_workers": loaders if folder.images * channels * image_size**2 > MOST_PREPARED_BYTES else 0,
-        "data.validation_fraction": 0.1 if folder.images < 100_000 else 0.01,  # each validation reads all of them
-        "trainer": "gpu" if gpus else "cpu",
-        "workers": workers,
-        "batch_size": min(batch_size, folder.images * 4 // 5 // workers),
-        "steps": 20_000 if gpus else 10_000 if is_quick else 4000,
-    }
-    if is_quick:
-        del options["model.penalty_every_steps"]
-    return options | (quick if is_quick else r3gan if is_r3gan else {})
-
-
-def _size_for(side_pixels: int) -> int:
-    return min(max(side_pixels, 8), 64)
 
 
 def with_recipe(words: Sequence[str], offer: RunOffer | None = None) -> tuple[list[str], str]:
@@ -156,54 +71,82 @@ def with_recipe(words: Sequence[str], offer: RunOffer | None = None) -> tuple[li
         )
     if offer is not None:  # it is read as the run needs it
         typed |= {name: str(offer.options[name]) for name in ("image_size", "channels") if name in offer.options}
-    folder, lines = look_at(root, typed, offer.classes if offer else ())
-    import torch
+    pretrained = None
+    if offer is None and typed.get("init_from", "null") != "null":
+        from lightning_decgan.cli.pretrained import Pretrained
 
-    gpus = 0 if typed.get("trainer") == "cpu" else torch.cuda.device_count() or int(torch.backends.mps.is_available())
-    given = {name: int(typed[name]) for name in ("image_size", "workers") if typed.get(name, "").isdecimal()}
-    if typed.get("strategy") == "single" or is_open_run():  # `decgan run` starts the others
-        given["workers"] = 1
-    share = os.environ.get("OMP_NUM_THREADS", "") if is_open_run() else ""  # of the cores
-    cores = int(share) if share.isdecimal() else usable_cores()
-    options = choose(folder, cores, gpus, model=typed.get("model", ""), **given)
-    for group, settings in {"loss": "model.penalty", "optim": "optim."}.items():  # they belong to what was chosen
-        options = {
-            name: option for name, option in options.items() if group not in typed or not name.startswith(settings)
-        }
+        path = typed["init_from"].strip("'\"")
+        pretrained = Pretrained.read(path.partition(",")[0] if asks_for_sweep(words) else path)
+    required = _required_by(pretrained)
+    given = {name: _shown(option) for name, option in required.items()} | typed
+    folder, lines = look_at(root, given, offer.classes if offer else ())
+    options = _choose_here(folder, given) | required
+    if pretrained and pretrained.has_classes:
+        options["num_classes"] = options["num_classes"] or 2
+    elif pretrained and folder.classes:
+        lines.append("the classes are not used, because the networks of init_from have none")
     groups = "${num_classes}" if folder.classes is None else None
     if is_open_run():
-        options |= _for_sites(folder, options["num_classes"], typed, offer)
+        options |= _for_sites(folder, options["num_classes"], given, offer)
     wanted = typed.get("num_classes", options["num_classes"])
     if groups and wanted not in (None, "null"):
         lines.append(f"{wanted} groups of similar images take the place of classes")
     values = OmegaConf.create({"data": {"root": path_option(root), "labels": groups is None, "groups": groups}})
     for player in ("generator", "discriminator") if "class_slots" in options else ():
         OmegaConf.update(values, f"model.{player}.num_classes", "${class_slots}", force_add=True)
-    callbacks = (offer and offer.callbacks) or "no_scores"
-    if asks_for_sweep(words) and "callbacks" not in typed:  # its runs are compared by their scores
-        callbacks = "default"
-        if folder.classes is None:  # the same groups for all runs, whatever their `num_classes`
-            scored = max(min(MOST_GROUPS, folder.images // LEAST_IMAGES_A_GROUP), _LEAST_SCORED_GROUPS)
-            OmegaConf.update(values, "callbacks.fidelity.features.groups", scored, force_add=True)
+    callbacks = (offer.callbacks or "no_scores") if offer else "default"
+    if typed.get("callbacks", callbacks) == "default" and folder.images > _MOST_CLASSIFIED_IMAGES:
+        options["callbacks.fidelity.features.most_images"] = _MOST_CLASSIFIED_IMAGES
     if is_open_run() and typed.get("callbacks", callbacks) != "no_scores":
         values.data.name = "images"  # scores are named after the data, and other sites see those names
     overrides = [{"override /data": "image_folder"}, {"override /callbacks": callbacks}]
     for name, option in options.items():
-        if (config_dir() / name).is_dir():
-            overrides.append({f"override /{name}": option})
-        else:
+        if not (config_dir() / name).is_dir():
             OmegaConf.update(values, name, option, force_add=True)
+        elif name not in typed:
+            overrides.append({f"override /{name}": option})
     node = OmegaConf.merge({"defaults": overrides}, values)
     ConfigStore.instance().store(RECIPE, node, "experiment", "_global_")
-    shown = {name: "null" if option is None else str(option).replace(" ", "") for name, option in options.items()}
     of_the_run = (*SHARED, "loss", "lr_schedule") if offer else ()
+    of_the_checkpoint = ("model", "model.generator.width", "model.discriminator.width") if pretrained else ()
     chosen = [
-        f"{name}={option}"
-        for name, option in shown.items()
-        if name not in typed and name.split(".")[0] not in of_the_run
+        f"{name}={_shown(option)}"
+        for name, option in options.items()
+        if name not in (*typed, *of_the_checkpoint) and name.split(".")[0] not in of_the_run
     ]
     lines += textwrap.wrap(f"chosen, and yours to set: {' '.join(chosen)}", 100, subsequent_indent="  ")
     return [f"experiment={RECIPE}" if word.startswith("data=") else word for word in words], "\n".join(lines)
+
+
+def _shown(option: Any) -> str:
+    """Return an option's value as one types it."""
+    return "null" if option is None else str(option).replace(" ", "").replace("'", "")
+
+
+def _required_by(pretrained: Pretrained | None) -> dict[str, Any]:
+    """Return the options that follow from the networks with which the run begins."""
+    if pretrained is None:
+        return {}
+    options: dict[str, Any] = {**pretrained.shape, "model": pretrained.similar_model}
+    if not pretrained.has_classes:
+        options["num_classes"] = None
+    return options
+
+
+def _choose_here(folder: Folder, typed: Mapping[str, str]) -> dict[str, Any]:
+    """Return the options for this machine that go with the typed ones."""
+    import torch
+
+    gpus = 0 if typed.get("trainer") == "cpu" else torch.cuda.device_count() or int(torch.backends.mps.is_available())
+    given = {name: int(typed[name]) for name in _DECIDING if typed.get(name, "").isdecimal()}
+    if typed.get("strategy") == "single" or is_open_run():  # `decgan run` starts the others
+        given["workers"] = 1
+    share = os.environ.get("OMP_NUM_THREADS", "") if is_open_run() else ""  # of the cores
+    cores = int(share) if share.isdecimal() else usable_cores()
+    options = choose(folder, cores, gpus, model=typed.get("model", ""), **given)
+    if typed.get("loss", options["loss"]) != options["loss"]:  # the penalty's settings belong to the chosen loss
+        return {name: option for name, option in options.items() if not name.startswith("model.penalty")}
+    return options
 
 
 def _for_sites(folder: Folder, classes: int | None, typed: Mapping[str, str], offer: RunOffer | None) -> dict[str, Any]:
@@ -231,7 +174,7 @@ def look_at(root: Path, typed: Mapping[str, str], run_classes: Sequence[str] = (
         source = open_source(root)
         # The pixels are kept while all files are looked at, so that they are read once: guess how they are wanted.
         side_pixels, is_colour = glance(source)
-        image_size = check_integer("image_size", given.get("image_size", _size_for(side_pixels)), 8, 1024)
+        image_size = check_integer("image_size", given.get("image_size", size_for(side_pixels)), 8, 1024)
         contents = Contents(source, image_size, check_channels(given.get("channels", 3 if is_colour else 1)), **choices)
     if len(contents) < LEAST_IMAGES:
         reasons = "".join(f"; {line}" for line in contents.describe() if line.startswith("left out"))

@@ -20,7 +20,13 @@ _FLAGS = ("--help", "--hydra-help", "--version", "--resolve", "--run", "--multir
 COMPLETION_FLAGS = ("--shell-completion", "-sc")
 FOLDER_FLAGS = {"--config-dir": ("--config-dir", "-cd"), "--config-path": ("--config-path", "-cp")}
 
-_SAME_AS = {"resolution": "image_size", "img_size": "image_size", "size": "image_size", "dataset": "data"}
+_SAME_AS = {
+    "resolution": "image_size",
+    "img_size": "image_size",
+    "size": "image_size",
+    "dataset": "data",
+    "mirror": "model.mirror",
+}
 _WHOLE_NUMBERS = {"steps", "validate_every_steps", "batch_size", "image_size", "workers", "num_classes", "seed"}
 _TEXTS = {"data.labels", "data.background"}
 _KEY = re.compile(r"[+~]*[A-Za-z_][\w./@-]*")
@@ -155,7 +161,7 @@ def _our_key(key: str, value: str) -> str:
 
 
 def _our_value(key: str, value: str, is_sweep: bool) -> str:
-    if key in ("data", "resume") or key.endswith(("root", "dir", "path", "name")):
+    if key in ("data", "resume", "init_from") or key.endswith(("root", "dir", "path", "name")):
         return value
     if key == "data.value_range" and re.fullmatch(r"[-+\d.eE]+,[-+\d.eE]+", value):
         return f"[{value}]"

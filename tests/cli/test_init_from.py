@@ -1,0 +1,99 @@
+"""`init_from` begins a new run with trained networks, and a folder without classes gets a best checkpoint."""
+
+import re
+import shutil
+
+import pytest
+import torch
+from omegaconf import OmegaConf
+
+from lightning_decgan.cli.arguments import SMALL_GENERATOR
+from lightning_decgan.cli.build import make
+from lightning_decgan.cli.options.config import compose
+from lightning_decgan.cli.options.join_line import words_for_others
+from lightning_decgan.cli.pretrained import Pretrained
+from tests.pictures import fill
+
+SHORT = "strategy=single", "logger=none", "steps=2", "validate_every_steps=1", "callbacks.fidelity.features.epochs=1"
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def last(run):
+    return torch.load(run / "checkpoints" / "last.ckpt", weights_only=True)
+
+
+@pytest.fixture(scope="module")
+def home(decgan, tmp_path_factory):
+    """A folder with the run `first`, which has three classes, and the images `plain`, which have none."""
+    folder = fill(tmp_path_factory.mktemp("home"), {"three/a": 30, "three/b": 30, "three/c": 30, "plain": 70})
+    ended = decgan(
+        "train", "three", *SHORT, "image_size=12", "model.generator.width=3", "hydra.run.dir=first", cwd=folder
+    )
+    assert ended.code == 0, ended.err
+    return folder
+
+
+def test_a_run_takes_the_networks_and_weights_and_begins_all_else_anew(home, decgan):
+    old = shutil.copytree(home / "first", home / "old (1)")
+    before = contents(old)
+    ended = decgan("train", "plain", "init_from=old (1)", *SHORT, "lr=1e-9", "hydra.run.dir=second", cwd=home)
+    assert ended.code == 0, ended.err
+    assert "took the generator (DCGANGenerator) and the discriminator (DCGANDiscriminator) from" in ended.out
+    assert re.search(r"best.ckpt \(step [12]\)", ended.out)
+    assert contents(old) == before
+
+    stored, new = last(old)["state_dict"], last(home / "second")
+    assert new["batches_seen"] == new["optimizer_states"][0]["state"][0]["step"] == 2
+    for name, weight in new["state_dict"].items():
+        if name.startswith("generator.") and name.endswith(("gain.weight", "bias.weight")):
+            torch.testing.assert_close(weight, stored[name].mean(0).expand(2, -1))
+        elif name.startswith(("generator.", "discriminator.")) and weight.ndim == 4:
+            torch.testing.assert_close(weight, stored[name])
+
+    shutil.rmtree(old)
+    assert decgan("train", "resume=second", "steps=+1", cwd=home).code == 0
+    assert "frechet_distance" in decgan("evaluate", "second/checkpoints/best.ckpt", "--samples", 32, cwd=home).out
+
+
+@pytest.mark.parametrize(
+    ("word", "reason"),
+    [
+        ("image_size=8", "image_size must be 12, as in init_from="),
+        ("num_classes=null", "num_classes must be a number, as in init_from="),
+        ("model.generator.width=4", "model.generator.width must be 3, as in init_from="),
+        ("model=r3gan", "model.generator._target_ must be lightning_decgan.gan.DCGANGenerator, as in"),
+        ("ckpt_path=last.ckpt", "say either init_from"),
+        ("init_from=nowhere", "init_from: nowhere must be a run's folder or a checkpoint"),
+    ],
+)
+def test_what_does_not_fit_is_refused(home, refused, word, reason):
+    assert reason in refused("train", home / "plain", f"init_from={home / 'first'}", word)
+
+
+def test_a_strangers_checkpoint_cannot_name_code_to_run(home, refused, tmp_path):
+    content = last(home / "first")
+    content["decgan"] = content["decgan"].replace("lightning_decgan.gan.DCGANGenerator", "builtins.print")
+    torch.save(content, tmp_path / "gift.ckpt")
+    assert "asks to call 'builtins.print'" in refused("train", home / "plain", "init_from=gift.ckpt")
+
+
+def test_an_exported_generator_gets_room_for_other_machines_which_do_not_need_the_file(home, monkeypatch):
+    monkeypatch.setenv("DECGAN_INVITATIONS", "a file")
+    words = [f"data={home / 'three'}", f"init_from={SMALL_GENERATOR}"]
+    config, pretrained = compose(words), Pretrained.read(SMALL_GENERATOR)
+    pretrained.take_networks(config, ())
+    gan = make(config, "model")
+    assert "took the generator (DCGANGenerator) from" in pretrained.load_into(gan)
+    assert (gan.num_classes, gan.sample(1).shape) == (config.class_slots, (1, 1, 28, 28))
+    assert words_for_others(words) == words[:1]
+
+
+def test_a_checkpoint_goes_on_with_its_own_betas(home, decgan):
+    words = "train", "three", *SHORT[:2], "callbacks=no_scores", "--mirror=1"
+    decgan(*words, "steps=1", "optim.betas=[0.5,0.9]", "hydra.run.dir=slow", cwd=home)
+    ended = decgan(*words, "steps=2", "ckpt_path=slow/checkpoints/last.ckpt", "hydra.run.dir=on", cwd=home)
+    assert OmegaConf.load(home / "on" / "config.yaml").optim.betas == [0.5, 0.9]
+    assert "the schedule goes on at step 1, with lr=0.0005" in ended.out
