@@ -55,8 +55,11 @@ class OwnRandomNumbers(Callback):
         worker = trainer.global_rank
         self._before = get_random_state()
         if isinstance(strategy, DecentralizedGossipStrategy):
-            if strategy.run.data_order.has_restored and strategy.is_fitting:
-                return  # the checkpoint has brought this worker's own numbers
+            if strategy.is_fitting:
+                order = strategy.run.data_order
+                if order.has_restored:  # a resumed run goes on with the numbers of its checkpoint
+                    return
+                order.are_own |= not order.is_resumed
             if strategy.is_open:  # ranks change there
                 worker = strategy.worker
         draw_own_random_numbers(worker)

@@ -264,6 +264,8 @@ class DecentralizedGANModule(LightningModule, Objective):
         if self._trainer is None or self.trainer.state.stage is None or is_seeded.get():
             return nullcontext()
         strategy = self.trainer.strategy
+        if getattr(strategy, "_has_own_random_numbers", False):
+            return nullcontext()
         if getattr(strategy, "is_open", False):  # ranks change there
             worker = strategy.worker  # type: ignore[attr-defined]
         elif self.trainer.world_size > 1:

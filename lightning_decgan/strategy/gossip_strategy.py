@@ -510,6 +510,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             steps.draws.seed("resumed", engine.steps)  # or the run would repeat the noise of its first steps
         steps.edits.open()
 
+    @property
+    def _has_own_random_numbers(self) -> bool:
+        """Whether the workers draw different numbers in the current batch. `DecentralizedGANModule` asks for this."""
+        return self.trainer.training and self.run.data_order.are_own
+
     # ---- a batch ----
 
     @override

@@ -93,6 +93,7 @@ class DataOrder:
         goes_on: whether the next epoch continues each loader where the last epoch left it.
         is_sharded: whether the samplers themselves leave out the samples that a resumed epoch has already trained on.
         has_restored: whether the saved random states have been restored.
+        are_own: whether each worker is known to have its own random numbers.
     """
 
     def __init__(self, seen: Callable[[], int]) -> None:
@@ -103,6 +104,7 @@ class DataOrder:
         self._unfinished: dict[int, Iterator[Any]] = {}  # unfinished iterators, by the id of their loader
         self.goes_on = self.is_sharded = False
         self.has_restored = False
+        self.are_own = False
 
     def follow(self, loader: DataLoader, on_length: Callable[[], object] = bool) -> None:
         """Record the random states whenever this loader begins an epoch. It is patched in place and keeps its type.
@@ -133,11 +135,18 @@ class DataOrder:
 
     def state_dict(self, now: dict[str, Any] | None = None) -> dict[str, Any]:
         """Return what a resumed run needs. `now` holds the random states to continue with; by default the current."""
-        return {"now": (now or get_random_state()) | self._generators(), "epoch_start": self._epoch_start}
+        now = (now or get_random_state()) | self._generators()
+        return {"now": now, "epoch_start": self._epoch_start, "are_own": self.are_own}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a `state_dict`. The position in the data is restored when the first batch is fetched."""
         self._restored = state
+        self.are_own = state.get("are_own", True)  # up to 0.7.0 every worker was reseeded
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether a checkpoint brings the random states."""
+        return self.has_restored or self._restored is not None
 
     def go_on(self) -> bool:
         """Restore the saved random states once, if the run is resumed, and return whether it is."""

@@ -33,8 +33,8 @@ class EqualSteps(Steps):
 
     @property
     @override
-    def _may_miss_batches(self) -> bool:
-        return not self._is_even
+    def _seeds_each_batch(self) -> bool:
+        return not self._is_even and not self._run.data_order.are_own  # different numbers need not be kept in step
 
     @override
     def _enter_epoch(self) -> None:

@@ -95,8 +95,8 @@ class Steps:
     # ---- what differs with the pace ----
 
     @property
-    def _may_miss_batches(self) -> bool:
-        """Whether some workers may train a batch that others leave out."""
+    def _seeds_each_batch(self) -> bool:
+        """Whether each batch gets its own seed, because some workers may train a batch that others leave out."""
         return True
 
     def begin_training(self) -> None:
@@ -192,7 +192,7 @@ class Steps:
         self._run.follow_members()
         self._has_met_group = False
         fetched = self._fetch()
-        if self._may_miss_batches:
+        if self._seeds_each_batch:
             self.draws.save()
             self.draws.seed("batch", *position)
         if self._same_noise is not None:
