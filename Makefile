@@ -30,7 +30,7 @@ export OMP_NUM_THREADS ?= 1
 # Without stored bytecode, each worker would compile torch, the package and its test again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo test test-all test-rest test-fidelity test-old test-old-torch test-seeds
+.PHONY: install install-old-torch demo test test-all test-rest test-fidelity test-old test-old-torch test-seeds
 .PHONY: coverage lint format reference docs wheel generator clean help
 
 help:  ## what can be made
@@ -65,6 +65,8 @@ $(OLD_VENV)/.ready: pyproject.toml constraints.txt
 
 install: $(READY)  ## the environment alone
 
+install-old-torch: $(OLD_VENV)/.ready
+
 demo: $(READY)  ## four workers learn to draw digits, decentralized
 	$(BIN)/decgan train experiment=digits
 
@@ -79,7 +81,7 @@ test: $(READY)  ## the quick tests, to run before a commit
 test-all: test test-rest test-fidelity test-old test-old-torch  ## every test, as CI runs them
 
 test-rest: $(READY)  ## faults, launchers, commands, programs and stored files; a part of `make test-all`
-	$(PYTEST_PARALLEL) -n 3 $(REST)
+	$(PYTEST_PARALLEL) -n 4 $(REST)
 
 test-fidelity: $(OVERLAYS)/fidelity/.ready  ## what needs torch-fidelity and torchvision; a part of `make test-all`
 	PYTHONPATH=$(CURDIR)/$(OVERLAYS)/fidelity:$(CURDIR) \

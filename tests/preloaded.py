@@ -1,15 +1,10 @@
 """What the fork server imports once, so that a worker starts in milliseconds and not in seconds."""
 
-import functools
 import gc
 import importlib
 import os
-import sys
-from types import SimpleNamespace
 
-import torch
-
-from tests import offline
+from tests import offline, shortcuts
 
 MODULES = [
     "pytorch_lightning" if os.environ.get("LIGHTNING", "").startswith("pytorch") else "lightning.pytorch",
@@ -38,17 +33,6 @@ def load(names):
     gc.freeze()  # or each worker's collector would touch, and so copy, every page
 
 
-def spare_repeated_work():
-    """Spare two costs of the libraries that count only where a process makes many tiny runs."""
-    for name in ("lightning.fabric.utilities.registry", "lightning_fabric.utilities.registry"):
-        registry = sys.modules.get(name)
-        if hasattr(registry, "entry_points"):  # each Trainer would read the metadata of all installed packages
-            registry.entry_points = functools.cache(registry.entry_points)
-            registry.entry_points(group="lightning.pytorch.callbacks_factory")
-    if not torch.backends.cuda.is_built():  # each seed would format the stack, for an error of a GPU that cannot come
-        torch.cuda.traceback = torch.xpu.traceback = SimpleNamespace(format_stack=list)
-
-
 offline.install()
 load(MODULES)
-spare_repeated_work()
+shortcuts.install()

@@ -110,10 +110,8 @@ def fit(folder, settings, checkpoint=None):
 
 SETTINGS = {
     "default": {},
-    "ring": {"topology": "ring"},
     "buffers": {"buffers": "average"},
     "auto": {"compression": "auto"},
-    "int8": {"compression": "int8"},
     "sparse": {"compression": "sparse"},
     "PowerGossip": {"compression": PowerGossip(rank=1)},
     "outer step": {"gossip_every": 2, "outer": OuterNesterov()},

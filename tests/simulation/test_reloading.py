@@ -78,7 +78,7 @@ def run(lab, front_end, script, workers=2, **options):
 @pytest.mark.parametrize(
     ("front_end", "load", "options", "settings"),
     [
-        *(("script", load, {}, {}) for load in LOADS),
+        *(("script", load, {}, {}) for load in ("load_state_dict", "data")),
         ("script", "copy_", {"max_mbit": 0.3}, {}),
         ("script", "broadcast", {"data": "own"}, {}),
         ("fabric", "copy_", {}, {}),

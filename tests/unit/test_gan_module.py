@@ -412,6 +412,16 @@ def test_a_subclass_may_make_classes_of_a_batch_itself():
 # --- samples, validation, logs -----------------------------------------------------------------------------------
 
 
+def test_mirroring_flips_about_half_of_the_real_images():
+    seen = []
+    picture = torch.linspace(-1, 1, 8).expand(1, 8, 8)
+    gan = make(mirror=True, joint=False, augment=lambda images: seen.extend(images.detach()) or images)
+    fit(gan, data=DataLoader([picture] * 200, 200))
+    flipped = sum(torch.equal(image, picture.flip(2)) for image in seen)
+    assert 75 < flipped < 125
+    assert sum(torch.equal(image, picture) for image in seen) == 200 - flipped
+
+
 def test_samples_of_a_seed_are_the_same_and_leave_no_trace():
     gan = make()
     torch._foreach_mul_([parameter.data for parameter in gan.generator.parameters()], 3)
