@@ -163,6 +163,8 @@ def tables(results: Sequence[Result]) -> str:
     """Return both tables. A cell has the median of the seeds, and their range."""
 
     def cell(values: list[float]) -> str:
+        if len(values) == 1:
+            return f"{values[0]:.1f}"
         return f"{median(values):.1f} ({min(values):.1f} to {max(values):.1f})"
 
     def row(*cells: object) -> str:
@@ -191,6 +193,7 @@ def main() -> None:
     """Measure, and write the tables."""
     parser = make_parser(__doc__, "gan_defaults")
     parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--optimizer-seeds", type=int, default=3, help="of the second table")
     parser.add_argument("--together", type=int, default=2, help="runs at a time, each on one core")
     options = parser.parse_args()
     seeds = range(options.seeds)
@@ -206,6 +209,7 @@ def main() -> None:
 
     run([case(name, betas, OPTIMISTIC, KINDS[name].rate, seed) for seed in seeds for name in KINDS for betas in BETAS])
     rates = better_rates(run([case(HINGE, BETAS[1], name, rate, 0) for rate in RATES for name in OPTIMIZERS]))
+    seeds = range(options.optimizer_seeds)
     results = run([case(HINGE, BETAS[1], name, rate, seed) for seed in seeds for name, rate in rates.items()])
     write_report(tables(results), options)
 

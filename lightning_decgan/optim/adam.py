@@ -27,7 +27,7 @@ class OptimisticAdam(OptimisticOptimizer):
     decoupled, `u_k = gamma_k (m_hat / (sqrt(v_hat) + eps) + weight_decay Z_k)`; both act at the live parameters.
 
     Settings and defaults are those of `torch.optim.Adam`, whose state can be loaded. GANs mostly want a shorter memory:
-    `betas=(0.5, 0.9)` and (0.5, 0.999) are usual, (0.0, 0.9) with gradient penalties. The first moment is momentum,
+    `DecentralizedGANModule` takes `betas=(0.0, 0.99)`; (0.5, 0.999) is usual too. The first moment is momentum,
     which adds to the turning: on `min_x max_y x y` with learning rate 0.1, `betas=(0.0, 0.999)` converges and
     (0.5, 0.999) does not. To stay at the solution it needs `amsgrad=True` or a falling learning rate.
 
