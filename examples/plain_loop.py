@@ -34,7 +34,7 @@ def main() -> None:
 
     torch.manual_seed(0)  # the node derives another seed for each worker
     generator, discriminator = players = nn.ModuleList([network(8, 2), network(2, 1)])
-    optimizers = [OptimisticAdam(player.parameters(), lr=1e-3) for player in players]
+    optimizers = [OptimisticAdam(player.parameters(), lr=1e-3, betas=(0.0, 0.99)) for player in players]
     with Node(players, optimizers) as node:  # at its end all workers have their mean
         if options.resume:
             node.load_state_dict(torch.load(options.checkpoint))

@@ -24,18 +24,17 @@ from torch import Tensor, nn
 from torch.nn.utils import parametrize
 from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.cli.arguments import SMALL_GENERATOR, UsageError, as_usage_error, one_line
+from lightning_decgan.cli.arguments import SMALL_GENERATOR, UsageError, one_line
 from lightning_decgan.cli.callbacks.sites import SITE_KEY, TABLE_KEY
+from lightning_decgan.cli.options.embedded import KEY, read_checkpoint
 from lightning_decgan.cli.options.joining import split_options
-from lightning_decgan.cli.options.trust import TRUSTED_PACKAGES, is_trusted
-from lightning_decgan.cli.run_folder.runs import find_checkpoint, leaves
+from lightning_decgan.cli.run_folder.runs import find_checkpoint
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer, rank_zero_warn
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import ClassTable
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.sampling import in_proportion
-from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.strategy.checkpoints import format as shards
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 from lightning_decgan.utils.files import import_from_here
@@ -43,7 +42,6 @@ from lightning_decgan.version import __version__
 
 log = logging.getLogger(__name__)
 
-KEY = "decgan"
 SPLIT_KEY = "decgan_split"
 CLASSES_KEY = "decgan_classes"
 VERSION_KEY = "decgan_version"
@@ -281,22 +279,6 @@ def load_trained(run: str | Path, *, trust_targets: bool = False) -> TrainedMode
         raise UsageError(f"no model can be made of {path}: {one_line(error)}{version_advice(content)}") from error
 
 
-def read_checkpoint(path: Path, trust_targets: bool) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the content of a checkpoint of `decgan train`, and its options; raises a UsageError if it is none."""
-    if path.suffix.lower() in (".onnx", ".pt2"):
-        raise UsageError(f"{path} is for other programs; for this one: decgan export RUN -o generator.ckpt")
-    if path != SMALL_GENERATOR:
-        warn_of_old_torch()
-    try:
-        content = torch.load(path, map_location="cpu", weights_only=True)
-    except Exception as error:  # bytes that are no checkpoint can raise anything
-        reason = one_line(error).split(". ")[0]
-        raise UsageError(f"{path} cannot be read as a checkpoint of plain tensors and values: {reason}") from error
-    if not isinstance(content, dict) or not isinstance(content.get(KEY), str) or "state_dict" not in content:
-        raise UsageError(f"{path} was not written by decgan train; load it in Python with load_from_checkpoint")
-    return content, _parse_config(content[KEY], path, trust_targets)
-
-
 def version_advice(checkpoint: Mapping[str, Any]) -> str:
     """The end of an error message that names the version which saved a checkpoint; "" if that is this one or unknown.
 
@@ -372,26 +354,6 @@ class TrainedClasses(nn.Module):
 
 def _averaged(model: DecentralizedGANModule) -> nn.Module:
     return model.generator if model.ema_generator is None else model.ema_generator
-
-
-def _parse_config(text: str, path: Path, trust_targets: bool) -> dict[str, Any]:
-    """The options that a checkpoint carries, if they name trusted classes only and read nothing of this machine."""
-    with as_usage_error(yaml.YAMLError, prefix=f"the options in {path} are not valid YAML: "):
-        config = yaml.safe_load(text)
-    if not isinstance(config, dict) or not all(isinstance(config.get(key), dict) for key in ("model", "data")):
-        raise UsageError(f"the options in {path} must have the sections 'model' and 'data'")
-    for where, value in leaves(config):
-        if where == "data.root" and isinstance(value, str) and "${" in value:  # a folder may be called so
-            config["data"]["root"] = Path(value)
-        elif "${" in str(value):  # the text does not tell: YAML can write a dollar as \x24
-            raise UsageError(f"the options in {path} must be resolved, found an interpolation")
-        if where.rpartition(".")[2] == "_target_" and not trust_targets and not is_trusted(value, where):
-            packages = ", ".join(package.rstrip(".") for package in TRUSTED_PACKAGES)
-            raise UsageError(
-                f"{path} asks to call {value!r} at {where}; only classes of {packages} are made of a checkpoint. If"
-                " you trust where the file comes from, add --trust-targets"
-            )
-    return config
 
 
 def drawn_batches(

@@ -69,7 +69,7 @@ def radii_of(starter, name, options):
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("starter", "name", "options"),
-    [("", "fabric_gan.py", "--devices=2"), (DECGAN_RUN, "plain_loop.py", "--steps=3000")],
+    [("", "fabric_gan.py", "--devices=2"), (DECGAN_RUN, "plain_loop.py", "--steps=1500")],
     ids=["Fabric", "plain loop"],
 )
 def test_a_gan_in_a_loop_of_its_own_learns_a_ring_on_two_workers(starter, name, options):

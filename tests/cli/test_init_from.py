@@ -11,7 +11,7 @@ from lightning_decgan.cli.arguments import SMALL_GENERATOR
 from lightning_decgan.cli.build import make
 from lightning_decgan.cli.options.config import compose
 from lightning_decgan.cli.options.join_line import words_for_others
-from lightning_decgan.cli.pretrained import Pretrained
+from lightning_decgan.cli.options.pretrained import Pretrained
 from tests.pictures import fill
 
 SHORT = "strategy=single", "logger=none", "steps=2", "validate_every_steps=1", "callbacks.fidelity.features.epochs=1"

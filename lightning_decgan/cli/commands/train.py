@@ -179,7 +179,7 @@ def train(
     from lightning_decgan.cli.callbacks.log_file import warnings_in_file
     from lightning_decgan.cli.callbacks.stopping import SaveAndStop, stops_on_signals
     from lightning_decgan.cli.contradictions import without_effect
-    from lightning_decgan.cli.pretrained import Pretrained
+    from lightning_decgan.cli.options.pretrained import Pretrained
     from lightning_decgan.compat.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
     from lightning_decgan.data import ImageDataModule
     from lightning_decgan.strategy.launchers import let_parametrized_layers_travel

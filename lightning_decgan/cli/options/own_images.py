@@ -23,7 +23,7 @@ from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.checks import check_integer
 
 if TYPE_CHECKING:
-    from lightning_decgan.cli.pretrained import Pretrained
+    from lightning_decgan.cli.options.pretrained import Pretrained
     from lightning_decgan.data.folder.contents import Contents
 
 RECIPE = "own_images"
@@ -73,7 +73,7 @@ def with_recipe(words: Sequence[str], offer: RunOffer | None = None) -> tuple[li
         typed |= {name: str(offer.options[name]) for name in ("image_size", "channels") if name in offer.options}
     pretrained = None
     if offer is None and typed.get("init_from", "null") != "null":
-        from lightning_decgan.cli.pretrained import Pretrained
+        from lightning_decgan.cli.options.pretrained import Pretrained
 
         path = typed["init_from"].strip("'\"")
         pretrained = Pretrained.read(path.partition(",")[0] if asks_for_sweep(words) else path)

@@ -10,9 +10,9 @@ from lightning_decgan.compat.lightning_api import MisconfigurationException
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import resume
+from lightning_decgan.strategy.data.draws import Draws
 from lightning_decgan.strategy.evaluation.means import Means
 from lightning_decgan.strategy.fit_state import Run
-from lightning_decgan.strategy.loop.draws import Draws
 from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")

@@ -25,11 +25,11 @@ from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.strategy import internals, rerouting
 from lightning_decgan.strategy.checkpoints.own_model import OwnModel
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
+from lightning_decgan.strategy.data.draws import Draws
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.program import has_hook
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
-from lightning_decgan.strategy.loop.draws import Draws
 from lightning_decgan.strategy.loop.hook_edits import Notices
 from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
 from lightning_decgan.strategy.loop.uneven_inputs import Ends

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from lightning_decgan.cli.arguments import UsageError, as_usage_error
 from lightning_decgan.cli.callbacks.sites import TABLE_KEY
-from lightning_decgan.cli.checkpoint import read_checkpoint
+from lightning_decgan.cli.options.embedded import read_checkpoint
 from lightning_decgan.cli.options.trust import is_trusted
 from lightning_decgan.cli.run_folder.runs import find_checkpoint, leaves
 from lightning_decgan.data.class_table import ClassTable

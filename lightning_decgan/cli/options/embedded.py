@@ -1,0 +1,52 @@
+"""Reads the options that a checkpoint of `decgan train` carries, without running any code that they name."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import torch
+import yaml  # type: ignore[import-untyped]
+
+from lightning_decgan.cli.arguments import SMALL_GENERATOR, UsageError, as_usage_error, one_line
+from lightning_decgan.cli.options.trust import TRUSTED_PACKAGES, is_trusted
+from lightning_decgan.cli.run_folder.runs import leaves
+from lightning_decgan.peers.protocols.objects import warn_of_old_torch
+
+KEY = "decgan"
+
+
+def read_checkpoint(path: Path, trust_targets: bool) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the content of a checkpoint of `decgan train`, and its options; raises a UsageError if it is none."""
+    if path.suffix.lower() in (".onnx", ".pt2"):
+        raise UsageError(f"{path} is for other programs; for this one: decgan export RUN -o generator.ckpt")
+    if path != SMALL_GENERATOR:
+        warn_of_old_torch()
+    try:
+        content = torch.load(path, map_location="cpu", weights_only=True)
+    except Exception as error:  # bytes that are no checkpoint can raise anything
+        reason = one_line(error).split(". ")[0]
+        raise UsageError(f"{path} cannot be read as a checkpoint of plain tensors and values: {reason}") from error
+    if not isinstance(content, dict) or not isinstance(content.get(KEY), str) or "state_dict" not in content:
+        raise UsageError(f"{path} was not written by decgan train; load it in Python with load_from_checkpoint")
+    return content, _parse_config(content[KEY], path, trust_targets)
+
+
+def _parse_config(text: str, path: Path, trust_targets: bool) -> dict[str, Any]:
+    """The options that a checkpoint carries, if they name trusted classes only and read nothing of this machine."""
+    with as_usage_error(yaml.YAMLError, prefix=f"the options in {path} are not valid YAML: "):
+        config = yaml.safe_load(text)
+    if not isinstance(config, dict) or not all(isinstance(config.get(key), dict) for key in ("model", "data")):
+        raise UsageError(f"the options in {path} must have the sections 'model' and 'data'")
+    for where, value in leaves(config):
+        if where == "data.root" and isinstance(value, str) and "${" in value:  # a folder may be called so
+            config["data"]["root"] = Path(value)
+        elif "${" in str(value):  # the text does not tell: YAML can write a dollar as \x24
+            raise UsageError(f"the options in {path} must be resolved, found an interpolation")
+        if where.rpartition(".")[2] == "_target_" and not trust_targets and not is_trusted(value, where):
+            packages = ", ".join(package.rstrip(".") for package in TRUSTED_PACKAGES)
+            raise UsageError(
+                f"{path} asks to call {value!r} at {where}; only classes of {packages} are made of a checkpoint. If"
+                " you trust where the file comes from, add --trust-targets"
+            )
+    return config
