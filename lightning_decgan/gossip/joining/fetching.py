@@ -168,7 +168,7 @@ class Fetcher:
         if not self._wait(is_decided, mesh.world_timeout):
             mesh.evict(worker, "the others have waited too long for it")
         if not inbox:
-            raise WorkerLost(f"worker {worker} was lost before it sent {COPY}")
+            raise WorkerLost(f"the connection to worker {worker} has changed or ended before it sent {COPY}")
         answer: dict[str, Any] = inbox.popleft().head
         if "error" in answer:
             raise PeerError(f"worker {worker} cannot send {COPY}: {answer['error']}")

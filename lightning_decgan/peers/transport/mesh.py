@@ -249,6 +249,10 @@ class Mesh(Dispatcher):
     def _warn_of_wait(self, workers: list[int], seconds: float, purpose: str) -> None:
         """Log whom this worker is waiting for; call this with the lock held."""
         rows = self.members.view.rows
+        own = self.members.own
+        leader, *_ = own.status.get("group") or [own.name]
+        if leader != own.name and all(rows[worker].name != leader for worker in workers if worker in rows):
+            return  # the group's leader waits for them too, and says so
         names = ", ".join(
             f"{worker} on {rows[worker].endpoint.host}" if worker in rows else str(worker) for worker in workers
         )
