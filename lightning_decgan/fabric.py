@@ -33,7 +33,7 @@ from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules
 from lightning_decgan.gossip.run.connection import connect
 from lightning_decgan.gossip.run.same_start import SameStart
-from lightning_decgan.gossip.run.seeds import SameNoiseNotice, Seeds, draw_own_random_numbers
+from lightning_decgan.gossip.run.seeds import SameNoiseNotice, Seeds, draw_own_random_numbers, torch_seeds
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.run.step_boundary import StepBoundary
@@ -388,13 +388,12 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
             Seeds.read(device).derive("resumed", engine.steps).apply(device)
         if not engine.sites.is_private:
             cure = "call torch.manual_seed(seed + fabric.global_rank) after fabric.setup"
-            self._same_noise = SameNoiseNotice(mesh, engine.events, device, cure)
+            self._same_noise = SameNoiseNotice(mesh, cure)
 
     def _end_step(self, driver: LoopDriver) -> None:
         steps = self._loop.steps + 1
         if self._same_noise is not None:
-            self._same_noise.end_step(steps)
-            self._same_noise.begin_step()
+            self._same_noise.see_step(torch_seeds(self.root_device))
         # An optimizer that has been idle for some batches is not waited for. When it steps again, this exchange may
         # fall between two optimizers' steps of one batch.
         with hidden_from_autograd(held(self._loop.optimizers()) if len(self._boundary.idle_steps) > 1 else ()):

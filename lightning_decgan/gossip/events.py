@@ -30,8 +30,7 @@ class GossipEvent:
             wait for it), `"waits"` (what that costs), `"waits_for_site"`, `"average"` (a moving average lags).
             After joining: `"copied"` (the attributes that this worker has got), `"differs"` (those that it could not
             get), `"rates"` (it follows the run's learning rates instead of its own).
-            Data: `"data"` (workers may have the same batches), `"same_noise"` (they draw the same random numbers),
-            `"epoch"` (how many passes an epoch makes).
+            Data: `"data"` (workers may have the same batches), `"epoch"` (how many passes an epoch makes).
         step: the number of batches that this worker had trained on.
         worker: the worker that recorded the event.
         neighbor: the worker that the event concerns, if any.
@@ -52,7 +51,7 @@ class GossipEvent:
 
 
 _FREQUENT = ("payload_rejected", "not_published", "network")  # may happen at every step
-_ROUTINE = ("worker_joined", "worker_left", "joined", "copied", "whole", "network", "epoch", "same_noise")
+_ROUTINE = ("worker_joined", "worker_left", "joined", "copied", "whole", "network", "epoch")  # these are no warnings
 # All members of a group have these together, so only their leader shows them.
 _OF_A_GROUP = (
     "joined",

@@ -23,7 +23,7 @@ from lightning_decgan.compat.lightning_api import (
     _FitLoop,
 )
 from lightning_decgan.compat.patches import Proxy, patch, patch_class, patched
-from lightning_decgan.strategy.internals import REST_KEY, stop_and_save_callbacks, validation_loop
+from lightning_decgan.strategy.internals import REST_KEY, batches_done, stop_and_save_callbacks, validation_loop
 
 
 def install(trainer: Any) -> None:
@@ -190,7 +190,7 @@ class FirstHooks(Callback):
         This must happen before the user's hooks, which may set a seed themselves.
         """
         if not trainer.sanity_checking:
-            trainer.strategy.steps.draws.seed("validation", trainer.current_epoch, trainer.global_step)
+            trainer.strategy.steps.draws.seed("validation", trainer.current_epoch, batches_done(trainer))
 
     def on_validation_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Record the count of collectives at the first batch, to see later whether validation steps call any.

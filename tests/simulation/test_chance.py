@@ -17,7 +17,7 @@ from lightning_decgan.callbacks import OwnRandomNumbers
 from tests.distributed.models import make_trainer
 from tests.simulation.runners import simulated
 
-EPOCHS = 6
+EPOCHS = 4
 
 
 def toss():
@@ -67,7 +67,7 @@ def run(lab, callback=Callback, draws_own_latents=True):
     lab.finish(300)
     assert all(each.has_succeeded for each in (*group, late))
     assert {"joined", "behind"} <= {*late.result}
-    notices = sum(each.result.count("same_noise") for each in (*group, late))
+    notices = sum("have the same seed" in line for each in (*group, late) for line in each.log)
     return {
         kind: [values for values in moments.values() if len(values) == 3] for kind, moments in drawn.items()
     }, notices

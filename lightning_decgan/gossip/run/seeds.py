@@ -7,14 +7,16 @@ As under DDP, workers that the script has seeded alike draw alike. So they all t
 from __future__ import annotations
 
 import hashlib
+import logging
 import random
 from typing import NamedTuple
 
 import numpy as np
 import torch
 
-from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.peers.transport.mesh import Mesh
+
+_log = logging.getLogger("lightning_decgan")
 
 _COMPARED_STEPS = 50  # the other workers' seeds arrive with their heartbeats, within this many steps
 
@@ -65,53 +67,36 @@ def draw_own_random_numbers(worker: int, steps: int = 0) -> None:
 
 
 class SameNoiseNotice:
-    """Says once what it costs if this worker has the seed of another, and its steps draw random numbers.
+    """Says once what it costs if this worker has the seed of another.
 
     Args:
         mesh: carries a hash of the seed to the other workers.
-        events: gets the notice.
-        device: where the model trains.
         cure: tells the user how to give each worker its own numbers.
     """
 
-    def __init__(self, mesh: Mesh, events: EventLog, device: torch.device, cure: str) -> None:
+    def __init__(self, mesh: Mesh, cure: str) -> None:
         self._mesh = mesh
-        self._events = events
-        self._device = device
         self._cure = cure
         self._steps_left = _COMPARED_STEPS
-        self._state: list[torch.Tensor] = []
 
-    def begin_step(self) -> None:
-        """Record the state of torch's generators."""
-        if not self._state:  # the hooks before the first step may have set a seed
-            self._mesh.tell(seed=_hash(torch_seeds(self._device)))
-        if self._steps_left:
-            self._state = self._read_state()
-
-    def end_step(self, step: int) -> None:
-        """Give the notice, if it is due."""
-        if not self._steps_left or not self._state:
+    def see_step(self, seeds: tuple[int, int]) -> None:
+        """Give the notice, if it is due. `seeds` are those that the script has given to torch."""
+        mesh = self._mesh
+        if not self._steps_left:
             return
+        if self._steps_left == _COMPARED_STEPS:  # only now, as the hooks before the first step may set a seed
+            mesh.tell(seed=_hash(seeds))
         self._steps_left -= 1
-        has_drawn = not all(map(torch.equal, self._state, self._read_state()))
-        statuses = self._mesh.statuses(self._mesh.view.workers)
-        own_seed = self._mesh.members.own.status["seed"]
+        own_seed = mesh.members.own.status["seed"]
+        statuses = mesh.statuses(mesh.view.workers)
         alike = sorted(worker for worker, status in statuses.items() if status.get("seed") == own_seed)
-        if has_drawn and alike[1:2] == [self._mesh.worker]:  # one worker speaks for all
+        if alike[1:2] == [mesh.worker]:  # one worker speaks for all
             self._steps_left = 0
-            detail = (
+            _log.info(
                 "the workers have the same seed, so they draw the same random numbers, as under DDP. If these are"
-                f" latents or data, more workers add less than they could. Unless chance decides what a step does,"
-                f" {self._cure}"
+                " latents or data, more workers add less than they could. Unless chance decides what a step does, %s",
+                self._cure,
             )
-            self._events.add("same_noise", step, None, detail)
-
-    def _read_state(self) -> list[torch.Tensor]:
-        states = [torch.get_rng_state()]
-        if self._device.type != "cpu":
-            states.append(torch.get_device_module(self._device).get_rng_state(self._device))
-        return states
 
 
 def _hash(*values: object) -> int:

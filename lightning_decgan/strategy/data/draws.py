@@ -32,6 +32,11 @@ class Draws:
         self._scripts_seeds = Seeds.read(self._device)
         self._expected = torch_seeds(self._device)
 
+    def of_torch(self) -> tuple[int, int]:
+        """Return the seeds that the script has given to torch's generators for the CPU and for the device."""
+        self._follow_script()
+        return self._scripts_seeds.cpu, self._scripts_seeds.device
+
     def seed(self, *moment: object) -> None:
         """Seed the generators for a moment of the training."""
         self._follow_script()

@@ -105,7 +105,7 @@ class Steps:
         self._evaluations.means.begin_training()
         if not self._run.sites.is_private and not getattr(self._run.module, "draws_own_latents", False):
             cure = "add the callback lightning_decgan.callbacks.OwnRandomNumbers()"
-            self._same_noise = SameNoiseNotice(self._mesh, self._engine.events, self._run.module.device, cure)
+            self._same_noise = SameNoiseNotice(self._mesh, cure)
         self._enter_epoch()
 
     def has_trained(self) -> None:
@@ -164,8 +164,6 @@ class Steps:
                     original(
                         rerouting.Batches(internals.fetcher(self._trainer), lambda: self._begin_batch(participants))
                     )
-                if self._same_noise is not None:
-                    self._same_noise.end_step(self._engine.steps)
             finally:
                 self.draws.restore(keeps_new_seed=True)
                 self._world.participants = participants
@@ -196,7 +194,7 @@ class Steps:
             self.draws.save()
             self.draws.seed("batch", *position)
         if self._same_noise is not None:
-            self._same_noise.begin_step()
+            self._same_noise.see_step(self.draws.of_torch())
         if not self._batches.total.ready:  # latent diffusion models set their scale in the first `on_train_batch_start`
             self.edits.open()
         return fetched
