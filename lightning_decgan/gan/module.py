@@ -135,7 +135,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         torch.Size([2, 1, 8, 8])
     """
 
-    draws_own_latents = True  # so the gossip strategy need not point out that the workers have one seed
+    _draws_own_latents = True  # so the gossip strategy need not point out that the workers have one seed
     # What the gossip strategy may copy between sites, and what it never copies between workers.
     shared_attributes: Sequence[str] = ("batches_seen", "given_as_objects", "same_for_all")
     own_attributes: Sequence[str] = (

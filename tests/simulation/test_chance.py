@@ -54,7 +54,7 @@ def run(lab, callback=Callback, draws_own_latents=True):
             def on_train_epoch_end(self):
                 note("end", self.current_epoch)
 
-        Tossing.draws_own_latents = draws_own_latents
+        Tossing._draws_own_latents = draws_own_latents
         seed_everything(0, verbose=False)
         gan = Tossing(nn.Linear(2, 2), nn.Linear(2, 1), latent_dim=2)
         trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_epochs=EPOCHS, callbacks=[callback()])

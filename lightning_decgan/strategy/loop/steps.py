@@ -103,7 +103,7 @@ class Steps:
         """Start the timers and enter the first epoch. Call this after `Engine.begin` has started or joined the run."""
         self._time_limits.begin_timing()
         self._evaluations.means.begin_training()
-        if not self._run.sites.is_private and not getattr(self._run.module, "draws_own_latents", False):
+        if not self._run.sites.is_private and not getattr(self._run.module, "_draws_own_latents", False):
             cure = "add the callback lightning_decgan.callbacks.OwnRandomNumbers()"
             self._same_noise = SameNoiseNotice(self._mesh, cure)
         self._enter_epoch()
