@@ -163,7 +163,11 @@ def make_offer(config: DictConfig, datamodule: Any) -> RunOffer:
     if "class_slots" in options:  # each site has classes of its own
         del options["num_classes"]
     targets = _targets(OmegaConf.to_container(config.callbacks))
-    callbacks = next((name for name, its in _groups_of_callbacks().items() if its == targets), "")
+    groups_of_callbacks = _groups_of_callbacks()
+    # `debug` has the classes of `default`, with other settings.
+    callbacks = next((name for name, its in groups_of_callbacks.items() if its == targets and name != "debug"), "")
+    if not callbacks and groups_of_callbacks["default"] - groups_of_callbacks["no_scores"] <= targets:
+        callbacks = "default"  # whichever other callbacks this machine has, all must take part in the scores
     classes = [*names_of_classes(datamodule)] if config.get("num_classes") else []
     images, groups = len(getattr(datamodule, "_contents", ())), getattr(datamodule, "groups", None) or 0
     return RunOffer(options, str(config.data.get("_target_")), callbacks, classes, images, groups)
