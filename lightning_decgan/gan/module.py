@@ -273,7 +273,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         else:
             return nullcontext()
         seed = int(torch.randint(2**32, (), device="cpu"))
-        return seeded(seed + (worker << 32), self._sampling_device)
+        return seeded((seed + worker) % 2**32, self._sampling_device)
 
     @override
     def before_clipping(self, optimizer: Optimizer) -> None:

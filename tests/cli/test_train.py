@@ -90,7 +90,8 @@ def test_the_last_words_are_where_the_results_are_and_how_good(trained):
     run, lines = trained[0], trained[1].out.splitlines()
     assert lines[-1] == f"report:     {run / 'report.html'}"
     assert f"samples:    {run / 'samples' / 'step-000004-consensus.png'}" in lines
-    assert f"best:       {run / 'checkpoints' / 'best.ckpt'}" in lines
+    best = run / "checkpoints" / "best.ckpt"
+    assert f"best:       {best} (step {torch.load(best, weights_only=True)['batches_seen']})" in lines
     (score,) = [line for line in lines if line.startswith("frechet_distance (features: digits_cnn): ")]
     assert " before, " in score
 

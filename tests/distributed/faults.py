@@ -103,6 +103,9 @@ class RandomWalk(LightningModule):
         super().__init__()
         self.x = torch.nn.Parameter(torch.randn(1000, dtype=torch.float64))
 
+    def on_train_start(self) -> None:
+        torch.manual_seed(self.global_rank)
+
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         time.sleep(STEP_SECONDS)
         walk = 0.1 if self.current_epoch < EPOCHS - 1 else 0.0

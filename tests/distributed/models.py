@@ -32,6 +32,9 @@ class UsersGAN(LightningModule):
         self.ema = copy.deepcopy(self.generator).requires_grad_(False)
         self.n_critic, self.toggle, self.with_penalty, self.optimizer = n_critic, toggle, penalty, optimizer
 
+    def on_train_start(self) -> None:
+        torch.manual_seed(torch.initial_seed() + self.global_rank)  # each worker draws its own noise
+
     def forward(self, noise: Tensor) -> Tensor:
         return self.ema(noise)
 

@@ -300,12 +300,12 @@ def test_the_same_count_sees_lightnings_own_broadcasts_under_ddp(outcomes: Outco
         assert worker["broadcast"] >= BATCHES - 1
 
 
-def test_both_players_change_on_every_worker_in_their_own_storages_and_draw_alike(outcomes: Outcomes) -> None:
+def test_both_players_change_on_every_worker_in_their_own_storages_with_their_own_noise(outcomes: Outcomes) -> None:
     found = outcomes["ring"]
     for worker in found:
         assert worker["still"] == ["discriminator.2.bias"], "a Wasserstein critic's last bias cancels out of its loss"
         assert worker["moved"] == []
-    assert len({tuple(worker["noise"].tolist()) for worker in found}) == 1
+    assert len({tuple(worker["noise"].tolist()) for worker in found}) == 4
     weights = [worker["parameters"]["generator.0.weight"] for worker in found]
     assert not torch.equal(weights[0], weights[1]), "each worker keeps its own copy"
 

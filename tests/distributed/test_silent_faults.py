@@ -154,6 +154,9 @@ class LearnsWithoutOptimizer(Plain):
         super().__init__()
         self.memory = nn.Parameter(torch.zeros(8, 8), requires_grad=False)
 
+    def on_train_start(self):
+        torch.manual_seed(self.global_rank)
+
     def on_train_batch_end(self, *_):
         self.memory += torch.randn(8, 8)
 

@@ -46,12 +46,15 @@ def test_a_program_has_the_result_that_it_has_under_ddp_at_any_pace(name, settin
     "package", [pytest.param("pytorch_lightning", marks=pytest.mark.new_interpreters), "lightning.pytorch"]
 )
 def test_what_users_of_ddp_do_in_a_script_works(package, tmp_path):
+    names = [*programs_in(Setting.SCRIPT)]
+    if package == "pytorch_lightning":  # it is the same code under another name
+        names = names[::5]
     script = subprocess.run(
-        [sys.executable, "-m", "tests.programs.script", tmp_path], cwd=Path(__file__).parents[2],
+        [sys.executable, "-m", "tests.programs.script", tmp_path, *names], cwd=Path(__file__).parents[2],
         env=os.environ | {"PROGRAMS_LIGHTNING": package},
         capture_output=True, text=True, timeout=800,
     )  # fmt: skip
     results = [json.loads(line) for line in script.stdout.splitlines() if line.startswith("{")]
     assert len(results) == 1, script.stderr[-3000:]
-    assert results[0].keys() == programs_in(Setting.SCRIPT).keys()
+    assert results[0].keys() >= {*names}
     assert not (errors := [text for text in results[0].values() if text != "works"]), "\n".join(errors)

@@ -197,7 +197,7 @@ def test_a_machine_that_joins_the_second_fit_gets_the_result_of_the_first_but_no
     assert first[0] == {"final": 24, "loss": 1, "has trained": True, "score": 0, "height": 16}
     assert second == [first[0] | {"has trained": False}, first[1]]
     assert late.said("what hooks have computed, samples")
-    assert len(late.said("has joined 1 other")) == 1
+    assert len(late.said("this worker has joined")) == 1
     assert not late.said("data of its own")
 
 

@@ -160,7 +160,7 @@ def test_each_player_has_an_optimizer_with_its_rate_the_discriminator_first():
         gan.configure_optimizers(), (gan.discriminator, gan.generator), (4e-3, 1e-3), strict=True
     ):
         assert type(optimizer) is OptimisticAdam
-        assert (optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["betas"]) == (lr, (0.5, 0.9))
+        assert (optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["betas"]) == (lr, (0.0, 0.99))
         assert set(optimizer.param_groups[0]["params"]) == set(player.parameters())
 
 
