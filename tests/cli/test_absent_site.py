@@ -37,7 +37,9 @@ def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab
     assert [machine.wait(400) for machine in lab.machines] == [143, 0], lab.log(1).read_text()
     folder = lab.folder / "ben" / "run" / "checkpoints"
     kept = folder / "before-site-left-step-000030.ckpt"
-    assert {file: trained_steps(file) for file in folder.iterdir()} == {kept: 30, folder / "last.ckpt": 90}
+    steps = {file: trained_steps(file) for file in folder.iterdir()}
+    assert steps.pop(folder / "best.ckpt") <= 90
+    assert steps == {kept: 30, folder / "last.ckpt": 90}
     assert lab.log(1).read_text().count(str(kept)) == 2, "when the site leaves, and at the end"
     assert load_trained(kept).config["data"]["root"] == str(photos)
     left = lab.folder / "anna" / "run" / "checkpoints" / "last.ckpt"
