@@ -48,7 +48,7 @@ def test_a_program_has_the_result_that_it_has_under_ddp_at_any_pace(name, settin
 def test_what_users_of_ddp_do_in_a_script_works(package, tmp_path):
     names = [*programs_in(Setting.SCRIPT)]
     if package == "pytorch_lightning":  # it is the same code under another name
-        names = names[::5]
+        names = [name for name in names if "gan" in name or "checkpoint" in name]
     script = subprocess.run(
         [sys.executable, "-m", "tests.programs.script", tmp_path, *names], cwd=Path(__file__).parents[2],
         env=os.environ | {"PROGRAMS_LIGHTNING": package},

@@ -188,7 +188,7 @@ def _name_checkpoint(journal: Journal, script: str, has_finished: bool) -> None:
         how = f"trainer.fit(..., ckpt_path={saved.path!r})"
         if script == "train":
             how = f"decgan run train resume={shlex.quote(saved.path)}"
-        say(f"if no other machine trains on, resume with: {how}")
+        say(f"unless another machine has trained further, resume with: {how}")
 
 
 class _AddressWatch:

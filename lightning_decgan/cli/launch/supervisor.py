@@ -214,4 +214,4 @@ class Supervisor:
             self._kill_at = time.perf_counter() + _GRACE_SECONDS
             for process in self._processes.values():
                 process.send_signal(signal.SIGTERM)
-            say("leaving; once more to end at once, without saving")
+            say("saving and leaving. A second Ctrl-C ends at once, without saving")

@@ -274,7 +274,7 @@ class Sites:
                     f" each has data of its own, say {flag.format('own')}; if not, {flag.format('shared')}"
                 )
             elif not texts:
-                texts.append(f"the machines have the same {sites[0].samples:,} samples, and share them out")
+                texts.append(f"the machines have the same {sites[0].samples:,} samples, and each trains on a part")
                 level = logging.INFO
         if not (text := "\n".join(texts)):
             return
