@@ -42,6 +42,8 @@ RUNS = {
     "first": Run(FIRST_CLASSES, 5000, 3000),
     "fresh": Run(OTHER_CLASSES, 500, 3000),
     "fine-tuned": Run(OTHER_CLASSES, 500, 750, ("init_from=first", "validate_every_steps=250")),
+    "fine-tuned-fast": Run(OTHER_CLASSES, 500, 750, ("init_from=first", "validate_every_steps=250", "lr=4e-3")),
+    "fresh-short": Run(OTHER_CLASSES, 500, 750),
     "plain": Run(OTHER_CLASSES, 1000, 10_000, ("model.augment=null",)),
     "augmented": Run(OTHER_CLASSES, 1000, 10_000, ("model.augment=translation",)),
 }

@@ -19,9 +19,9 @@ class Watch:
     def __init__(self) -> None:
         self._steps, self._began, self._is_over = 0, 0.0, False
 
-    def see_step(self, *_: Any) -> None:
+    def see_step(self, optimizer: Any = None, *_: Any) -> None:
         """Count a step. torch calls this after every optimizer's step."""
-        if self._is_over:
+        if self._is_over or getattr(optimizer, "trains_alone", False):
             return
         self._steps += 1
         self._began = self._began or time.perf_counter()

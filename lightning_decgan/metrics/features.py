@@ -175,6 +175,7 @@ def _train(
     )
     network.to(device).train()
     optimizer = torch.optim.AdamW(network.parameters(), weight_decay=1e-2)
+    vars(optimizer)["trains_alone"] = True  # or `decgan run` would warn that the training does not gossip
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 4e-3, epochs=epochs, steps_per_epoch=len(loader))
     batches = (batch for _ in range(epochs) for batch in loader)
     for images, labels in with_progress(batches, epochs * len(loader), f"training {network.name} {_ONCE}"):

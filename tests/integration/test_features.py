@@ -10,8 +10,10 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from lightning_decgan.data import DigitsDataModule, ImageDataModule, InMemoryImages
+from lightning_decgan.ddp.watch import Watch
 from lightning_decgan.metrics import (
     ClassifierFeatures,
     ExtractorFeatures,
@@ -89,6 +91,13 @@ def test_the_seed_decides_the_network(tmp_path):
     one, other = (train_classifier_features(Squares(), cache_dir=tmp_path / folder, epochs=1) for folder in "ab")
     assert same_weights(one, other)
     assert not same_weights(one, train_classifier_features(Squares(), cache_dir=tmp_path, epochs=1, seed=1))
+
+
+def test_decgan_run_does_not_take_the_classifier_for_a_training_without_gossip(tmp_path):
+    watch = Watch()
+    with register_optimizer_step_post_hook(watch.see_step):
+        train_classifier_features(Squares(), epochs=1, cache_dir=tmp_path)
+    assert watch._steps == 0
 
 
 def test_data_without_classes_trains_a_classifier_of_groups():

@@ -108,7 +108,7 @@ def with_recipe(words: Sequence[str], offer: RunOffer | None = None) -> tuple[li
     node = OmegaConf.merge({"defaults": overrides}, values)
     ConfigStore.instance().store(RECIPE, node, "experiment", "_global_")
     of_the_run = (*SHARED, "loss", "lr_schedule") if offer else ()
-    of_the_checkpoint = ("model", "model.generator.width", "model.discriminator.width") if pretrained else ()
+    of_the_checkpoint = (*required, "model.generator.width", "model.discriminator.width") if pretrained else ()
     chosen = [
         f"{name}={_shown(option)}"
         for name, option in options.items()
