@@ -24,6 +24,8 @@ ON_OLD_TORCH := tests/versions/test_lightning.py tests/core/test_groups.py tests
 	tests/peers/test_collectives.py::test_collectives_are_those_of_torch_distributed \
 	tests/distributed/test_joining.py::test_whoever_joins_ends_the_epoch_of_a_stream_with_the_others \
 	tests/cli/test_export.py::test_an_exported_generator_draws_what_the_original_draws
+# A forked worker need not import torch again, but forking is safe only on Linux.
+START_METHOD := $(if $(filter Linux,$(shell uname)),fork,spawn)
 SEEDS ?= 0 50
 # One thread a worker: four workers on two cores would otherwise fight for them.
 export OMP_NUM_THREADS ?= 1
@@ -68,7 +70,7 @@ install: $(READY)  ## the environment alone
 install-old-torch: $(OLD_VENV)/.ready
 
 demo: $(READY)  ## four workers learn to draw digits, decentralized
-	$(BIN)/decgan train experiment=digits
+	$(BIN)/decgan train experiment=digits_conditional strategy.start_method=$(START_METHOD)
 
 generator: $(READY)  ## train the small generator that comes with the package anew, in half an hour
 	rm -rf outputs/clothes

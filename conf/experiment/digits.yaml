@@ -1,5 +1,5 @@
 # @package _global_
-# The demonstration: four workers train a narrow DCGAN on handwritten digits, on a CPU.
+# Four workers train a narrow DCGAN on handwritten digits without their labels, on a CPU.
 defaults:
   - override /data: digits
   - override /strategy: gossip
