@@ -69,7 +69,7 @@ def test_a_slower_worker_has_ddps_record_but_for_the_batches_that_it_skips(ddp, 
             skipped[int(place)] += sum(entry[0] == "on_train_batch_end" for entry in expected) - len(trained)
             expected = [entry for entry in expected if entry[0] not in OF_A_BATCH or entry[2] in trained]
         assert own == expected, (seed, run, place)
-    assert min(skipped) > 20 * len(SEEDS) / 2
+    assert min(skipped[seed % 2] for seed in SEEDS) > 20 * len(SEEDS) / 2
 
 
 # Not with a stream: that begins again when the workers change, to be split by their new ranks.
