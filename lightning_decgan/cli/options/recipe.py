@@ -9,7 +9,7 @@ from typing import Any
 from lightning_decgan.launch.invitation import is_open_run
 
 MOST_GROUPS, LEAST_IMAGES_A_GROUP = 32, 100
-AUGMENTED_PASSES = 100
+AUGMENTED_PASSES = 250
 """A run that sees each image at least so often is augmented. In a shorter one that would only slow the learning."""
 
 _SMALL_PIXELS = 64
