@@ -2,8 +2,9 @@
 
     python benchmarks/few_pictures.py
 
-Each case is a command `decgan train FOLDER strategy=single batch_size=16`, on Fashion-MNIST at 28 x 28 pixels. The
-first run learns 5,000 pictures of five classes. The others learn 500 or 1,000 pictures of the other five classes.
+Each case is a command `decgan train FOLDER strategy=single` on Fashion-MNIST. The first run learns 5,000 pictures of
+five classes. The others learn 500 or 1,000 pictures of the other five classes. The two runs that are long enough to
+overfit have smaller pictures, and the batch of a GPU.
 
 The score is the Frechet distance between 2,000 samples and the 5,000 test pictures of those classes, on the features
 of a classifier of all clothes; lower is better. No run sees those pictures or that classifier.
@@ -36,6 +37,8 @@ class Run(NamedTuple):
     pictures: int
     steps: int
     options: tuple[str, ...] = ()
+    side: int = 28
+    batch_size: int = 16
 
 
 RUNS = {
@@ -44,16 +47,16 @@ RUNS = {
     "fine-tuned": Run(OTHER_CLASSES, 500, 750, ("init_from=first", "validate_every_steps=250")),
     "fine-tuned-fast": Run(OTHER_CLASSES, 500, 750, ("init_from=first", "validate_every_steps=250", "lr=4e-3")),
     "fresh-short": Run(OTHER_CLASSES, 500, 750),
-    "plain": Run(OTHER_CLASSES, 1000, 10_000, ("model.augment=null",)),
-    "augmented": Run(OTHER_CLASSES, 1000, 10_000, ("model.augment=translation",)),
+    "plain": Run(OTHER_CLASSES, 1000, 14_000, ("model.augment=null",), side=16, batch_size=64),
+    "augmented": Run(OTHER_CLASSES, 1000, 14_000, ("model.augment=translation",), side=16, batch_size=64),
 }
 
 
 class HeldOut(Callback):
     """Writes the step, the score, and the discriminator's mean logits of trained and of held-back pictures."""
 
-    def __init__(self, classes: list[int]) -> None:
-        data = FashionMNISTDataModule()
+    def __init__(self, classes: list[int], side: int) -> None:
+        data = FashionMNISTDataModule(image_size=side)
         self._network = train_classifier_features(data)
         is_chosen = torch.isin(data.labels("test"), torch.tensor(classes))
         self._real = real_features(data, self._network, "test")[is_chosen]
@@ -71,7 +74,7 @@ class HeldOut(Callback):
 
 def write_pictures(folder: Path, run: Run) -> None:
     """Write equally many pictures of each class, into a folder for each."""
-    images = FashionMNISTDataModule().load()
+    images = FashionMNISTDataModule(image_size=run.side).load()
     for label in run.classes:
         (home := folder / f"class-{'abcdefghij'[label]}").mkdir(parents=True, exist_ok=True)
         rows = (torch.as_tensor(images.labels) == label).nonzero()[: run.pictures // len(run.classes), 0]
@@ -86,8 +89,9 @@ def train(name: str, folder: Path) -> Result:
     torch.set_flush_denormal(True)
     run = RUNS[name]
     write_pictures(Path(f"{name}-pictures"), run)
-    words = [f"{name}-pictures", "strategy=single", "batch_size=16", f"steps={run.steps}", *run.options]
+    words = [f"{name}-pictures", "strategy=single", f"batch_size={run.batch_size}", f"steps={run.steps}", *run.options]
     words += ["callbacks.held_out._target_=few_pictures.HeldOut", f"callbacks.held_out.classes={run.classes}"]
+    words.append(f"callbacks.held_out.side={run.side}")
     if code := command.main(["train", *words, "logger=none", f"hydra.run.dir={name}"]):
         raise RuntimeError(f"decgan train has ended with {code}")
     curve = json.loads(Path(name, "held_out.json").read_text())

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import BatchSampler, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Subset
 
 from lightning_decgan.callbacks.batches import find_callback, gather_rows, training_batches
 from lightning_decgan.callbacks.sample_grid import Sampler, check_sampler, draw, undisturbed, validated
@@ -66,6 +66,8 @@ class FidelityCallback(Callback):
         sample: `sample(pl_module, n) -> (n, C, H, W)` with values in [-1, 1]; default: `pl_module.sample(n)`.
         images: takes the real images, with values in [-1, 1], out of a validation batch; default: a
             `DecentralizedGANModule`'s `real_images`, for other modules `images_of`.
+        min_real_images: with fewer validation images, images of the DataModule's `train_dataset` fill them up to this
+            number. A few hundred cannot rank good models. The price is that copying those images lowers the score.
         **fidelity: settings of `Fidelity`, for example `kernel_subset_size`. With `reset_real_features=False` a fit
             compares with the real images of its first measurement every time, which saves time.
 
@@ -94,6 +96,7 @@ class FidelityCallback(Callback):
         seed: int = 0,
         sample: Sampler | None = None,
         images: Callable[[Any], Tensor] | None = None,
+        min_real_images: int = 0,
         **fidelity: Any,
     ) -> None:
         super().__init__()
@@ -102,6 +105,7 @@ class FidelityCallback(Callback):
         self.seed = check_integer("seed", seed, 0)
         self.sample = sample
         self.images = images
+        self.min_real_images = check_integer("min_real_images", min_real_images, 0)
         self.fidelity = Fidelity(features, **fidelity)
         self._may_shrink_subsets = "kernel_subset_size" not in fidelity
         self._settings = self.fidelity.settings  # for as many images as they need
@@ -148,6 +152,9 @@ class FidelityCallback(Callback):
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Checks that there is something to draw from."""
         check_sampler("FidelityCallback", pl_module, self.sample)
+        datamodule = trainer.datamodule  # type: ignore[attr-defined]  # set by one of Trainer's parts
+        if self.min_real_images and not hasattr(datamodule, "train_dataset"):
+            raise ValueError(f"min_real_images needs a DataModule with a train_dataset, found {datamodule!r}")
         if stage == "fit":
             self.history = []  # of an earlier one; a resumed run gets its own back after this
         self.fidelity.real_features = []  # `validate` may have been given other images than `fit`
@@ -205,17 +212,7 @@ class FidelityCallback(Callback):
     ) -> None:
         """Takes this worker's real images; of several validation loaders the first counts."""
         if dataloader_idx == 0 and self._needs_real and not self._passes_over(trainer):
-            gan = pl_module if isinstance(pl_module, DecentralizedGANModule) else None
-            take = self.images or (gan.real_images if gan else images_of)
-            real = take(batch)
-            if not gan and batch_idx == 0 and bool((real >= 0).all()):  # a GAN of ours has looked at its own
-                rank_zero_warn(
-                    "FidelityCallback scores images in [-1, 1], and no real one has a value below 0: if yours are in"
-                    " [0, 1], scale both kinds by its arguments images and sample"
-                )
-            self.fidelity.update(real.to(pl_module.device), real=True)
-            if gan and gan.num_classes is not None:
-                self._real_labels.append(gan.real_labels(batch))
+            self._take_real(pl_module, batch, is_first=batch_idx == 0)
 
     def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Draws this worker's share, computes over all workers, and logs."""
@@ -224,6 +221,9 @@ class FidelityCallback(Callback):
         workers, worker = trainer.world_size, trainer.global_rank
         first, end = self._own_samples(trainer)
         self._drop_repeated(_first_loader(trainer))
+        if self._needs_real and self.min_real_images:
+            for batch in self._filling_batches(trainer):
+                self._take_real(pl_module, trainer.strategy.batch_to_device(batch), is_first=False)
         labels = in_proportion(torch.cat(self._real_labels), end - first) if self._real_labels else None
         callbacks: Any = trainer.callbacks  # type: ignore[attr-defined]  # set by one of Trainer's parts
         earlier = callbacks[: callbacks.index(self)]  # for which the validation has ended
@@ -251,6 +251,32 @@ class FidelityCallback(Callback):
             pl_module.log(f"fidelity/{self.features_name}/{name}", logged, prog_bar=shown, **how)
             if find_callback(trainer, FidelityCallback) is self:  # Lightning would log the mean of two
                 pl_module.log(name, logged, logger=False, **how)
+
+    def _take_real(self, pl_module: LightningModule, batch: Any, is_first: bool) -> None:
+        gan = pl_module if isinstance(pl_module, DecentralizedGANModule) else None
+        take = self.images or (gan.real_images if gan else images_of)
+        real = take(batch)
+        if not gan and is_first and bool((real >= 0).all()):  # a GAN of ours has looked at its own
+            rank_zero_warn(
+                "FidelityCallback scores images in [-1, 1], and no real one has a value below 0: if yours are in"
+                " [0, 1], scale both kinds by its arguments images and sample"
+            )
+        self.fidelity.update(real.to(pl_module.device), real=True)
+        if gan and gan.num_classes is not None:
+            self._real_labels.append(gan.real_labels(batch))
+
+    def _filling_batches(self, trainer: Trainer) -> DataLoader:
+        """Return this worker's share of the training images that fill the real ones up. They are spread evenly."""
+        held_back = _first_loader(trainer)
+        images = trainer.datamodule.train_dataset  # type: ignore[attr-defined]
+        missing = min(self.min_real_images - len(held_back.dataset), len(images))
+        rows = [number * len(images) // missing for number in range(missing)]
+        if not self._scores_apart:
+            rows = rows[trainer.global_rank :: trainer.world_size]
+        # Without a generator of its own, a loader would draw one of the training's random numbers.
+        return DataLoader(
+            Subset(images, rows), self.batch_size, collate_fn=held_back.collate_fn, generator=torch.Generator()
+        )
 
     def _own_samples(self, trainer: Trainer) -> tuple[int, int]:
         """The range of generated images that this worker draws. A slower worker draws as few as it validates on."""

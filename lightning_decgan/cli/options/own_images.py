@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 RECIPE = "own_images"
 LEAST_IMAGES, LEAST_IMAGES_A_CLASS = 64, 20
 _MOST_CLASSIFIED_IMAGES = 15_000  # with more, training the classifier for the scores would delay the run
+_SCORED_IMAGES = 1000  # a score on fewer real images cannot tell which checkpoint is the best
 _DECIDING = "image_size", "workers", "batch_size", "steps"  # the recipe's other options depend on these
 SPARE_SLOTS = 96
 """Under `decgan run` the networks have room for at least so many classes of machines that join."""
@@ -97,6 +98,8 @@ def with_recipe(words: Sequence[str], offer: RunOffer | None = None) -> tuple[li
     callbacks = (offer.callbacks or "no_scores") if offer else "default"
     if typed.get("callbacks", callbacks) == "default" and folder.images > _MOST_CLASSIFIED_IMAGES:
         options["callbacks.fidelity.features.most_images"] = _MOST_CLASSIFIED_IMAGES
+    if typed.get("callbacks", callbacks) == "default":
+        OmegaConf.update(values, "callbacks.fidelity.min_real_images", _SCORED_IMAGES, force_add=True)
     if is_open_run() and typed.get("callbacks", callbacks) != "no_scores":
         values.data.name = "images"  # scores are named after the data, and other sites see those names
     overrides = [{"override /data": "image_folder"}, {"override /callbacks": callbacks}]
