@@ -107,9 +107,9 @@ def simulate(case: Result, seeds: int = SEEDS) -> Result:
                     (settings,) = own[index].param_groups
                     settings["params"][0].grad, settings["lr"] = gradient, task.rate_at(step)
                     own[index].step()
-            gossip()
+            damping = gossip()
             training.follow(step + 1, weights[-1].mean(0))
-    return {"curves": training.curves}
+    return {"curves": training.curves, "damping": damping}
 
 
 def train_site(case: Result) -> Result:

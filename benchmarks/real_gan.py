@@ -23,7 +23,7 @@ from typing import Any
 
 import torch
 from harness import Result, make_parser, write_report
-from homes import ALONE, DDP, GOSSIP, Paced, measure_at_better_rate, train
+from homes import ALONE, DDP, GOSSIP, Paced, Snapshot, measure_at_better_rate, train
 from real_gan_report import DDP_SLOWDOWN, MACHINES, SHOWN_AT, SLOW_DDP, draw, table
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
@@ -115,18 +115,24 @@ def _judge() -> tuple[nn.Module, Tensor]:
     return network, real_features(data, network, "test")
 
 
+def _generator(snapshot: Snapshot) -> Generator:
+    generator = Generator()
+    generator.load_state_dict(snapshot.weights)
+    return generator
+
+
 @torch.no_grad()
-def _draw(weights: dict[str, Tensor], count: int) -> Tensor:
-    generator = Generator().eval()
-    generator.load_state_dict(weights)
+def _draw(generator: nn.Module, count: int) -> Tensor:
+    generator.eval()
     latents = torch.randn(count, LATENT, generator=torch.Generator().manual_seed(0))
     labels = torch.arange(count) % CLASSES
     return torch.cat([*map(generator, latents.split(50), labels.split(50))])
 
 
-def _distance(weights: dict[str, Tensor]) -> float:
+def distance(generator: nn.Module) -> float:
+    """Return a generator's score."""
     network, real = _judge()
-    fake = torch.cat([extract(network, batch, real=False) for batch in _draw(weights, SCORED_PICTURES).split(250)])
+    fake = torch.cat([extract(network, batch, real=False) for batch in _draw(generator, SCORED_PICTURES).split(250)])
     return round(score(real, fake, network)["frechet_distance"], 3)
 
 
@@ -141,14 +147,14 @@ def measure(case: Result, task: Clothes, alone_steps: int) -> Result:
     if case["form"] == DDP:  # this is how far it would come on the homes' line
         moments |= {max(int(part * alone_steps / DDP_SLOWDOWN), 1) for part in (SHOWN_AT, 0.5, 1)}
     snapshots = [*train(task, case, MACHINES, moments)]
-    curve = [[each.steps, each.seconds, _distance(each.weights)] for each in snapshots]
+    curve = [[each.steps, each.seconds, distance(_generator(each))] for each in snapshots]
     pictures = {}
     if case["seed"] == 0:
         for form, slowdown in [(case["form"], 1), *[(SLOW_DDP, DDP_SLOWDOWN)] * (case["form"] == DDP)]:
             in_time = [
                 each for each in snapshots if slowdown * each.seconds <= SHOWN_AT * alone_steps * task.step_seconds
             ]
-            pictures[form] = _as_text(_draw((in_time or snapshots[:1])[-1].weights, SHOWN_PICTURES))
+            pictures[form] = _as_text(_draw(_generator((in_time or snapshots[:1])[-1]), SHOWN_PICTURES))
     return {"curve": curve, "score": curve[-1][2], "bits": snapshots[-1].bits, "pictures": pictures}
 
 

@@ -121,25 +121,30 @@ class Site:
 def gossiping(
     modules: Sequence[Module], optimizers: Sequence[Any], bits: float, is_corrected: bool, lr_scale: Setting = None
 ) -> Iterator[Any]:
-    """Yield the function to call after each step of all sites; a line carries `bits` a weight and step."""
+    """Yield the function to call after each step of all sites; a line carries `bits` a weight and step.
+
+    The function returns the factor to which the sites have lowered their learning rates.
+    """
     count, boxes = len(modules), defaultdict[Any, Any](deque)
-    scale = LearningRateScale(lr_scale)
-    scale.steps = 0
-    all_hooks = [Optimizers(module, own.copy, scale) for module, own in zip(modules, optimizers, strict=True)]
+    all_hooks = [
+        Optimizers(module, own.copy, LearningRateScale(lr_scale))
+        for module, own in zip(modules, optimizers, strict=True)
+    ]
     sites = [
         Site(worker, count, modules[worker], hooks.given, boxes, hooks.momentum)
         for worker, hooks in enumerate(all_hooks)
     ]
 
     @changed(auto, choose=lambda *_, **__: size)
-    def gossip() -> None:
+    def gossip() -> float:
         for site in sites:
             site.correction.end_batch(is_corrected / count, range(count))
             site.exchange(is_sending=False)
         for site, hooks in zip(sites, all_hooks, strict=True):
             site.exchange(is_sending=True)
             hooks.momentum.end_batch()
-        scale.steps += 1
+            hooks.scale.steps += 1
+        return sites[0].correction.damping.factor
 
     part, number_bits = message(_CORRECTED_PART * bits)
     size = Size(round(part * Blocks(sites[0].vector).count), number_bits)
@@ -147,4 +152,6 @@ def gossiping(
         for site, hooks in zip(sites, all_hooks, strict=True):
             stack.callback(hooks.close)
             hooks.is_training, hooks.scale.workers, hooks.before_update = True, count, site.correction.apply
-        yield gossip if count > 1 else lambda: None
+            hooks.scale.steps = 0
+            hooks.scale.damping = site.correction.damping
+        yield gossip if count > 1 else lambda: 1.0

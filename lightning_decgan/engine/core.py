@@ -152,6 +152,7 @@ class Engine:
                 roster=self.roster,
                 freshness=self.freshness,
                 momentum=self.optimizers.momentum,
+                damping=scale.damping,
                 drift=self.drift,
                 recorder=self.recorder,
             )
@@ -470,18 +471,18 @@ class Engine:
 
     # ---- internals ----
 
-    def _before_update(self, optimizer: Optimizer) -> list[Callable[[], None]]:
+    def _before_update(self, optimizer: Optimizer, is_look_ahead: bool) -> list[Callable[[], None]]:
         """Prepare for an optimizer's step, whose closure has run; returns what to call after the step."""
         if torch.compiler.is_compiling():
             uncompiled = torch.compiler.disable(self._before_update)
-            return [torch.compiler.disable(function) for function in uncompiled(optimizer)]
+            return [torch.compiler.disable(function) for function in uncompiled(optimizer, is_look_ahead)]
         if self.same_start is not None:
             self.same_start.tell([*self._training.optimizers(), optimizer])
         self.gossiper.reloads.begin_update()
         is_corrected = self.gradients.complete(optimizer, is_step=True, value=self._is_correction_valid())
         undo = []
         if is_corrected:
-            undo = self.correction.apply(optimizer)
+            undo = self.correction.apply(optimizer, is_look_ahead)
         return [*undo, self.gossiper.reloads.end_update]
 
     def _is_correction_valid(self) -> bool:

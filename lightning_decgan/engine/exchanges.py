@@ -21,6 +21,7 @@ from lightning_decgan.gossip.joining.training import Training
 from lightning_decgan.gossip.model.layout import Layout, caches
 from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, whole_model_bytes
 from lightning_decgan.gossip.model.origin import Origin
+from lightning_decgan.gossip.optimizers.damping import Damping
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.run.freshness import Freshness
 from lightning_decgan.gossip.run.grouping import Sharers
@@ -59,6 +60,7 @@ class Exchanges:
         roster: Roster,
         freshness: Freshness,
         momentum: Momentum,
+        damping: Damping,
         drift: Drift,
         recorder: Recorder,
     ) -> None:
@@ -74,7 +76,7 @@ class Exchanges:
         self._recorder = recorder
         mesh = peers.mesh
         self.origin = Origin()
-        self.correction = Correction(training.optimizers)
+        self.correction = Correction(training.optimizers, damping)
         self.topology = settings.make_topology(mesh.place.workers)
         self._compression = settings.compression
         self._bandwidth_check: BandwidthCheck | None = None  # set while the run may still switch to `Auto`

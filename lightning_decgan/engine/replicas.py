@@ -95,11 +95,12 @@ class Replicas:
         gossiper.changed = []
         if group.size == 1:
             return value
-        own = value, changed, correction.generation, vars(self._freshness)
-        value, changed, generation, freshness = group.decide(what, lambda: own)
+        own = value, changed, correction.generation, correction.damping.factor, vars(self._freshness)
+        value, changed, generation, damping, freshness = group.decide(what, lambda: own)
         if not group.is_leader:
             vars(self._freshness).update(freshness)
             correction.follow_leader(generation)
+            correction.damping.factor = damping
         tensors = []
         if with_buffers:
             tensors += self._untrained()

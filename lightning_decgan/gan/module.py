@@ -279,7 +279,7 @@ class DecentralizedGANModule(LightningModule, Objective):
     def before_clipping(self, optimizer: Optimizer) -> None:
         """Correct the gradients for this worker's data, if the workers have different data."""
         strategy: Any = None if self._trainer is None else self.trainer.strategy
-        if getattr(strategy, "engine", None) is not None and self.schedule != "extragradient":
+        if getattr(strategy, "engine", None) is not None:
             strategy.engine.correct_gradients(optimizer, self.scaler)
 
     @override

@@ -74,7 +74,7 @@ class _Correcting(Exchange, ABC):
         for offer in self._offers.get(link.neighbor, ()):
             if not offer.is_posted:
                 appendix = offer.post()
-                head = head._replace(stamp=offer.stamp, appendix_bytes=0)
+                head = head._replace(stamp=offer.stamp, appendix_bytes=0, damping=self._correction.damping.factor)
                 if appendix is not None:
                     head = head._replace(appendix_bytes=len(appendix))
         super()._post(link, number, point, head, appendix)
@@ -92,6 +92,8 @@ class _Correcting(Exchange, ABC):
         for offer in self._offers.get(link.neighbor, ()):
             if offer.stamp == link.sent.stamp and head.stamp:
                 self._correction.see_answer(offer, Stamp(*head.stamp), arrived.payload[end:], increments, weight)
+                if link.sent.appendix_bytes and head.appendix_bytes:  # otherwise one end has stale weights
+                    self._correction.damping.see_swap(tally.distances[-1], link.sent.norm, head.damping)
         return True
 
     @override

@@ -29,7 +29,7 @@ import logging
 import math
 from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -41,6 +41,7 @@ from torch.optim import Optimizer
 from lightning_decgan.gossip.exchange import untrained
 from lightning_decgan.gossip.exchange.ledger import Ledger, Stamp
 from lightning_decgan.gossip.exchange.link import Link
+from lightning_decgan.gossip.optimizers.damping import Damping
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.optimizers.response import Piece, Response
@@ -95,6 +96,7 @@ class Correction:
 
     Args:
         optimizers: returns the optimizers, whose state a resumed correction reads.
+        damping: lowers the learning rates if the correction cannot keep the sites together.
 
     Attributes:
         ledger: counts the swaps that the correction holds.
@@ -102,7 +104,8 @@ class Correction:
         values: H in blocks, on the parameters' device; None while it is zero.
     """
 
-    def __init__(self, optimizers: Callable[[], Iterable[Optimizer]] = list) -> None:
+    def __init__(self, optimizers: Callable[[], Iterable[Optimizer]] = list, damping: Damping | None = None) -> None:
+        self.damping = damping or Damping()
         self._optimizers = optimizers
         self.ledger = Ledger()
         self.share = self._largest_share = 0.0
@@ -183,13 +186,17 @@ class Correction:
         self._add_to_gradients(parameters, -1, loss_scale)
         return parameters
 
-    def apply(self, optimizer: Optimizer) -> list[Callable[[], None]]:
-        """Correct the gradients for a step whose learning rates are set; returns what to call after the step."""
+    def apply(self, optimizer: Optimizer, is_look_ahead: bool = False) -> list[Callable[[], None]]:
+        """Correct the gradients for a step whose learning rates are set; returns what to call after the step.
+
+        An extragradient's look-ahead is taken back, so it does not count in the response.
+        """
         if not self.share:
             return []
         if torch.compiler.is_compiling():
-            return [*map(torch.compiler.disable, torch.compiler.disable(self.apply)(optimizer))]
-        self._see_step(optimizer)
+            return [*map(torch.compiler.disable, torch.compiler.disable(self.apply)(optimizer, is_look_ahead))]
+        if not is_look_ahead:
+            self._see_step(optimizer)
         loss_scale = getattr(optimizer, "grad_scale", None)  # a fused optimizer unscales the gradients itself
         return [partial(self._restore, optimizer, self.subtract(optimizer, loss_scale))]
 
@@ -333,6 +340,7 @@ class Correction:
                 self.ledger.count(offer.neighbor, offer.stamp, stamp, self._steps)
                 self._add(offer.span, *change)
         self._answers = []
+        self.damping.settle()
 
     def _add(self, span: Span, values: Tensor, factors: Tensor) -> None:
         values, factors = values.to(self._vector.device), factors.to(self._vector.device)
@@ -395,6 +403,7 @@ class Correction:
             "responses": [self._responses[tensor].state_dict() for tensor in self._tensors],
             "irregular": [index for index, tensor in enumerate(self._tensors) if tensor in self._irregular],
             "answers": answers,
+            "damping": asdict(self.damping),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -402,6 +411,7 @@ class Correction:
         self.ledger.load_state_dict(state["ledger"])
         self._generation, self._steps = self.ledger.generation, state["steps"]
         self.share, self._largest_share = state["shares"]
+        vars(self.damping).update(state.get("damping", {}))
         self._offer_steps, self._delay_steps = map(dict, state["by_neighbor"])
         self.values = None if state["values"] is None else state["values"].to(self._vector.device, copy=True)
         self._make_views()

@@ -39,6 +39,7 @@ class Head(NamedTuple):
         amount, tolerance, is_stale: how much training the snapshot holds, in an asynchronous run (`run/freshness.py`).
         is_ahead: whether the sender's previous swap was still open. `swaps` then counts that one too.
         step: the step after which the snapshot was taken, by `Exchange.step`.
+        damping: the sender's factor of `optimizers/damping.py`.
     """
 
     version: int
@@ -52,6 +53,7 @@ class Head(NamedTuple):
     is_stale: bool = False
     is_ahead: bool = False
     step: int = 0
+    damping: float = 1.0
 
 
 @dataclass(eq=False)

@@ -5,6 +5,7 @@ steps is about 1/√N of the step that DDP takes with the mean gradient. A facto
 It is only for optimizers whose step does not grow with the gradient; `profile.py` finds out which.
 
 At the start of a run the workers' gradients still agree, and √N would be too much. So the factor rises to it from 1.
+Between sites whose weights stay far apart it falls again (`damping.py`).
 
 A row of an embedding that only one worker trains would need N. Sparse gradients hint at such rows, and the log says so.
 
@@ -21,6 +22,7 @@ from typing import Any, Literal
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_decgan.gossip.optimizers.damping import Damping
 from lightning_decgan.gossip.optimizers.probe import is_third_party, with_inner
 from lightning_decgan.gossip.optimizers.profile import OptimizerProfile, profiles
 
@@ -48,6 +50,10 @@ _RARE_ROWS = (
     " the number of workers, counting slower ones in part. If the model has dense layers too, multiply only the rows'"
     " learning rate instead, by the square root of that number"
 )
+_DAMPED = (
+    "the sites' weights stay far apart, so their learning rates are lowered until that ends. A number as lr_scale"
+    " (--lr-scale) keeps them fixed"
+)
 _WHY_NOT = {
     "proportional": "its steps grow with the gradient",
     "own rate": "it chooses its own from one worker's gradients. That rate may rise later than under DDP",
@@ -66,11 +72,13 @@ class LearningRateScale:
     Attributes:
         workers: N, the samples that all workers train on in one step of the run, divided by the fastest worker's.
         steps: the steps that the run has done. Until it is set, the factor counts as risen.
+        damping: lowers the factor √N. A number that the user has set stays as it is.
     """
 
     def __init__(self, setting: Setting, should_log: Callable[[], bool] = lambda: False) -> None:
         self._setting, self._should_log = setting, should_log
         self.workers, self.steps = 1.0, RISING_STEPS
+        self.damping = Damping()
         self._logged_factors: dict[type, float] = {}  # the factor that was last logged for each optimizer class
         self._logged_lines: set[str] = set()
 
@@ -122,7 +130,13 @@ class LearningRateScale:
             advice = "to scale it, set lr_scale='auto', and undo any rise that you have made by hand"
             line = f"{name} has trained before at its plain rate, and keeps it: {advice}"
             return self._log_if_changed(optimizer, 1.0, line)
-        return self._log_if_changed(optimizer, root, f"the steps of {name} are scaled by {self._explain()}")
+        self._log_if_changed(optimizer, root, f"the steps of {name} are scaled by {self._explain()}")
+        if self.workers == 1:
+            return 1.0
+        self.damping.keep_in(optimizer)
+        if self.damping.factor < 1 / _LOG_RATIO:
+            self.log_once(_DAMPED)
+        return root * self.damping.factor
 
     def limit_factor(self, optimizer: Optimizer) -> float:
         """Return the factor on the clipping threshold for an optimizer's gradients."""

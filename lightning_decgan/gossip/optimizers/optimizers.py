@@ -108,7 +108,8 @@ class Optimizers:
         copies: the optimizers' copies of the weights, by parameter. A parameter's second copy is in a second mapping.
         pace_factor: scales the whole step of every optimizer, so that a slow worker makes up for taking fewer steps.
         scale: provides a second factor, which applies to learning rates but not to weight decay.
-        before_update: is called when an optimizer has its gradients, and returns what to call after its step.
+        before_update: is called when an optimizer has its gradients, with the optimizer and whether it only looks
+            ahead. It returns what to call after the step.
         momentum: sees each step, and predicts the next ones.
         is_training: whether a batch is in progress; optimizer steps outside a batch are ignored.
         steps: the number of batches so far.
@@ -120,7 +121,7 @@ class Optimizers:
         module: Module,
         given: Callable[[], Sequence[Optimizer]],
         scale: LearningRateScale | None = None,
-        before_update: Callable[[Optimizer], list[Callable[[], None]]] = lambda optimizer: [],
+        before_update: Callable[[Optimizer, bool], list[Callable[[], None]]] = lambda optimizer, is_look_ahead: [],
     ) -> None:
         self._module, self._given, self.scale = module, given, scale or LearningRateScale(1.0)
         self.found: list[Optimizer] = []
@@ -201,11 +202,12 @@ class Optimizers:
 
     @contextmanager
     def _looking_ahead(self, optimizer: Optimizer) -> Iterator[None]:
-        """Scale an extragradient's look-ahead like its step. If it is under half of the step, a game can diverge."""
+        """Scale and correct an extragradient's look-ahead like its step. With less than half, a game can diverge."""
         step = _Step(optimizer)
         try:
             if self._is_training_with(optimizer):
                 self._scale_rates(step)
+                step.undo += self.before_update(optimizer, True)
             yield
         finally:
             step.end()
@@ -246,7 +248,7 @@ class Optimizers:
         self._turn_off_sharding(step)
         self._scale_rates(step)
         self.momentum.see_step(optimizer)
-        step.undo += self.before_update(optimizer)
+        step.undo += self.before_update(optimizer, False)
         if self.steps == _WATCHED_STEP and optimizer in self._finders:
             self._watch_for_overwriting(step)
 

@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import ProgressBar
+from lightning_decgan.gossip.optimizers.damping import DAMPING_KEY
 from lightning_decgan.gossip.optimizers.lr_scale import GROUP_KEY
 from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
@@ -98,7 +99,7 @@ class ProgramState:
         for number, optimizer in self._optimizers.items():
             for index, group in enumerate(optimizer.param_groups):
                 # The learning rates are left out, as they are sent with the counters after each batch (`BatchRecord`).
-                watch(f"optimizer {number}, group {index}", group, skipped=("lr", GROUP_KEY))
+                watch(f"optimizer {number}, group {index}", group, skipped=("lr", GROUP_KEY, DAMPING_KEY))
         sources = trainer.datamodule, getattr(trainer.train_dataloader, "dataset", None)
         for path, data in zip(DATA_PATHS, sources, strict=True):
             if hasattr(data, "__dict__") and not is_library(type(data).__module__):

@@ -1,0 +1,102 @@
+"""What does the GAN of `real_gan.py` learn without labels, if each of four sites has its own classes?
+
+    python benchmarks/real_gan_sites.py
+
+Fashion-MNIST is cut into four parts, either sorted by class or mixed. `simulated_sites.py` plays the sites with the
+package's defaults for own data, on a line of 0.15 bit for each weight and step. All pictures have the same label. The
+score is that of `real_gan.py`, for the mean of the sites' averaged generators.
+"""
+
+from __future__ import annotations
+
+import copy
+
+import torch
+from harness import Result, make_parser, markdown_table, measure_all, write_report
+from homes import BITS
+from real_gan import BATCH_SIZE, LATENT, MACHINES, Discriminator, Generator, distance
+from simulated_sites import gossiping
+from site_tasks import clothes
+from torch import Tensor, nn
+from torch.optim.swa_utils import update_bn
+
+from lightning_decgan.gan.ema import averaged_copy, update_average
+from lightning_decgan.gan.module import DEFAULT_OPTIMIZER
+from lightning_decgan.malloc import keep_freed_memory
+
+RATE, AVERAGE_DECAY, SCORES = 1.5e-3, 0.995, 4
+
+
+class Unlabelled(Generator):
+    """The generator with a single class."""
+
+    def forward(self, latents: Tensor, labels: Tensor | None = None) -> Tensor:
+        return super().forward(latents, torch.zeros(len(latents), dtype=torch.long))
+
+
+def take_gradients(players: nn.ModuleList, real: Tensor) -> None:
+    """Give both players the gradients of their hinge losses."""
+    discriminator, generator = players
+    labels = torch.zeros(len(real), dtype=torch.long)
+    players.zero_grad()
+    with nn.utils.parametrize.cached():
+        real_logits = discriminator(real, labels)
+        fake_logits = discriminator(generator(torch.randn(len(real), LATENT)), labels)
+    hinge = (1 - real_logits).relu().mean() + (1 + fake_logits).relu().mean()
+    hinge.backward(inputs=[*discriminator.parameters()], retain_graph=True)
+    fake_logits.mean().neg().backward(inputs=[*generator.parameters()])
+
+
+def measure(case: Result) -> Result:
+    """Return the `scores`, the last one with `fresh` BatchNorm statistics, and the last `damping` of the rates."""
+    torch.set_flush_denormal(True)
+    torch.manual_seed(case["seed"])
+    pictures, _ = clothes(size=28)
+    if case["data"] == "mixed":
+        pictures = pictures[torch.randperm(len(pictures))]
+    parts = pictures.view(MACHINES, -1, 1, 28, 28)
+    first = nn.ModuleList([Discriminator(), Unlabelled()])
+    sites = [copy.deepcopy(first) for _ in parts]
+    optimizers = [[DEFAULT_OPTIMIZER(player.parameters(), lr=RATE) for player in players] for players in sites]
+    average, scores = averaged_copy(first[1]), []
+    with gossiping(sites, optimizers, BITS, is_corrected=True, lr_scale=case["lr_scale"]) as gossip:
+        for step in range(1, case["steps"] + 1):
+            for players, own, part in zip(sites, optimizers, parts, strict=True):
+                take_gradients(players, part[torch.randint(len(part), (BATCH_SIZE,))])
+                for optimizer in own:
+                    optimizer.step()
+            damping = gossip()
+            update_average(average, sites[step % MACHINES][1], min(AVERAGE_DECAY, step / (step + 9)))  # in turns
+            if step % (case["steps"] // SCORES) == 0:
+                scores.append(distance(average))
+    update_bn(torch.randn(10, 100, LATENT), average)
+    return {"scores": scores, "fresh": distance(average), "damping": damping}
+
+
+def table(results: list[Result]) -> str:
+    """Return a row for each run."""
+    rows = [
+        [run["data"], str(run["lr_scale"] or ""), str(run["seed"]), ", ".join(f"{each:.1f}" for each in run["scores"]),
+         f"{run['fresh']:.1f}", f"{run['damping']:.2f}" if run["lr_scale"] is None else ""]
+        for run in results
+    ]  # fmt: skip
+    return markdown_table(["data", "lr_scale", "seed", "after each quarter", "with fresh statistics", "damping"], rows)
+
+
+def main() -> None:
+    """Measure, and write the table."""
+    parser = make_parser(__doc__, "real_gan_sites")
+    parser.add_argument("--steps", type=int, default=2000)
+    parser.add_argument("--seeds", type=int, default=1)
+    options = parser.parse_args()
+    keep_freed_memory()
+    cases = [
+        {"data": data, "lr_scale": lr_scale, "steps": options.steps, "seed": seed}
+        for seed in range(options.seeds)
+        for data, lr_scale in [("sorted", None), ("mixed", None), ("sorted", 2)]
+    ]
+    write_report(table(measure_all(cases, measure, options)), options)
+
+
+if __name__ == "__main__":
+    main()
