@@ -204,6 +204,7 @@ class Clock:
             if is_urgent or record.position > self.furthest.position or _merged(known, record) != known:
                 self._unsent.append(record)
             self.hear(self._session, [record])
+            self._drop_before(record.position)
             delay_seconds = 0.0 if is_urgent else self._last_sent_time + _SEND_SECONDS - time.perf_counter()
             if self.is_shared and delay_seconds <= 0:
                 self.flush()
@@ -239,9 +240,12 @@ class Clock:
         if self.furthest.position <= position:
             return []
         with self._mesh.changed:
-            for passed in [stored for stored in self._records if stored < position]:
-                del self._records[passed]
+            self._drop_before(position)
             return [self._records[stored] for stored in sorted(self._records) if position < stored]
+
+    def _drop_before(self, position: Position) -> None:
+        for passed in [stored for stored in self._records if stored < position]:
+            del self._records[passed]
 
     def choose(
         self, position: Position, may_skip: Callable[[BatchRecord], bool], is_awaited: bool
