@@ -62,7 +62,7 @@ from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.tensors.codebooks import start_together
 from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import WorkerLost
-from lightning_decgan.peers.group import Group
+from lightning_decgan.peers.group import NEXT_BATCH, Group
 from lightning_decgan.peers.membership.members import State
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.protocols.world import LAST
@@ -248,7 +248,7 @@ class Engine:
         self.exchanges.assign_codebook_restarts()
         if self.policy.has_barrier:
             collectives.gather_values("the beginning of a batch", None)
-        factors = self.replicas.follow_leader("the beginning of a batch", self._influence.factors())
+        factors = self.replicas.follow_leader(NEXT_BATCH, self._influence.factors())
         self.replicas.compare()
         self.gradients.follow_parameters()
         self.optimizers.is_training = True
@@ -376,13 +376,13 @@ class Engine:
     def wait_for_stragglers(self, or_until: Callable[[], bool] = lambda: False) -> None:
         """Wait until no worker that must train every step is too far behind this one, or until `or_until()` is true."""
         self.pacing.note_progress(self.steps)
-        if self.group.decide("a look for stragglers", self.pacing.stragglers):
+        if self.group.ask("a look for stragglers", self.pacing.stragglers):
             self.clock.flush()
             self.wait(lambda: not self.pacing.stragglers() or or_until(), self.pacing.stragglers, "to catch up")
 
     def choose_skipped(self, choose: Callable[[], list[BatchRecord]]) -> list[BatchRecord]:
         """Return the records of the batches that this worker's group skips, which its leader chooses."""
-        chosen = self.group.decide("the choice of the next batch", choose)
+        chosen = self.group.ask("the choice of the next batch", choose)
         records = [BatchRecord(*fields) for fields in chosen]
         if records:
             self.pacing.has_skipped = True

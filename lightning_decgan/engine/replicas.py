@@ -27,7 +27,7 @@ from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.run.freshness import Freshness
 from lightning_decgan.gossip.tensors.fragments import Blocks, Span
 from lightning_decgan.gossip.tensors.views import as_real, sample
-from lightning_decgan.peers.group import Group
+from lightning_decgan.peers.group import NEXT_BATCH, Group
 from lightning_decgan.peers.protocols.checksum import checksum
 
 _log = logging.getLogger("lightning_decgan")
@@ -96,7 +96,10 @@ class Replicas:
         if group.size == 1:
             return value
         own = value, changed, correction.generation, correction.damping.factor, vars(self._freshness)
-        value, changed, generation, damping, freshness = group.decide(what, lambda: own)
+        meet = group.decide
+        if what == NEXT_BATCH:  # the other answers about that batch come along
+            meet = group.ask
+        value, changed, generation, damping, freshness = meet(what, lambda: own)
         if not group.is_leader:
             vars(self._freshness).update(freshness)
             correction.follow_leader(generation)

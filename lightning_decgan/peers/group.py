@@ -14,11 +14,11 @@ import copy
 import json
 import threading
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 
 import numpy as np
 import torch
@@ -41,6 +41,9 @@ _PARTING_SECONDS = 2.0  # how long the last message of a member that has left ma
 
 COLLECTIVE = "a collective of all workers"
 """The meeting that precedes such a collective."""
+
+NEXT_BATCH = "the beginning of a batch"
+"""The meeting at which the followers get the answers of `Group.ask`."""
 
 
 class Call(NamedTuple):
@@ -71,6 +74,8 @@ class Group:
         self._backend: LocalBackend | None = None
         self._session = self._mesh.session
         self._error: GroupBroken | None = None
+        self._unsent: list[Call] = []  # the leader's answers that its followers have yet to get
+        self._received = deque[Call]()  # the answers that a follower has yet to ask for
 
     def connect(self, names: Sequence[int], make_backend: Callable[[int, int], LocalBackend]) -> None:
         """Form a group with these workers, which must call this too. `make_backend` gets the rank and the size."""
@@ -144,9 +149,38 @@ class Group:
                 places = zip(self.workers, calls, strict=True)
                 self._break(", and ".join(f"worker {worker} is at {call.what}" for worker, call in places))
 
-    def decide(self, what: str, decide: Callable[[], _T]) -> _T:
+    def decide(self, what: str, decide: Callable[[], _T], /) -> _T:
         """Let the leader call `decide`, which may wait for other machines, and return its result on all members."""
+        self._send_answers()
         return self.gather(what, decide() if self.is_leader else None, is_patient=True)[0]  # type: ignore[return-value]
+
+    def ask(self, what: str, answer: Callable[[], _T], /) -> _T:
+        """Like `decide`, for the questions before a batch, whose usual answer is no. Those take one meeting together.
+
+        After a false answer the leader goes on at once, and sends it with the next true one or before its next meeting.
+        The followers wait for it meanwhile. So `answer` must not wait, and neither must what follows a false one.
+        """
+        if self._backend is None:
+            return answer()
+        if self.is_leader:
+            own = answer()
+            self._unsent.append(Call(what, own))
+            if own:
+                self._send_answers()
+            return own
+        if not self._received:
+            answers: list[Any] = self.gather(NEXT_BATCH, list, is_patient=True)[0]
+            self._received.extend(map(Call._make, answers))
+        leaders = self._received.popleft()
+        if leaders.what != what:
+            self._break(f"worker {self.workers[0]} is at {leaders.what}, and worker {self._mesh.worker} is at {what}")
+        return cast(_T, leaders.value)
+
+    def _send_answers(self) -> None:
+        answers = self._unsent
+        if answers:
+            self._unsent = []
+            self.gather(NEXT_BATCH, answers, is_patient=True)
 
     def any(self, what: str, condition: bool) -> bool:
         """Return whether a condition holds for at least one member."""
@@ -154,6 +188,7 @@ class Group:
 
     def meet(self, call: Call, is_patient: bool = False) -> list[Call]:
         """Return the next call of each member, whatever they are. `gather` describes the arguments."""
+        self._send_answers()
         text = json.dumps(call).encode()
         with self._waiting(call.what, is_patient) as (backend, check):
             slots = backend.all_gather(_slot(text, _SLOT_BYTES), check)

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch import LightningModule
+from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader
@@ -16,11 +16,15 @@ from torch.utils.data import DataLoader
 from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.ddp import hooks, worker
 from lightning_decgan.ddp.wrapper import DistributedDataParallel
+from lightning_decgan.engine.replicas import END_OF_STEP
 from lightning_decgan.peers.errors import GroupBroken
+from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.transport import limits
+from lightning_decgan.utils.temporary import changed
 from tests.distributed.models import make_trainer
 from tests.simulation.climbers import Climber
 from tests.simulation.runners import simulated
+from tests.simulation.test_idle_workers import Notes
 
 GROUPED = {"group_devices": True}
 
@@ -471,3 +475,38 @@ def test_if_a_member_is_lost_its_group_leaves_and_the_other_machine_goes_on(lab,
     assert f"worker {second[member].node.worker} is gone" in str(second[1 - member].worker.error)
     lab.until(lambda: all(climber.worker.has_succeeded for climber in first), 30)
     assert first[0].height == first[1].height == pytest.approx(60, abs=8)
+
+
+@pytest.mark.parametrize(("pace", "most"), [("equal", 5), ("own", 8)])
+@simulated
+def test_the_members_meet_only_a_few_times_in_a_step(lab, pace, most):
+    steps, meet = [[]], Group.meet
+
+    def counting(group, call, *rest):
+        if os.environ["RANK"] == "0":
+            steps[-1].append(call.what)
+            steps.extend([[]] * (call.what == END_OF_STEP))
+        return meet(group, call, *rest)
+
+    def program():
+        trainer = make_trainer(DecentralizedGossipStrategy(pace=pace), 2, num_nodes=2, max_epochs=1)
+        trainer.fit(Notes(lambda *_: time.sleep(0.1)), DataLoader(range(4 * 12)))
+
+    with changed(Group, meet=counting):
+        on_machines(lab, program)
+    assert len(steps[5]) <= most, steps[5]
+
+
+@simulated
+def test_one_member_alone_may_have_a_hook_before_its_batches(lab):
+    class Watcher(Callback):
+        def on_train_batch_start(self, *_):
+            pass
+
+    def program():
+        callbacks = [Watcher()] * (os.environ["RANK"] == "0")
+        trainer = make_trainer(DecentralizedGossipStrategy(**GROUPED), 2, max_steps=3, callbacks=callbacks)
+        trainer.fit(Notes(lambda *_: None), DataLoader(range(10)))
+        return trainer.global_step
+
+    assert on_machines(lab, program, [2]) == [3, 3]

@@ -159,7 +159,7 @@ class Epochs:
 
     def _wants_meeting(self, is_due: Callable[[], bool]) -> bool:
         """Whether this worker's group meets the others now, because they call it or because that `is_due`."""
-        return self._group.decide("a look for a meeting", lambda: self.is_called or is_due())
+        return self._group.ask("a look for a meeting", lambda: self.is_called or is_due())
 
     def _is_on_schedule(self, batches: int) -> bool:
         """Whether the last step of an epoch at equal paces is near, and this worker will have no samples left over."""

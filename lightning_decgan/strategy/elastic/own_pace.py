@@ -122,7 +122,7 @@ class OwnSteps(Steps):
                 self._run.follow_members()
                 self._join_states.send_to_newcomers()
             self._leave_if_epoch_has_ended()
-            if self._group.decide("a comparison of epochs", self._has_other_epochs):
+            if self._group.ask("a comparison of epochs", self._has_other_epochs):
                 self._mesh.join_again("it has trained apart from the others, in epochs of another length")
                 continue
             self._epochs.meet_if_due(batches)
@@ -141,9 +141,14 @@ class OwnSteps(Steps):
         That can happen when `training_step` fetches batches itself, for example.
         """
         epoch, batches = self._position
-        end = BatchRecord._make(self._group.decide("a look at the epoch's end", lambda: self._engine.clock.end))
-        if end.epoch == epoch and end.batch <= batches and self._epochs.plan.epoch == epoch:
-            self._adapter.move_to(end)
+
+        def passed_end() -> BatchRecord | None:
+            end = self._engine.clock.end
+            is_passed = end.epoch == epoch and end.batch <= batches and self._epochs.plan.epoch == epoch
+            return end if is_passed else None
+
+        if end := self._group.ask("a look at the epoch's end", passed_end):
+            self._adapter.move_to(BatchRecord._make(end))
             raise NotTrained
 
     def _has_other_epochs(self) -> bool:
@@ -167,7 +172,7 @@ class OwnSteps(Steps):
             is_awaited = is_in_batch or self._epochs.is_called or self._early_ends.is_told(epoch)
             return is_awaited or engine.clock.furthest.position > position or self._join_states.is_due
 
-        if not self._group.decide("a look for data", lambda: was_furthest and bool(self._workers_to_follow())):
+        if not self._group.ask("a look for data", lambda: was_furthest and bool(self._workers_to_follow())):
             engine.wait_for_stragglers(or_until=self._has_other_epochs)
             return False
         engine.wait(lambda: has_news() or not self._workers_to_follow(), self._workers_to_follow, "to train on")

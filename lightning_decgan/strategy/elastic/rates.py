@@ -40,7 +40,7 @@ class RunsRates:
     def follow_leader(self) -> None:
         """Use the same rates as the leader of this worker's group. All members must call this before a batch."""
         if self.has_joined:
-            self._followed = self._engine.group.decide("a comparison of learning rates", lambda: self._followed)
+            self._followed = self._engine.group.ask("a comparison of learning rates", lambda: self._followed)
 
     def apply(self) -> None:
         """Overwrite the rates that the script has set, if they have been found to differ."""

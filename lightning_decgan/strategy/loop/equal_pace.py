@@ -36,6 +36,11 @@ class EqualSteps(Steps):
     def _seeds_each_batch(self) -> bool:
         return not self._is_even and not self._run.data_order.are_own  # different numbers need not be kept in step
 
+    @property
+    @override
+    def _may_only_follow(self) -> bool:
+        return not self._is_even or super()._may_only_follow
+
     @override
     def _enter_epoch(self) -> None:
         self._engine.clock.is_shared = False  # batch records are not sent until a worker has to follow the others
@@ -83,7 +88,7 @@ class EqualSteps(Steps):
 
     @override
     def has_trained(self) -> None:
-        if (not self._is_even or self._may_end_early) and self._run.stage is Stage.TRAINING:
+        if self._may_only_follow and self._run.stage is Stage.TRAINING:
             self._engine.clock.publish(self._adapter.batch_record(), is_urgent=True)
 
     def _say_ran_out(self, batches: int) -> None:

@@ -73,6 +73,7 @@ class Steps:
         # For epochs that `on_train_batch_start` ends by returning -1.
         self._early_ends = Ends("begun", engine.peers, engine.clock)
         self._may_end_early = has_hook(self._trainer, "on_train_batch_start")
+        self._group_may_end_early: bool | None = None  # a script may give a callback to one rank alone
         self.own_model = OwnModel(run, checkpoints)
         self.draws = evaluations.draws = Draws(engine.gossiper.vector.device)
         self._same_noise: SameNoiseNotice | None = None
@@ -188,6 +189,8 @@ class Steps:
         position = self._trainer.current_epoch, self._batches.current.ready + 1
         self._engine.begin_batch(position)
         self._run.follow_members()
+        if self._group_may_end_early is None:
+            self._group_may_end_early = self._group.any("a comparison of hooks", self._may_end_early)
         self._has_met_group = False
         fetched = self._fetch()
         if self._seeds_each_batch:
@@ -220,8 +223,14 @@ class Steps:
             self.edits.close()
             self._notices.exchange()
             self.own_model.has_trained = True
-            if not self._has_met_group:  # an optimizer such as L-BFGS calls `training_step` several times
+            # An optimizer such as L-BFGS calls `training_step` several times.
+            if self._may_only_follow and not self._has_met_group:
                 self._does_group_step(not internals.only_accumulates(self._trainer))
+
+    @property
+    def _may_only_follow(self) -> bool:
+        """Whether some member of this worker's group may come to `_follow_others`."""
+        return bool(self._group_may_end_early)
 
     def _does_group_step(self, steps: bool) -> bool:
         """Return whether any member of this worker's group ends a step in this batch; `steps` says if this one does.
