@@ -4,7 +4,8 @@
 
 Each case is a command `decgan train FOLDER strategy=single` on Fashion-MNIST. The first run learns 5,000 pictures of
 five classes. The others learn 500 or 1,000 pictures of the other five classes. The two runs that are long enough to
-overfit have smaller pictures, and the batch of a GPU.
+overfit have smaller pictures, the batch of a GPU, and a discriminator without spectral normalization. With it, one this
+small hardly tells its training pictures from others.
 
 The score is the Frechet distance between 2,000 samples and the 5,000 test pictures of those classes, on the features
 of a classifier of all clothes; lower is better. No run sees those pictures or that classifier.
@@ -41,14 +42,15 @@ class Run(NamedTuple):
     batch_size: int = 16
 
 
+_STRONG = "model.discriminator.spectral_norm=false"
 RUNS = {
     "first": Run(FIRST_CLASSES, 5000, 3000),
     "fresh": Run(OTHER_CLASSES, 500, 3000),
     "fine-tuned": Run(OTHER_CLASSES, 500, 750, ("init_from=first", "validate_every_steps=250")),
     "fine-tuned-fast": Run(OTHER_CLASSES, 500, 750, ("init_from=first", "validate_every_steps=250", "lr=4e-3")),
     "fresh-short": Run(OTHER_CLASSES, 500, 750),
-    "plain": Run(OTHER_CLASSES, 1000, 14_000, ("model.augment=null",), side=16, batch_size=64),
-    "augmented": Run(OTHER_CLASSES, 1000, 14_000, ("model.augment=translation",), side=16, batch_size=64),
+    "plain": Run(OTHER_CLASSES, 1000, 7000, (_STRONG, "model.augment=null"), side=16, batch_size=64),
+    "augmented": Run(OTHER_CLASSES, 1000, 7000, (_STRONG, "model.augment=translation"), side=16, batch_size=64),
 }
 
 

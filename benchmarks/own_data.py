@@ -11,7 +11,7 @@ A message costs far more time than such a model's step. So a simulation trains t
 own initial weights and batches, and the package takes them for one model of three times the size.
 
 A GAN's score is the mean of four from the last quarter of its run. The table also has that of the quarter before, which
-shows whether the score has levelled off.
+shows whether the score has levelled off, and the factor to which the sites have lowered their learning rates.
 """
 
 from __future__ import annotations
@@ -109,6 +109,8 @@ def simulate(case: Result, seeds: int = SEEDS) -> Result:
                     own[index].step()
             damping = gossip()
             training.follow(step + 1, weights[-1].mean(0))
+    if case["lr_scale"] is not None:  # a number is not damped
+        damping = 1.0
     return {"curves": training.curves, "damping": damping}
 
 
@@ -165,9 +167,9 @@ def table(results: Sequence[Result]) -> str:
         rows.append(
             [task, data, str(line or ""), "yes" if correction else "no", str(lr_scale or ""),
              f"{statistics.fmean(scores):.1f}", ", ".join(f"{score:.1f}" for score in scores),
-             f"{statistics.fmean(earlier):.1f}"]
+             f"{statistics.fmean(earlier):.1f}", f"{result['damping']:.2f}" if "damping" in result else ""]
         )  # fmt: skip
-    return markdown_table([*KEYS, "score", "by seed", "a quarter earlier"], rows)
+    return markdown_table([*KEYS, "score", "by seed", "a quarter earlier", "damping"], rows)
 
 
 def main() -> None:
