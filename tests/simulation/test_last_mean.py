@@ -3,6 +3,7 @@
 import copy
 import itertools
 import time
+from unittest import mock
 
 import pytest
 import torch
@@ -267,3 +268,21 @@ def lag_of_an_average_on_the_first_worker(pace):
 @pytest.mark.parametrize("pace", ["equal", "own"])
 def test_an_average_that_only_the_first_worker_updates_comes_from_that_worker(pace):
     assert run_workers(2, lag_of_an_average_on_the_first_worker, pace) == pytest.approx([0.004] * 2, abs=0.0005)
+
+
+def messages_of_a_mean(peers):
+    """The workers are as far apart as a GAN's on a slow line: a third of their way from the origin."""
+    weight = 3 * noise(11) + noise(peers.mesh.worker)
+    model = nn.ParameterDict({"weight": 10 * noise(10) + weight})
+    model["average"] = model["weight"].detach() + 0.8 * noise(12)
+    mean = Consensus(lambda: [model])
+    mean.inventory.gossiped = {id(model["weight"])}
+    with mock.patch.object(peers.mesh, "send", wraps=peers.mesh.send) as send:
+        mean.take(peers.collectives, bytes_a_second=65_000, references={"origin": {"weight": 10 * noise(10)}})
+    return [len(call.args[3]) for call in send.call_args_list if call.args[1] == "share"]
+
+
+def test_four_workers_on_a_thin_line_send_few_bits_in_bursts_that_fit_a_short_queue():
+    for sizes in run_peers(4, messages_of_a_mean).values():
+        assert 3 * max(sizes) < 16_000
+        assert 8 * sum(sizes) / noise(0).numel() < 1.5 * (5 + 3 + 0.5), "each number goes out 1.5 times"

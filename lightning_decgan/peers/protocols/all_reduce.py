@@ -31,6 +31,7 @@ Weights = Mapping[int, float] | None
 _BLOCK = 256  # numbers are divided only at multiples of this, so that an encoder may round them in blocks
 _PART_NUMBERS = 1 << 16  # most numbers that are averaged at a time, so that they stay in the CPU core's cache
 _PIECE_SECONDS, _LEAST_PIECE_BYTES, _MOST_PIECE_BYTES = 1.5, 1 << 16, 1 << 24  # pieces in transit take memory
+_THIN_BYTES_A_SECOND, _THIN_PIECE_BYTES = 125_000, 20_000
 _SPARE_SECONDS, _MOST_SPARE_BYTES = 0.05, 1 << 16  # what a worker may send in addition, to save a phase
 
 
@@ -100,9 +101,20 @@ def all_reduce(
         The workers' distance from the mean, `sqrt(mean_i |x_i - x_mean|^2)`, and the norm `|x_mean|`.
     """
     parts = [_Part(encoder, slice(0, len(encoder.mean))) for encoder in encoders]
-    piece_bytes = min(max(_PIECE_SECONDS * bytes_a_second, _LEAST_PIECE_BYTES), _MOST_PIECE_BYTES)
-    pieces = _divide(parts, math.ceil(_size_bytes(parts) / piece_bytes))
+    workers = max((len(encoder.weights or ()) for encoder in encoders), default=0)
+    pieces = _divide(parts, math.ceil(_size_bytes(parts) / _piece_bytes(bytes_a_second, workers)))
     return _AllReduce(collectives, min(_SPARE_SECONDS * bytes_a_second, _MOST_SPARE_BYTES)).run(what, pieces)
+
+
+def _piece_bytes(bytes_a_second: float, workers: int) -> float:
+    """Return the size of a piece. A long one makes up for its latencies.
+
+    But the router of a very thin line queues only a few packets. Several connections that send at once overflow it, and
+    then repeat a third of their bytes.
+    """
+    if workers > 2 and bytes_a_second < _THIN_BYTES_A_SECOND:
+        return _THIN_PIECE_BYTES
+    return min(max(_PIECE_SECONDS * bytes_a_second, _LEAST_PIECE_BYTES), _MOST_PIECE_BYTES)
 
 
 class _AllReduce:
