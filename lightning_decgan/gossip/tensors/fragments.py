@@ -137,19 +137,25 @@ class Blocks:
                 out.copy_(source)
         for _, elements, target in pieces:
             if tail := elements.stop % BLOCK:  # pad the last block by repeating its elements
-                target[-BLOCK:] = target[-BLOCK:][:tail].repeat(_divide_up(BLOCK, tail))[:BLOCK]
+                last = target[-BLOCK:]
+                last.copy_(last[:tail].repeat(_divide_up(BLOCK, tail))[:BLOCK])
         return values
 
     @torch.no_grad()
     def add_(self, tensors: Sequence[Tensor | None], span: Span, values: Tensor) -> None:
         """Add a fragment to the tensors in place."""
         for index, elements, change in self.pieces(span, values):
-            if (tensor := tensors[index]) is not None:
+            tensor = tensors[index]
+            if tensor is None:
+                continue
+            change = change[: elements.stop - elements.start].to(tensor.device)
+            if tensor.is_contiguous():
+                read_elements(tensor, elements).add_(change)
+            else:  # such as a channels-last weight
                 rows, inside = _rows(tensor, elements)
-                flat = rows.reshape(-1)
-                flat[inside].add_(change[: elements.stop - elements.start].to(flat.device))
-                if flat.data_ptr() != rows.data_ptr():  # `reshape` made a copy, as it does for a channels-last weight
-                    rows.copy_(flat.view_as(rows))
+                flat = rows.clone(memory_format=torch.contiguous_format).view(-1)
+                flat[inside].add_(change)
+                rows.copy_(flat.view_as(rows))
 
     def elements_in(self, span: Span, index: int) -> list[slice]:
         """Return the elements of one tensor that lie in a span."""
@@ -271,5 +277,7 @@ def _rows(tensor: Tensor, elements: slice) -> tuple[Tensor, slice]:
 
 def read_elements(tensor: Tensor, elements: slice) -> Tensor:
     """Return these elements of a tensor, flat. A complex number counts as two."""
+    if tensor.is_contiguous():
+        return as_real(tensor).view(-1)[elements]
     rows, inside = _rows(tensor, elements)
     return rows.reshape(-1)[inside]

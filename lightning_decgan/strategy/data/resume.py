@@ -36,7 +36,8 @@ def get_random_state() -> dict[str, Any]:
     version, internal, gauss = random.getstate()
     algorithm, keys, *rest = np.random.get_state(legacy=True)
     return {
-        "python": [version, torch.tensor(internal), gauss],  # a tensor, because pickling single numbers is slow
+        # A tensor, because pickling single numbers is slow.
+        "python": [version, torch.from_numpy(np.array(internal, np.int64)), gauss],
         "numpy": [str(algorithm), torch.from_numpy(np.asarray(keys).astype(np.int64)), *map(float, rest)],
         "torch": torch.get_rng_state(),
         "cuda": torch.cuda.get_rng_state() if torch.cuda.is_available() and torch.cuda.is_initialized() else None,

@@ -33,6 +33,7 @@ MOST_ENTRIES = 64
 _MOST_COST, _OBJECT_COST, _BYTES_PER_COST = 20_000, 20, 64
 _SMALL_BYTES = 1 << 16
 _PLAIN_TYPES = frozenset((*PLAIN, bytes))
+_SCALARS = (*PLAIN, np.generic)
 _ARRAYS = (np.ndarray, bytearray, array)
 # Objects from these libraries hold none of the user's state.
 _OF_LIBRARIES = ("torch", "logging", "threading", "pathlib", "omegaconf", "tqdm", "rich", "wandb", "pandas", "typing")
@@ -62,11 +63,13 @@ class CannotWatch(Exception):
 
 def version_of(value: Any, before: Version | None, has_path: Callable[[Any], bool]) -> Version:
     """Return the version of a value, with all that it holds except the objects for which `has_path` is true."""
-    if isinstance(value, (*PLAIN, np.generic)):
-        return Version(0, _token(value))
     if isinstance(value, Tensor):
         return Version(id(value), _token(value))
+    if isinstance(value, _SCALARS):
+        return Version(0, _token(value))
     length = len(value) if isinstance(value, CONTAINERS) else 0
+    if type(value) is list and 0 < length <= _MOST_COST and all(type(item) is Parameter for item in value):
+        return Version(id(value), [*map(_token, value)], length)  # as in an optimizer, which is read in each step
     is_still_too_large = before and not before.is_complete and before.identity == id(value) and before.length <= length
     if not is_still_too_large:
         with suppress(CannotWatch):
@@ -118,7 +121,7 @@ def _token(value: Any) -> Any:
     """Return what stands for a value itself, without its parts."""
     if isinstance(value, Parameter):  # its values are ignored, as gossip changes them in every step
         return id(value), value.requires_grad
-    if isinstance(value, (*PLAIN, np.generic)):
+    if isinstance(value, _SCALARS):
         return repr(value) if value != value else value  # NaN must compare equal to NaN here
     if isinstance(value, Tensor) and not is_lazy(value):
         if is_number(value) and value.is_cpu and value.layout == torch.strided:
