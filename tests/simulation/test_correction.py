@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.data.partition import ShardSampler
 from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
-from lightning_decgan.optim import OptimisticAdam
+from lightning_decgan.optim import ExtraSGD, OptimisticAdam
 from tests.distributed.models import make_trainer
 from tests.simulation.lab import Lab
 from tests.simulation.runners import run_workers, simulate, simulated
@@ -82,6 +82,10 @@ class Site:
             while self.node.progress < self.steps:
                 optimizer.zero_grad()
                 (self.module() * (-1 if optimizer.defaults["maximize"] else 1)).backward()
+                if isinstance(optimizer, ExtraSGD):
+                    optimizer.extrapolate()
+                    optimizer.zero_grad()
+                    self.module().backward()
                 optimizer.step()
                 if self.rate_falls:
                     falling.step()
@@ -152,6 +156,12 @@ def test_nothing_is_corrected_if_turned_off_or_in_the_exact_order_or_on_shared_d
 @simulated
 def test_without_the_correction_sites_miss_the_pooled_optimum(lab):
     assert error(start(lab, *(Site(lab, settings={"site_correction": False}) for _ in range(2)))) > 0.02
+
+
+@simulated
+def test_extragradient_steps_reach_the_pooled_optimum_at_a_constant_rate(lab):
+    program = {"optimizer": partial(ExtraSGD, lr=0.25), "settings": {"min_workers": 2}}
+    assert error(start(lab, Site(lab, 160, **program), Site(lab, 160, weight=2, **program))) < 1e-6
 
 
 OPTIMIZERS = {
