@@ -18,17 +18,19 @@ import os
 import tempfile
 import time
 from collections.abc import Callable, Container, Iterator, Sequence
-from contextlib import chdir
+from contextlib import chdir, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import psutil
 import torch
-from harness import Result, group, make_trainer, measure_all, own_number, run_workers
+from harness import Result, make_trainer, measure_all, own_number, run_workers
 from lightning.pytorch import Callback, LightningModule, Trainer
 from shaped_network import ShapedNetwork
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
+
+from lightning_decgan.malloc import keep_freed_memory
 
 ALONE, DDP, GOSSIP = "one machine", "DDP", "gossip"
 BITS = 0.15
@@ -42,8 +44,19 @@ class Paced(LightningModule):
 
     def training_step(self, batch: Any, batch_idx: int) -> None:
         end = time.perf_counter() + self.step_seconds
-        super().training_step(batch, batch_idx)
+        with _yielding_the_cores() if self.step_seconds else nullcontext():
+            super().training_step(batch, batch_idx)
         time.sleep(max(end - time.perf_counter(), 0.0))
+
+
+@contextmanager
+def _yielding_the_cores() -> Iterator[None]:
+    """Compute at the lowest priority, as one machine's GPU would not hold up another's processor. This needs root."""
+    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+    try:
+        yield
+    finally:
+        os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
 
 
 class Task(Protocol):
@@ -96,6 +109,7 @@ class _Snapshots(Callback):
 def _fit(task: Task, case: Result, moments: Container[int], folder: Path) -> float:
     """Be one machine. Return the seconds that `fit` took."""
     torch.set_flush_denormal(True)
+    keep_freed_memory()
     torch.manual_seed(case["seed"])
     module, loader = task.module(case["rate"], case["steps"]), task.loader()
     module.step_seconds = task.step_seconds if case["form"] == GOSSIP else 0.0
@@ -133,7 +147,7 @@ def measure_at_better_rate(
     """Try each rate on each case with seed 0, and measure the other seeds at the rate whose `score` was lowest."""
     trials = [case | {"rate": rate, "seed": 0} for case in cases for rate in rates]
     best = _better_rates(measure_all(trials, measure, options, "steps"))
-    seeds = [case | {"rate": best[case["form"]], "seed": seed} for seed in range(1, options.seeds) for case in cases]
+    seeds = [case | {"rate": best[_kind(case)], "seed": seed} for seed in range(1, options.seeds) for case in cases]
     options.resume = True
     return mark_better_rates(measure_all(seeds, measure, options, "steps"))
 
@@ -141,12 +155,16 @@ def measure_at_better_rate(
 def mark_better_rates(results: Sequence[Result]) -> list[Result]:
     """Return the results with `is_best`, which says whether a run has its form's better rate."""
     best = _better_rates(results)
-    return [run | {"is_best": run["rate"] == best[run["form"]]} for run in results]
+    return [run | {"is_best": run["rate"] == best[_kind(run)]} for run in results]
 
 
-def _better_rates(results: Sequence[Result]) -> dict[str, float]:
-    by_form = group([run for run in results if run["seed"] == 0], "form")
-    return {form: min(runs, key=lambda run: run["score"])["rate"] for form, runs in by_form.items()}
+def _kind(run: Result) -> tuple[str, int | None]:
+    return run["form"], run.get("batch")
+
+
+def _better_rates(results: Sequence[Result]) -> dict[tuple[str, int | None], float]:
+    worst_first = sorted((run for run in results if run["seed"] == 0), key=lambda run: -run["score"])
+    return {_kind(run): run["rate"] for run in worst_first}
 
 
 def count_weights(module: nn.Module) -> int:

@@ -3,7 +3,7 @@
     sudo .venv/bin/python benchmarks/real_gan.py
 
 `DecentralizedGANModule` trains a class-conditional DCGAN with 1.2 M weights on Fashion-MNIST at 28 x 28 pixels: the
-hinge loss, spectral normalization, simultaneous steps of optimistic Adam at a constant rate, and 16 pictures in each
+hinge loss, spectral normalization, simultaneous steps of optimistic Adam at a constant rate, and 16 or 4 pictures in each
 machine's batch. `homes.py` says how the line is emulated and the time is counted. Each form tries two learning rates on
 the first seed, and keeps the better one.
 
@@ -17,14 +17,15 @@ DDP on the homes' line is not run. It would learn the same in each step, but sen
 from __future__ import annotations
 
 import base64
+import itertools
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
 import torch
-from harness import Result, make_parser, write_report
+from harness import Result, group, make_parser, say, write_report
 from homes import ALONE, DDP, GOSSIP, Paced, Snapshot, measure_at_better_rate, train
-from real_gan_report import DDP_SLOWDOWN, MACHINES, SHOWN_AT, SLOW_DDP, draw, table
+from real_gan_report import DDP_SLOWDOWN, FORMS, MACHINES, SHOWN_AT, SLOW_DDP, draw, table
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
@@ -36,12 +37,13 @@ from lightning_decgan.gan.networks.layers import (
     ProjectionHead,
     normalize_spectra,
 )
+from lightning_decgan.malloc import keep_freed_memory
 from lightning_decgan.metrics import extract, real_features, score, train_classifier_features
 
 RATES, LATENT, CLASSES, BATCH_SIZE = (1.5e-3, 3e-3), 128, 10, 16
-SCORES, SCORED_PICTURES, SHOWN_PICTURES = 50, 5000, 16
-SHORTER = 0.4
-"""Four machines train this part of one machine's steps."""
+SCORES, SCORED_PICTURES, SHOWN_PICTURES = 10, 5000, 10
+LONGER = {BATCH_SIZE: 2.5, 4: 3.5}
+"""For each batch size, how many times the steps of four machines one machine trains, so that it passes their score."""
 
 
 class Generator(nn.Module):
@@ -94,6 +96,7 @@ class Clothes:
     """The task, for `homes.train`."""
 
     step_seconds: float
+    batch_size: int = BATCH_SIZE
     optimizers = 2
 
     def module(self, rate: float, steps: int) -> PacedGAN:
@@ -101,7 +104,7 @@ class Clothes:
         return PacedGAN(Generator(), Discriminator(), loss="hinge", ema_decay=0.995, **rates)
 
     def loader(self) -> DataLoader:
-        return DataLoader(FashionMNISTDataModule().load(), BATCH_SIZE, shuffle=True, drop_last=True)
+        return DataLoader(FashionMNISTDataModule().load(), self.batch_size, shuffle=True, drop_last=True)
 
     def result(self, module: Any) -> nn.Module:
         return module.ema_generator
@@ -140,20 +143,25 @@ def _as_text(pictures: Tensor) -> str:
     return base64.b64encode(pictures.add(1).mul(127.5).round().byte().numpy().tobytes()).decode()
 
 
-def measure(case: Result, task: Clothes, alone_steps: int) -> Result:
-    """Train, and return the `curve` of steps, seconds and scores, the last `score`, and the first seed's `pictures`."""
-    every = alone_steps // SCORES * (2 if case["form"] == ALONE else 1)
-    moments = {*range(every, case["steps"] + 1, every)}
+def measure(case: Result, steps: int) -> Result:
+    """Train, and return the `curve` of steps, seconds and scores, the last `score`, and the first seed's `pictures`.
+
+    `steps` are those of four machines.
+    """
+    task = Clothes(case["step_seconds"], case["batch"])
+    every = steps // SCORES * (2 if case["form"] == ALONE else 1)
+    shown_steps = round(SHOWN_AT * steps)
+    moments = {*range(every, case["steps"], every), case["steps"], shown_steps}
+    if case["form"] == GOSSIP:  # its steps take a little longer
+        moments.add(round(0.9 * shown_steps))
     if case["form"] == DDP:  # this is how far it would come on the homes' line
-        moments |= {max(int(part * alone_steps / DDP_SLOWDOWN), 1) for part in (SHOWN_AT, 0.5, 1)}
+        moments |= {max(int(part * steps / DDP_SLOWDOWN), 1) for part in (SHOWN_AT, LONGER[case["batch"]])}
     snapshots = [*train(task, case, MACHINES, moments)]
     curve = [[each.steps, each.seconds, distance(_generator(each))] for each in snapshots]
     pictures = {}
     if case["seed"] == 0:
         for form, slowdown in [(case["form"], 1), *[(SLOW_DDP, DDP_SLOWDOWN)] * (case["form"] == DDP)]:
-            in_time = [
-                each for each in snapshots if slowdown * each.seconds <= SHOWN_AT * alone_steps * task.step_seconds
-            ]
+            in_time = [each for each in snapshots if slowdown * each.seconds <= shown_steps * task.step_seconds]
             pictures[form] = _as_text(_draw(_generator((in_time or snapshots[:1])[-1]), SHOWN_PICTURES))
     return {"curve": curve, "score": curve[-1][2], "bits": snapshots[-1].bits, "pictures": pictures}
 
@@ -161,17 +169,24 @@ def measure(case: Result, task: Clothes, alone_steps: int) -> Result:
 def main() -> None:
     """Measure, and write the table and the chart."""
     parser = make_parser(__doc__, "real_gan")
-    parser.add_argument("--steps", type=int, default=5000, help=f"of one machine; four train {SHORTER} times as many")
+    parser.add_argument("--steps", type=int, default=2000, help="of four machines; one machine trains longer")
+    parser.add_argument("--forms", nargs="+", default=FORMS, choices=FORMS, help="only gossip needs an idle machine")
+    parser.add_argument("--batches", type=int, nargs="+", default=[*LONGER], choices=LONGER)
     parser.add_argument("--step-seconds", type=float, default=0.3, help="the cores must manage four steps in this time")
     parser.add_argument("--rates", type=float, nargs="+", default=RATES)
     parser.add_argument("--seeds", type=int, default=3)
     options = parser.parse_args()
     if options.steps <= 0 or options.steps % SCORES:
         parser.error(f"--steps must be a positive multiple of {SCORES}, found {options.steps}")
-    task = Clothes(options.step_seconds)
-    steps = {ALONE: options.steps} | dict.fromkeys((GOSSIP, DDP), round(SHORTER * options.steps))
-    cases = [{"form": form, "steps": count, "step_seconds": task.step_seconds} for form, count in steps.items()]
-    results = measure_at_better_rate(cases, options.rates, lambda case: measure(case, task, options.steps), options)
+    keep_freed_memory()
+    cases = []
+    for batch, form in itertools.product(options.batches, options.forms):
+        steps = round(options.steps * LONGER[batch]) if form == ALONE else options.steps
+        cases.append({"form": form, "batch": batch, "steps": steps, "step_seconds": options.step_seconds})
+    results = measure_at_better_rate(cases, options.rates, lambda case: measure(case, options.steps), options)
+    if len(group(results, "form", "batch")) < len(FORMS) * len(group(results, "batch")):
+        say("the report needs all forms: add the others with --resume")
+        return
     write_report(table(results), options)
     draw(results, options.output / f"{options.name}.png")
 

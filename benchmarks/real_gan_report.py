@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from harness import Result, group, markdown_table, mean_and_range
@@ -14,8 +15,9 @@ Curve = Sequence[Sequence[float]]
 """Points of steps, seconds and score. The last point is the run's result, and the one before it the last step."""
 
 MACHINES, SIDE = 4, 28
-SHOWN_AT = 0.2
-"""The pictures show each form after this part of one machine's time."""
+FORMS = ALONE, GOSSIP, DDP
+SHOWN_AT = 0.5
+"""The pictures show each form after this part of the time that the steps of four machines take."""
 
 SLOW_DDP = "DDP on the same line"
 DDP_SLOWDOWN = 2 * (MACHINES - 1) / MACHINES * 32 / BITS
@@ -25,7 +27,7 @@ _STYLES = {
     SLOW_DDP: ("#3b6ea5", "-", "four homes, DDP (computed)"),
     ALONE: ("#444444", "-", "one machine"),
     GOSSIP: ("#d9722e", "-", "four homes, gossip"),
-    DDP: ("#8fb0d4", "--", "four machines, DDP on an infinitely fast network"),
+    DDP: ("#8fb0d4", "--", "DDP on an infinitely fast network"),
 }
 
 
@@ -43,45 +45,57 @@ def seconds_to(target: float, curve: Curve) -> float:
     return whole_seconds
 
 
-def speed_up(curve: Curve, alone: Curve) -> float:
-    """Return how many times as fast as `alone` a run reaches the worse of their two last scores."""
-    target = max(curve[-1][2], alone[-1][2])
-    return seconds_to(target, alone) / seconds_to(target, curve)
+def speed_ups(curves: Mapping[str, Curve]) -> dict[str, float]:
+    """Return how many times as fast as one machine each form reaches the worst of their last scores."""
+    target = max(curve[-1][2] for curve in curves.values())
+    return {form: seconds_to(target, curves[ALONE]) / seconds_to(target, curve) for form, curve in curves.items()}
 
 
-def mean_curves(results: Sequence[Result]) -> dict[str, Curve]:
-    """Return each form's curve at its better rate, averaged over the seeds."""
-    by_form = group([run for run in results if run["is_best"]], "form")
-    return {form: np.mean([run["curve"] for run in runs], 0).tolist() for form, runs in by_form.items()}
+def _by_batch(results: Sequence[Result]) -> list[tuple[int, list[Result]]]:
+    return sorted(group(results, "batch").items(), reverse=True)
 
 
 def table(results: Sequence[Result]) -> str:
-    """Return a row for each form and rate, and the speed-ups of the mean curves."""
-    curves, rows = mean_curves(results), []
-    for (form, rate), runs in sorted(group(results, "form", "rate").items()):
-        faster = ", ".join(f"{speed_up(run['curve'], curves[ALONE]):.2f}" for run in runs) if form != ALONE else ""
-        rows.append(
-            [form, f"{rate:g}", f"{runs[0]['steps']:,}", f"{np.mean([run['curve'][-1][1] for run in runs]):,.0f}",
-             f"{np.mean([run['bits'] for run in runs]):.3f}" if form == GOSSIP else "",
-             mean_and_range([run["score"] for run in runs]), faster]
-        )  # fmt: skip
-    heading = ["form", "rate", "steps", "whole time (s)", "bits", "last score", "each seed's speed-up"]
-    gossip, ddp = (speed_up(curves[form], curves[ALONE]) for form in (GOSSIP, DDP))
+    """Return a row for each batch size, form and rate."""
+    rows = []
+    for batch, of_batch in _by_batch(results):
+        seeds = group([run for run in of_batch if run["is_best"]], "seed").values()
+        curves = [{run["form"]: run["curve"] for run in runs} for runs in seeds]
+        of_seeds = [speed_ups(each) for each in curves if each.keys() >= {ALONE, GOSSIP}]
+        for (form, rate), runs in sorted(group(of_batch, "form", "rate").items()):
+            faster = [each[form] for each in of_seeds if form in each]
+            rows.append(
+                [str(batch), form, f"{rate:g}", str(len(runs)), f"{runs[0]['steps']:,}",
+                 f"{np.mean([run['curve'][-1][1] for run in runs]):,.0f}",
+                 f"{np.mean([run['bits'] for run in runs]):.3f}" if form == GOSSIP else "",
+                 mean_and_range([run["score"] for run in runs]),
+                 mean_and_range(faster) if form != ALONE and runs[0]["is_best"] else ""]
+            )  # fmt: skip
+    heading = ["batch", "form", "rate", "seeds", "steps", "whole time (s)", "bits", "last score", "speed-up"]
     return (
-        f"{markdown_table(heading, rows)}\n\nA speed-up is one machine's time divided by the run's, to the worse of"
-        f" their two last scores. By the mean curves at the better rates, it is {gossip:.2f} for gossip and {ddp:.2f}"
-        " for DDP."
+        f"{markdown_table(heading, rows)}\n\nA speed-up is one machine's time divided by the form's, to the worst last"
+        " score of that seed's runs at their better rates."
     )
 
 
 def draw(results: Sequence[Result], path: Path) -> None:
-    """Draw the scores against time, and each form's pictures at the same moment."""
+    """Draw a column for each batch size: the scores against time, and each form's pictures at the same moment."""
     from matplotlib.figure import Figure
 
-    runs_of = group([run for run in results if run["is_best"]], "form")
-    alone_minutes = runs_of[ALONE][0]["curve"][-1][1] / 60
-    figure = Figure(figsize=(7, 6.6), layout="constrained")
-    chart, *rows = figure.subplots(1 + len(_STYLES), height_ratios=[8, *[1] * len(_STYLES)])
+    batches = _by_batch([run for run in results if run["is_best"]])
+    figure = Figure(figsize=(4.6 * len(batches), 6.6), layout="constrained")
+    axes = figure.subplots(1 + len(_STYLES), len(batches), height_ratios=[7, *[1] * len(_STYLES)], squeeze=False)
+    for (batch, runs), (chart, *rows) in zip(batches, axes.T, strict=True):
+        _draw_column(group(runs, "form"), chart, rows)
+        chart.set_title(f"{batch} pictures in each machine's batch", fontsize=10)
+    axes[0, 0].set_ylabel("Frechet distance (lower is better)")
+    axes[0, 0].legend(frameon=False, fontsize=9, loc="center right")
+    figure.suptitle("A DCGAN of 1.2 M weights learns Fashion-MNIST", fontsize=11)
+    figure.savefig(path, dpi=120)
+
+
+def _draw_column(runs_of: Mapping[str, list[Result]], chart: Any, rows: Sequence[Any]) -> None:
+    alone_minutes, ddp_minutes = (runs_of[form][0]["curve"][-1][1] / 60 for form in (ALONE, DDP))
     for (form, (color, line, label)), row in zip(_STYLES.items(), rows, strict=True):
         runs = runs_of[DDP if form == SLOW_DDP else form]
         _, seconds, scores = np.array([run["curve"] for run in runs]).T
@@ -90,12 +104,9 @@ def draw(results: Sequence[Result], path: Path) -> None:
         chart.fill_between(minutes, scores.min(1), scores.max(1), color=color, alpha=0.2, linewidth=0)
         pixels = np.frombuffer(base64.b64decode(runs[0]["pictures"][form]), np.uint8)
         row.imshow(np.hstack(pixels.reshape(-1, SIDE, SIDE)), cmap="gray", vmin=0, vmax=255)
-        row.set_title(f"After {SHOWN_AT * alone_minutes:.0f} minutes: {label}", fontsize=9, loc="left", pad=2)
+        row.set_title(f"After {SHOWN_AT * ddp_minutes:.0f} minutes: {label}", fontsize=9, loc="left", pad=2)
         row.set_axis_off()
-    chart.set(xlim=(0, alone_minutes), yscale="log", xlabel="minutes", ylabel="Frechet distance (lower is better)")
-    chart.set_yticks(ticks := [3, 10, 30, 100, 300], labels=map(str, ticks))
+    chart.set(xlim=(0, alone_minutes), ylim=(1, 500), yscale="log", xlabel="minutes")
+    chart.set_yticks(ticks := [1, 3, 10, 30, 100, 300], labels=map(str, ticks))
     chart.tick_params(which="minor", left=False, labelleft=False)
     chart.spines[["top", "right"]].set_visible(False)
-    chart.legend(frameon=False, fontsize=9, loc="center right")
-    chart.set_title("A DCGAN of 1.2 M weights learns Fashion-MNIST (bands: range of the seeds)", fontsize=11)
-    figure.savefig(path, dpi=130)

@@ -8,7 +8,7 @@ import homes
 import pytest
 import real_gan
 import real_gan_report
-from real_gan_report import seconds_to, speed_up
+from real_gan_report import seconds_to, speed_ups
 
 
 @pytest.fixture(scope="module")
@@ -26,10 +26,11 @@ def test_the_last_mean_counts_also_for_a_score_that_was_reached_before_it():
     assert [seconds_to(target, curve) for target in (9.0, 6.0, 3.5)] == [6.0, 8.5, 11.0]
 
 
-def test_a_speed_up_is_taken_at_the_worse_of_two_last_scores():
+def test_a_speed_up_is_taken_at_the_worst_of_the_last_scores():
     alone = [[10, 10.0, 8.0], [20, 20.0, 4.0], [20, 20.0, 4.0]]
     worse, better = [[5, 4.0, 6.0], [5, 5.0, 6.0]], [[4, 4.0, 4.0], [8, 8.0, 2.0], [8, 9.0, 2.0]]
-    assert (speed_up(worse, alone), speed_up(better, alone)) == (15 / 5, 20 / 5)
+    assert speed_ups({homes.ALONE: alone, "better": better})["better"] == 20 / 5
+    assert [*speed_ups({homes.ALONE: alone, "worse": worse, "better": better}).values()] == [1, 15 / 5, 15 / 5]
 
 
 def test_the_stored_table_is_that_of_the_stored_runs(results):
