@@ -3,9 +3,9 @@
     sudo .venv/bin/python benchmarks/real_gan.py
 
 `DecentralizedGANModule` trains a class-conditional DCGAN with 1.2 M weights on Fashion-MNIST at 28 x 28 pixels: the
-hinge loss, spectral normalization, simultaneous steps of optimistic Adam at a constant rate, and 16 or 4 pictures in each
-machine's batch. `homes.py` says how the line is emulated and the time is counted. Each form tries two learning rates on
-the first seed, and keeps the better one.
+hinge loss, spectral normalization, simultaneous steps of optimistic Adam at a constant rate, and 16 or 4 pictures in
+each machine's batch. `homes.py` says how the line is emulated and the time is counted. Each form tries two learning
+rates on the first seed, and keeps the better one.
 
 The score is the Frechet distance between 5,000 pictures of the averaged generator and the test pictures, on the
 features of a classifier of clothes; lower is better. During a run, gossip is scored by the first machine's own

@@ -22,6 +22,7 @@ from lightning_decgan.callbacks import (
     StopAfterBatches,
     training_batches,
 )
+from lightning_decgan.data import DigitsDataModule
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator, DecentralizedGANModule
 from lightning_decgan.metrics import ClassifierFeatures
 from lightning_decgan.utils.files import write_json_atomically
@@ -432,3 +433,17 @@ def test_results_come_after_what_is_in_the_file_behind_standard_output(tmp_path)
         with (tmp_path / "log").open("a") as log:
             subprocess.run([sys.executable, "-c", write], stdout=log, check=True)
     assert (tmp_path / "log").read_text().split() == ["table", "{}"] * 2
+
+
+@pytest.mark.parametrize(("wanted", "scored"), [(0, 36), (20, 36), (100, 100), (5000, 1797)])
+def test_training_images_fill_up_the_real_ones(wanted, scored):
+    scores = FidelityCallback(features(), min_real_images=wanted, reset_real_features=False)
+    data = DigitsDataModule(validation_fraction=0.02)
+    Trainer(accelerator="cpu", callbacks=[scores], logger=False).validate(Toy(), data)
+    real = torch.cat(scores.fidelity.real_features)
+    assert len(real) == len(real.unique(dim=0)) == scored
+
+
+def test_filling_up_the_real_images_needs_a_data_module(tmp_path):
+    with pytest.raises(ValueError, match="min_real_images needs a DataModule with a train_dataset, found None"):
+        fit(tmp_path, Toy(), callbacks=[FidelityCallback(features(), min_real_images=100)])

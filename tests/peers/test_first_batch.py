@@ -131,3 +131,10 @@ def test_of_two_workers_that_have_trained_apart_one_joins_again(fields, who_join
     if who_joins == "the other":
         returning.hear(dict(answers)[apart.name])
         assert returning.own.state is State.JOINING
+
+
+def test_a_worker_keeps_no_records_of_batches_that_it_has_passed():
+    clock = Clock(Mesh(timeout=20), is_shared=False)
+    for batch in range(1, 100):
+        clock.publish(BatchRecord(0, batch))
+    assert [batch for batch in range(100) if clock.at((0, batch))] == [99]
