@@ -55,7 +55,7 @@ class GAN(LightningModule):
 
     def configure_optimizers(self) -> list[torch.optim.Optimizer]:
         players = (self.generator, self.discriminator)
-        return [torch.optim.Adam(player.parameters(), lr=1e-3, betas=(0.5, 0.999)) for player in players]
+        return [torch.optim.Adam(player.parameters(), lr=1e-3, betas=(0.0, 0.99)) for player in players]
 
     def train_dataloader(self) -> DataLoader:
         images = torch.from_numpy(load_digits().data).float() / 8 - 1

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 def player(fabric: Fabric, inputs: int, outputs: int) -> tuple[nn.Module, torch.optim.Optimizer]:
     network = nn.Sequential(nn.Linear(inputs, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, outputs))
-    return fabric.setup(network, torch.optim.Adam(network.parameters(), lr=1e-3, betas=(0.5, 0.999)))
+    return fabric.setup(network, torch.optim.Adam(network.parameters(), lr=1e-3, betas=(0.0, 0.99)))
 
 
 def ring(count: int) -> torch.Tensor:

@@ -5,4 +5,4 @@ model:
 optim:
   _target_: lightning_decgan.optim.ExtraAdam
   _partial_: true
-  betas: [0.5, 0.9]
+  betas: [0.5, 0.9]  # on a small WGAN-GP, these learned sooner than [0.0, 0.99]
