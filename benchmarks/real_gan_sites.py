@@ -59,7 +59,7 @@ def measure(case: Result) -> Result:
     sites = [copy.deepcopy(first) for _ in parts]
     optimizers = [[DEFAULT_OPTIMIZER(player.parameters(), lr=RATE) for player in players] for players in sites]
     average, scores = averaged_copy(first[1]), []
-    with gossiping(sites, optimizers, BITS, is_corrected=True, lr_scale=case["lr_scale"]) as gossip:
+    with gossiping(sites, optimizers, BITS, is_corrected=True) as gossip:
         for step in range(1, case["steps"] + 1):
             for players, own, part in zip(sites, optimizers, parts, strict=True):
                 take_gradients(players, part[torch.randint(len(part), (BATCH_SIZE,))])
@@ -76,11 +76,11 @@ def measure(case: Result) -> Result:
 def table(results: list[Result]) -> str:
     """Return a row for each run."""
     rows = [
-        [run["data"], str(run["lr_scale"] or ""), str(run["seed"]), ", ".join(f"{each:.1f}" for each in run["scores"]),
-         f"{run['fresh']:.1f}", f"{run['damping']:.2f}" if run["lr_scale"] is None else ""]
+        [run["data"], str(run["seed"]), ", ".join(f"{each:.1f}" for each in run["scores"]),
+         f"{run['fresh']:.1f}", f"{run['damping']:.2f}"]
         for run in results
     ]  # fmt: skip
-    return markdown_table(["data", "lr_scale", "seed", "after each quarter", "with fresh statistics", "damping"], rows)
+    return markdown_table(["data", "seed", "after each quarter", "with fresh statistics", "damping"], rows)
 
 
 def main() -> None:
@@ -91,9 +91,9 @@ def main() -> None:
     options = parser.parse_args()
     keep_freed_memory()
     cases = [
-        {"data": data, "lr_scale": lr_scale, "steps": options.steps, "seed": seed}
+        {"data": data, "steps": options.steps, "seed": seed}
         for seed in range(options.seeds)
-        for data, lr_scale in [("sorted", None), ("mixed", None), ("sorted", 2)]
+        for data in ("sorted", "mixed")
     ]
     write_report(table(measure_all(cases, measure, options)), options)
 
