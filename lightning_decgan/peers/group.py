@@ -169,7 +169,7 @@ class Group:
                 self._send_answers()
             return own
         if not self._received:
-            answers: list[Any] = self.gather(NEXT_BATCH, list, is_patient=True)[0]
+            answers = self.gather(NEXT_BATCH, list[Call](), is_patient=True)[0]
             self._received.extend(map(Call._make, answers))
         leaders = self._received.popleft()
         if leaders.what != what:
