@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from contextlib import ExitStack
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
+from lightning_decgan.gan.sampling import evaluating
 from lightning_decgan.utils.casting import convert
+from lightning_decgan.utils.temporary import changed
+
+MEASURE_EVERY = 4
+"""An average that measures its own BatchNorm statistics draws a batch after so many of its updates."""
+
+_LEAST_MOMENTUM = 0.04  # so the statistics remember about 100 updates,
+_LEAST_DECAY = 0.99  # and an average that changes faster than that cannot have its own
 
 
 def averaged_copy(network: nn.Module) -> nn.Module:
@@ -36,10 +45,11 @@ def precisely(change: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
 
 
 @torch.no_grad()
-def update_average(average: nn.Module, network: nn.Module, decay: float) -> None:
+def update_average(average: nn.Module, network: nn.Module, decay: float, with_statistics: bool = True) -> None:
     """``average = decay * average + (1 - decay) * value``, for parameters and the statistics of normalisation layers.
 
-    Other buffers (counters, the singular vectors of spectral normalisation) are copied.
+    Other buffers (counters, the singular vectors of spectral normalisation) are copied. Without ``with_statistics``
+    the statistics are left as they are.
 
     Source: Karras et al. 2018, "Progressive Growing of GANs" (arXiv:1710.10196), section A.1; Yazıcı et al. 2019,
     "The Unusual Effectiveness of Averaging in GAN Training" (arXiv:1806.04498).
@@ -50,9 +60,35 @@ def update_average(average: nn.Module, network: nn.Module, decay: float) -> None
         id(buffer) for layer in average.modules() if isinstance(layer, _NormBase) for buffer in layer.buffers()
     }
     for mean, buffer in zip(average.buffers(), network.buffers(), strict=True):
-        if id(mean) in statistics and mean.is_floating_point():
+        if id(mean) not in statistics or not mean.is_floating_point():
+            mean.copy_(buffer)
+        elif with_statistics:
             means.append(mean)
             values.append(buffer)
-        else:
-            mean.copy_(buffer)
     get_ema_multi_avg_fn(decay)(means, [value.to(mean.dtype) for mean, value in zip(means, values, strict=True)], 0)
+
+
+def can_measure_statistics(network: nn.Module, decay: float) -> bool:
+    """Whether a network's average should measure its own BatchNorm statistics, which fit better than averaged ones.
+
+    That takes further forward passes. Only this package's networks are known to change nothing else in them.
+    """
+    network = getattr(network, "_orig_mod", network)
+    if decay < _LEAST_DECAY or not type(network).__module__.startswith("lightning_decgan."):
+        return False
+    norms = [layer for layer in network.modules() if isinstance(layer, _NormBase)]
+    return bool(norms) and all(isinstance(layer, nn.BatchNorm2d) and layer.training for layer in norms)
+
+
+@torch.no_grad()
+def measure_statistics(average: nn.Module, updates: int, latent: Tensor, labels: Tensor | None) -> None:
+    """Move an average's BatchNorm statistics towards those of a batch that it draws. A young one forgets sooner."""
+    momentum = max(1 / (1 + updates / 16), _LEAST_MOMENTUM)
+    inputs = [latent.to(next(average.parameters()).dtype)]
+    if labels is not None:
+        inputs.append(labels)
+    with evaluating(average), ExitStack() as measuring:
+        for layer in average.modules():
+            if isinstance(layer, nn.BatchNorm2d):
+                measuring.enter_context(changed(layer, training=True, momentum=momentum))
+        average(*inputs)

@@ -24,7 +24,14 @@ from lightning_decgan.compat.lightning_api import LightningModule, OptimizerLRSc
 from lightning_decgan.data.base import ImageDataModule
 from lightning_decgan.gan.augment import DiffAugment, mirror_half
 from lightning_decgan.gan.checks import check_networks, check_range, each_of, treats_samples_independently
-from lightning_decgan.gan.ema import averaged_copy, precisely, update_average
+from lightning_decgan.gan.ema import (
+    MEASURE_EVERY,
+    averaged_copy,
+    can_measure_statistics,
+    measure_statistics,
+    precisely,
+    update_average,
+)
 from lightning_decgan.gan.losses import LossSpec, get_loss
 from lightning_decgan.gan.objective import Objective
 from lightning_decgan.gan.penalties import LazyPenalty, Penalty
@@ -96,7 +103,8 @@ class DecentralizedGANModule(LightningModule, Objective):
         lr_scheduler: A callable ``optimizer -> scheduler``; stepped once per training batch.
         generator_clip_norm: Shorten the generator's gradient to this Euclidean norm.
         discriminator_clip_norm: The same for the discriminator.
-        ema_decay: Decay per generator step of the averaged generator; None keeps no average.
+        ema_decay: Decay per generator step of the averaged generator; None keeps no average. From 0.99 on, the
+            average of one of this package's networks measures its own BatchNorm statistics, in every fourth step.
         ema_warmup: Begin with a short memory, of decay ``(1 + n) / (10 + n)`` after n generator steps.
         generator_every_steps: The generator moves on each n-th batch, the first included (``n_critic``).
         discriminator_every_steps: The same for the discriminator. One of the two must be 1.
@@ -423,11 +431,8 @@ class DecentralizedGANModule(LightningModule, Objective):
                 latent = self.sample_latent(len(real))
             step = SCHEDULES[self.schedule]
             self._losses = step(self, real, latent, discriminator_optimizer, generator_optimizer, labels)
-        if generator_optimizer is not None and self.ema_generator is not None and self.ema_decay is not None:
-            updates = self.batches_seen // self.generator_every_steps
-            # A young average has a short memory, as TensorFlow's ExponentialMovingAverage with num_updates.
-            most = (1 + updates) / (10 + updates) if self.ema_warmup else 1.0
-            update_average(self.ema_generator, self.generator, min(self.ema_decay, most) ** self._turns_since_average())
+            if generator_optimizer is not None:
+                self._update_ema_generator(latent, labels)
         for config in self.trainer.lr_scheduler_configs:
             if not isinstance(config.scheduler, ReduceLROnPlateau):  # whoever uses one knows when
                 config.scheduler.step()
@@ -437,6 +442,22 @@ class DecentralizedGANModule(LightningModule, Objective):
             self._check_losses()
         for name, loss in self._losses.items():
             self.log(name, loss, prog_bar=name in ("d_loss", "g_loss"), batch_size=len(real))
+
+    def _update_ema_generator(self, latent: Tensor, labels: Tensor | None) -> None:
+        """Let the averaged generator follow a step that was taken with these latents and labels."""
+        if self.ema_generator is None or self.ema_decay is None:
+            return
+        updates = self.batches_seen // self.generator_every_steps
+        # A young average has a short memory, as TensorFlow's ExponentialMovingAverage with num_updates.
+        most = (1 + updates) / (10 + updates) if self.ema_warmup else 1.0
+        decay = min(self.ema_decay, most) ** self._turns_since_average()
+        measures = type(self).generate is Objective.generate and can_measure_statistics(self.generator, self.ema_decay)
+        update_average(self.ema_generator, self.generator, decay, with_statistics=not measures)
+        if not measures or updates % MEASURE_EVERY:
+            return
+        if labels is not None and (more := self.more_labels(labels)) is not None:  # the mixture of the training
+            latent, labels = torch.cat([latent, latent]), torch.cat([labels, more])
+        measure_statistics(self.ema_generator, updates, latent, labels)
 
     def _turns_since_average(self) -> int:
         """The generator's steps since the average was last updated, with those that a slower worker has skipped."""

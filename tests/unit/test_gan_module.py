@@ -696,3 +696,15 @@ def test_data_without_a_single_batch_is_an_error_and_not_a_finished_run():
     with pytest.raises(ValueError, match=r"must give each worker at least one batch, found none: .* needs 1 times"):
         fit(make(), data=data)
     fit(make(), data=data, limit_train_batches=0)  # as was asked
+
+
+@pytest.mark.parametrize("is_the_users", [False, True])
+def test_only_the_average_of_our_own_generator_measures_its_statistics(is_the_users):
+    kind = type("Own", (DCGANGenerator,), {}) if is_the_users else DCGANGenerator
+    gan, seen = DecentralizedGANModule(kind(width=4), DCGANDiscriminator(width=4)), []
+    norm = gan.ema_generator.layers[2]
+    norm.register_forward_pre_hook(lambda _, inputs: seen.append(inputs[0].mean((0, 2, 3))))
+    Trainer(accelerator="cpu", max_epochs=1, barebones=True).fit(gan, DataLoader(torch.rand(24, 1, 8, 8) * 2 - 1, 4))
+    assert len(seen) == (0 if is_the_users else 2)
+    if seen:
+        torch.testing.assert_close(norm.running_mean, 0.2 * seen[0] + 0.8 * seen[1])
