@@ -10,7 +10,6 @@ The reference case has 70 M parameters, two Adam optimizers, a moving average of
     ddp         The script trains a few steps under DDP, for its peak memory.
     devices     A friend joins, trains a minute and ends, once with one device in each home and once with two.
                 Steps take 2 s in both runs, as four workers with shorter steps would overload two cores.
-                The friend then joins after a few steps and gets a larger copy, so compare only within this part.
     uplink, loss    See `line_use.py`.
 
 "The wire alone" is the time that the busier uplink needs for the bytes that were sent. A silence is a time within `fit`
