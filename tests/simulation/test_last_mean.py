@@ -76,14 +76,16 @@ def are_equal(first, *others):
 
 @pytest.mark.parametrize(
     ("workers", "kinds", "most_bits"),
-    [(2, ["origin", "point"], 4.2), (2, ["origin", "differing"], 7.2), (2, [], 14.4), (3, ["origin"], 14)],
+    [(2, ["origin", "point"], 3.2), (2, ["origin", "differing"], 6.2), (2, [], 14.4), (3, ["origin"], 11)],
     ids=str,
 )
 def test_a_short_mean_is_the_same_everywhere_and_much_nearer_to_the_exact_one_than_a_worker(workers, kinds, most_bits):
     owns, means, bits = zip(*run_peers(workers, take_mean, kinds).values(), strict=True)
     assert are_equal(*means)
     assert 0 < bits[1] < most_bits
-    assert (means[0]["weight"] - exact_mean(owns, "weight")).std() < 0.0003
+    exact = exact_mean(owns, "weight")
+    distance = torch.stack([own["weight"] - exact for own in owns]).std()
+    assert (means[0]["weight"] - exact).std() < 0.4 * distance
     assert (means[0]["average"] - owns[0]["average"]).std() < 0.0003
     assert are_equal({name: owns[0][name] for name in ("frozen", "unrelated")}, means[0])
     assert torch.equal(means[0]["bias"], exact_mean(owns, "bias"))
@@ -285,4 +287,4 @@ def messages_of_a_mean(peers):
 def test_four_workers_on_a_thin_line_send_few_bits_in_bursts_that_fit_a_short_queue():
     for sizes in run_peers(4, messages_of_a_mean).values():
         assert 3 * max(sizes) < 16_000
-        assert 8 * sum(sizes) / noise(0).numel() < 1.5 * (5 + 3 + 0.5), "each number goes out 1.5 times"
+        assert 8 * sum(sizes) / noise(0).numel() < 1.5 * (4 + 3 + 0.5), "each number goes out 1.5 times"
