@@ -31,7 +31,7 @@ from torch import Tensor, nn
 from lightning_decgan import Node
 
 SEEDS, SCORES = 3, 16
-WIDE, THIN = 1.0, 0.15  # bits for each weight and step
+WIDE, THIN, THINNEST = 1.0, 0.15, 0.05  # bits for each weight and step
 KEYS = "task", "data", "line", "correction", "lr_scale"
 
 
@@ -147,6 +147,7 @@ def all_cases() -> list[Result]:
         *((("sorted", line, True, 0.5), ["DCGAN"]) for line in (THIN, WIDE)),
         (("sorted", THIN, True, None), ["GAN, site as class"]),
         (("sorted", THIN, False, None), plain),
+        *((("mixed", THINNEST, is_on, None), ["GAN"]) for is_on in (True, False)),
     ]
     return [dict(zip(KEYS, (task, *form), strict=True)) for form, tasks in forms for task in tasks]
 
