@@ -19,6 +19,7 @@ import tempfile
 import time
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import chdir, contextmanager, nullcontext
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -142,19 +143,23 @@ def train(task: Task, case: Result, machines: int, moments: Container[int] = ())
 
 
 def measure_at_better_rate(
-    cases: Sequence[Result], rates: Sequence[float], measure: Callable[[Result], Result], options: argparse.Namespace
+    cases: Sequence[Result],
+    rates: Sequence[float],
+    measure: Callable[[Result], Result],
+    options: argparse.Namespace,
+    score: Callable[[Result], float] = itemgetter("score"),
 ) -> list[Result]:
     """Try each rate on each case with seed 0, and measure the other seeds at the rate whose `score` was lowest."""
     trials = [case | {"rate": rate, "seed": 0} for case in cases for rate in rates]
-    best = _better_rates(measure_all(trials, measure, options, "steps"))
+    best = _better_rates(measure_all(trials, measure, options, "steps"), score)
     seeds = [case | {"rate": best[_kind(case)], "seed": seed} for seed in range(1, options.seeds) for case in cases]
     options.resume = True
-    return mark_better_rates(measure_all(seeds, measure, options, "steps"))
+    return mark_better_rates(measure_all(seeds, measure, options, "steps"), score)
 
 
-def mark_better_rates(results: Sequence[Result]) -> list[Result]:
+def mark_better_rates(results: Sequence[Result], score: Callable[[Result], float]) -> list[Result]:
     """Return the results with `is_best`, which says whether a run has its form's better rate."""
-    best = _better_rates(results)
+    best = _better_rates(results, score)
     return [run | {"is_best": run["rate"] == best[_kind(run)]} for run in results]
 
 
@@ -162,8 +167,8 @@ def _kind(run: Result) -> tuple[str, int | None]:
     return run["form"], run.get("batch")
 
 
-def _better_rates(results: Sequence[Result]) -> dict[tuple[str, int | None], float]:
-    worst_first = sorted((run for run in results if run["seed"] == 0), key=lambda run: -run["score"])
+def _better_rates(results: Sequence[Result], score: Callable[[Result], float]) -> dict[tuple[str, int | None], float]:
+    worst_first = sorted((run for run in results if run["seed"] == 0), key=score, reverse=True)
     return {_kind(run): run["rate"] for run in worst_first}
 
 

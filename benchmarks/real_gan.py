@@ -5,7 +5,7 @@
 `DecentralizedGANModule` trains a class-conditional DCGAN with 1.2 M weights on Fashion-MNIST at 28 x 28 pixels: the
 hinge loss, spectral normalization, simultaneous steps of optimistic Adam at a constant rate, and 16 or 4 pictures in
 each machine's batch. `homes.py` says how the line is emulated and the time is counted. Each form tries two learning
-rates on the first seed, and keeps the better one.
+rates on the first seed, and keeps the one that scores better over the second half of the run.
 
 The score is the Frechet distance between 5,000 pictures of the averaged generator and the test pictures, on the
 features of a classifier of clothes; lower is better. During a run, gossip is scored by the first machine's own
@@ -19,13 +19,13 @@ from __future__ import annotations
 import base64
 import itertools
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import torch
-from harness import Result, group, make_parser, say, write_report
-from homes import ALONE, DDP, GOSSIP, Paced, Snapshot, measure_at_better_rate, train
-from real_gan_report import DDP_SLOWDOWN, FORMS, MACHINES, SHOWN_AT, SLOW_DDP, draw, table
+from harness import Result, group, make_parser, measure_all, say, write_report
+from homes import ALONE, DDP, GOSSIP, Paced, Snapshot, mark_better_rates, measure_at_better_rate, train
+from real_gan_report import DDP_SLOWDOWN, FORMS, MACHINES, SHOWN_AT, SLOW_DDP, draw, late_score, table, too_short
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
@@ -44,6 +44,9 @@ RATES, LATENT, CLASSES, BATCH_SIZE = (1.5e-3, 3e-3), 128, 10, 16
 SCORES, SCORED_PICTURES, SHOWN_PICTURES = 10, 5000, 10
 LONGER = {BATCH_SIZE: 2.5, 4: 3.5}
 """For each batch size, how many times the steps of four machines one machine trains, so that it passes their score."""
+
+REPEATED = 1.4
+"""If it does not, its run is repeated with this many times its steps."""
 
 
 class Generator(nn.Module):
@@ -183,7 +186,14 @@ def main() -> None:
     for batch, form in itertools.product(options.batches, options.forms):
         steps = round(options.steps * LONGER[batch]) if form == ALONE else options.steps
         cases.append({"form": form, "batch": batch, "steps": steps, "step_seconds": options.step_seconds})
-    results = measure_at_better_rate(cases, options.rates, lambda case: measure(case, options.steps), options)
+    measure_case = partial(measure, steps=options.steps)
+    results = measure_at_better_rate(cases, options.rates, measure_case, options, late_score)
+    repeats = [
+        case | {"rate": run["rate"], "seed": run["seed"], "steps": round(REPEATED * case["steps"])}
+        for case, run in itertools.product(cases, too_short(results))
+        if case.items() <= run.items()
+    ]
+    results = mark_better_rates(measure_all(repeats, measure_case, options, "steps"), late_score)
     if len(group(results, "form", "batch")) < len(FORMS) * len(group(results, "batch")):
         say("the report needs all forms: add the others with --resume")
         return

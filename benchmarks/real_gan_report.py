@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Mapping, Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -31,8 +32,13 @@ _STYLES = {
 }
 
 
+def late_score(run: Result) -> float:
+    """Return the mean score over the second half of a run. The last score alone is too noisy to choose a rate by."""
+    return float(np.mean([score for steps, _, score in run["curve"][:-1] if steps > run["steps"] / 2]))
+
+
 def seconds_to(target: float, curve: Curve) -> float:
-    """Return when a run would have ended with a score of `target`, which must not be below its last score.
+    """Return when a run would have ended with a score of `target`, which it must have reached.
 
     The time of the last mean is added to the moment at which the score was first reached.
     """
@@ -46,13 +52,31 @@ def seconds_to(target: float, curve: Curve) -> float:
 
 
 def speed_ups(curves: Mapping[str, Curve]) -> dict[str, float]:
-    """Return how many times as fast as one machine each form reaches the worst of their last scores."""
-    target = max(curve[-1][2] for curve in curves.values())
+    """Return how many times as fast as one machine each form reaches the worst last score of the other forms.
+
+    If one machine has never reached that score, its own best one counts.
+    """
+    target = max(_best_score(curve) if form == ALONE else curve[-1][2] for form, curve in curves.items())
     return {form: seconds_to(target, curves[ALONE]) / seconds_to(target, curve) for form, curve in curves.items()}
 
 
+def _best_score(curve: Curve) -> float:
+    return min(score for *_, score in curve)
+
+
+def too_short(results: Sequence[Result]) -> list[Result]:
+    """Return the runs of one machine that have not reached the last score of gossip with the same seed."""
+    best = [run for run in results if run["is_best"]]
+    targets = {(run["batch"], run["seed"]): run["score"] for run in best if run["form"] == GOSSIP}
+    alone = [run for run in best if run["form"] == ALONE]
+    return [run for run in alone if _best_score(run["curve"]) > targets.get((run["batch"], run["seed"]), np.inf)]
+
+
 def _by_batch(results: Sequence[Result]) -> list[tuple[int, list[Result]]]:
-    return sorted(group(results, "batch").items(), reverse=True)
+    """Group the runs by batch size. Of a run that was repeated with more steps, only the longer one counts."""
+    repeats = group(results, "batch", "form", "rate", "seed").values()
+    longest = [max(runs, key=itemgetter("steps")) for runs in repeats]
+    return sorted(group(longest, "batch").items(), reverse=True)
 
 
 def table(results: Sequence[Result]) -> str:
@@ -65,7 +89,8 @@ def table(results: Sequence[Result]) -> str:
         for (form, rate), runs in sorted(group(of_batch, "form", "rate").items()):
             faster = [each[form] for each in of_seeds if form in each]
             rows.append(
-                [str(batch), form, f"{rate:g}", str(len(runs)), f"{runs[0]['steps']:,}",
+                [str(batch), form, f"{rate:g}", str(len(runs)),
+                 " or ".join(f"{steps:,}" for steps in sorted({run["steps"] for run in runs})),
                  f"{np.mean([run['curve'][-1][1] for run in runs]):,.0f}",
                  f"{np.mean([run['bits'] for run in runs]):.3f}" if form == GOSSIP else "",
                  mean_and_range([run["score"] for run in runs]),
@@ -73,8 +98,8 @@ def table(results: Sequence[Result]) -> str:
             )  # fmt: skip
     heading = ["batch", "form", "rate", "seeds", "steps", "whole time (s)", "bits", "last score", "speed-up"]
     return (
-        f"{markdown_table(heading, rows)}\n\nA speed-up is one machine's time divided by the form's, to the worst last"
-        " score of that seed's runs at their better rates."
+        f"{markdown_table(heading, rows)}\n\nA speed-up is one machine's time divided by the form's, to the worse last"
+        " score of gossip and DDP with that seed, all at their better rates."
     )
 
 
@@ -98,7 +123,9 @@ def _draw_column(runs_of: Mapping[str, list[Result]], chart: Any, rows: Sequence
     alone_minutes, ddp_minutes = (runs_of[form][0]["curve"][-1][1] / 60 for form in (ALONE, DDP))
     for (form, (color, line, label)), row in zip(_STYLES.items(), rows, strict=True):
         runs = runs_of[DDP if form == SLOW_DDP else form]
-        _, seconds, scores = np.array([run["curve"] for run in runs]).T
+        common_steps = set.intersection(*({point[0] for point in run["curve"]} for run in runs))
+        curves = [[point for point in run["curve"] if point[0] in common_steps] for run in runs]
+        _, seconds, scores = np.array(curves).T
         minutes = seconds.mean(1) / 60 * (DDP_SLOWDOWN if form == SLOW_DDP else 1)
         chart.plot(minutes, scores.mean(1), line, color=color, label=label, linewidth=2 if form == GOSSIP else 1.4)
         chart.fill_between(minutes, scores.min(1), scores.max(1), color=color, alpha=0.2, linewidth=0)
