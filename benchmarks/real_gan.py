@@ -46,7 +46,7 @@ LONGER = {BATCH_SIZE: 2.5, 4: 3.5}
 """For each batch size, how many times the steps of four machines one machine trains, so that it passes their score."""
 
 REPEATED = 1.4
-"""If it does not, its run is repeated with this many times its steps."""
+"""A run of one machine that has not passed the score of gossip is repeated with this many times its steps."""
 
 
 class Generator(nn.Module):
