@@ -24,7 +24,6 @@ _SUCCESSORS = {
     "on_loss": "on_failure",
     "merge_rounds": "rounds alone: they are merged where that pays",
     "edges": "the default: workers have connections of their own",
-    "process_group_backend": "the default: workers have connections of their own",
 }
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial, wraps
 from importlib import import_module
 from importlib.abc import MetaPathFinder
@@ -92,6 +92,20 @@ class _Finder(MetaPathFinder):
         return spec
 
 
+class _Entry(dict[str, Any]):
+    """An entry of Lightning's registry, whose `"strategy"` is our class. The class is imported when it is asked for."""
+
+    def __init__(self, entries: dict[str, Any], caller: str) -> None:
+        super().__init__(entries)
+        self._caller = caller
+
+    def __getitem__(self, key: str) -> Any:
+        return _import_strategy(self._caller) if key == "strategy" else super().__getitem__(key)
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return Mapping.get(self, key, default)  # that of `dict` would bypass `__getitem__`
+
+
 def _register(strategies: ModuleType) -> None:
     """Add the strategy's names to the registry in one of Lightning's `strategies` modules."""
     try:
@@ -101,6 +115,7 @@ def _register(strategies: ModuleType) -> None:
             if name not in registry:
                 description = f"neighbour gossip, with start_method={start_method!r}"
                 registry.register(name, make, description=description, start_method=start_method)
+                registry[name] = _Entry(registry[name], caller=strategies.__name__)
     except Exception as error:  # `import lightning` must still work with a version that we do not know
         import logging
 
@@ -143,7 +158,12 @@ def _stop_hydras_clock(utils: ModuleType) -> None:
 
 
 def _make_strategy(caller: str, **arguments: Any) -> Any:
-    """Create the strategy for the Lightning module named `caller`. The strategy's module is imported only here."""
+    """Create the strategy for the Lightning module named `caller`."""
+    return _import_strategy(caller)(**arguments)
+
+
+def _import_strategy(caller: str) -> Any:
+    """Return the strategy's class for the Lightning module named `caller`. Its module is imported only here."""
     package = "pytorch_lightning"
     if caller.startswith("lightning."):
         package = "lightning.pytorch"
@@ -162,5 +182,4 @@ def _make_strategy(caller: str, **arguments: Any) -> Any:
             " lightning_decgan uses that one: import the same one everywhere or, if a library needs the other,"
             f" {package} before that library"
         )
-    module = import_module(module_name)
-    return module.DecentralizedGossipStrategy(**arguments)
+    return import_module(module_name).DecentralizedGossipStrategy
