@@ -28,6 +28,7 @@ from lightning_decgan.peers.errors import WorkerLost
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Share, as_tensor, widened
 from lightning_decgan.peers.protocols.objects import Objects
+from lightning_decgan.peers.protocols.tensor_lists import TensorLists, gather_lists
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.link import Lane
@@ -233,6 +234,10 @@ class _Group(ProcessGroup):
                 raise RuntimeError(f"worker {self._mesh.worker} called {what}, worker {worker} went on without it")
             raise WorkerLost(f"worker {worker} was lost in a collective that needs everybody's values")
         return [shares[worker].body.view(flat.dtype) for worker in workers]
+
+    def gather_lists(self, what: str, own: TensorLists) -> list[TensorLists]:
+        """Return every worker's lists of tensors, in rank order. A worker that is lost meanwhile is left out."""
+        return gather_lists(self._collectives, what, own, self._subgroup or "all")
 
     def allreduce(self, tensors: Sequence[Tensor], opts: Any = None) -> Work:
         name, combine = reduction(opts and opts.reduceOp)

@@ -34,6 +34,7 @@ from torch.distributed import distributed_c10d as c10d
 from lightning_decgan.ddp import worker as ddp_worker
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.run import clock
+from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.launch import invitation
 from lightning_decgan.peers import backend
 from lightning_decgan.peers.rendezvous import elastic, meeting
@@ -96,7 +97,7 @@ class Lab:
         torch.manual_seed(seed)
         self._replace_system()
         self._separate_processes()
-        warnings.showwarning = lambda warning, *_: self.note(f"{self.kernel.process.name}: {warning}")
+        warnings.showwarning = lambda warning, *_: self.note(f"{getattr(self.kernel.process, 'name', '')}: {warning}")
         logging.getLogger("lightning.pytorch").setLevel(logging.WARNING)
         terminal = logging.Handler()
         terminal.emit = self._show
@@ -239,6 +240,7 @@ class Lab:
         separate(os.environ, "_data", os.environ._data.copy)
         separate(meeting, "_of_this_process")
         separate(backend, "_store")
+        separate(SiteMetrics, "current")
         separate(ddp_worker, "current")
         separate(launcher, "_launches")
         separate(takeover, "_has_named_one")

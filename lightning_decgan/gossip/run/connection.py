@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 
+from lightning_decgan.gossip.run import metric_states
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.gossip.run.sites import Sites
@@ -43,6 +45,8 @@ def connect(
     sites = Sites(peers, settings)
     sites.publish_setting()
     SiteMetrics.follow(peers, settings)
+    if "torchmetrics" in sys.modules:  # the import takes seconds
+        metric_states.patch_torchmetrics()
     peers.collectives.is_between_sites = lambda: sites.has_own_data or sites.are_several
     make_default_group(peers)  # each time, as the user's code may have destroyed it
     keep_default_local()
