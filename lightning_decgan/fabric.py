@@ -33,7 +33,7 @@ from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules
 from lightning_decgan.gossip.run.connection import connect
 from lightning_decgan.gossip.run.same_start import SameStart
-from lightning_decgan.gossip.run.seeds import SameNoiseNotice, Seeds, draw_own_random_numbers, torch_seeds
+from lightning_decgan.gossip.run.seeds import BEFORE_TRAINING, RandomNumbers, draw_own_random_numbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.run.step_boundary import StepBoundary
@@ -56,6 +56,10 @@ else:
     from lightning_fabric.strategies import DDPStrategy, Strategy
 
 _SEED_SPACING = 1 << 20  # the distance between two workers' seeds; a sampler adds the epoch to its seed
+_OPTIONS_OF_DDP = (
+    "find_unused_parameters", "static_graph", "gradient_as_bucket_view", "bucket_cap_mb", "broadcast_buffers",
+    "process_group_backend",
+)  # fmt: skip
 _TOO_LATE = (
     "a worker cannot join a Fabric loop that has begun: the loop counts its own steps. To begin on several machines"
     " together, start the first with decgan run --min-workers N. To join at any time, start it with --pace own, and let"
@@ -73,7 +77,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
             skips steps, and others can join at any time; the loop must then read its step from `progress`.
         start_method: `"popen"`, `"spawn"`, `"fork"` or `"forkserver"`, as for Fabric's `DDPStrategy`.
         **settings: the settings of `Node`. With `decgan run` at equal pace, the run begins when `min_workers` workers
-            are there.
+            are there. Options of DDP such as `find_unused_parameters` are accepted, and have no effect.
 
     Raises:
         ValueError, TypeError: a setting is not valid.
@@ -97,6 +101,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         super().__init__()
         check_choice("pace", pace, ("equal", "own"))
         check_choice("start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
+        settings = {name: value for name, value in settings.items() if name not in _OPTIONS_OF_DDP}
         self.settings = Settings(pace=pace, **settings)
         self._start_method = start_method
         # Fabric fills in these three.
@@ -108,7 +113,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         self._loop = PlainLoop(self._modules, [], [])
         self._peers: Peers | None = None
         self._driver: LoopDriver | None = None
-        self._same_noise: SameNoiseNotice | None = None
+        self._draws: RandomNumbers | None = None
         self._same_start: SameStart | None = None
         self._boundary = StepBoundary()
         self._until_optimizer = ExitStack()  # holds the hook `_refuse_step` until an optimizer is set up
@@ -379,21 +384,19 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
 
     def _seed(self, engine: Engine) -> None:
         """Leave the script's seeds as DDP would, unless workers skip steps: then seed them as a `Node` does."""
-        mesh = engine.peers.mesh
-        device = engine.gossiper.vector.device
         if self.settings.pace == "own":
-            draw_own_random_numbers(mesh.worker, engine.steps)
+            draw_own_random_numbers(engine.peers.mesh.worker, engine.steps)
             return
+        draws = self._draws = RandomNumbers(engine.peers, engine.gossiper.vector.device)
+        draws.cure = "call torch.manual_seed(seed + fabric.global_rank) after fabric.setup"
+        draws.begin()
         if engine.steps:  # a resumed run must not repeat the noise of its first steps
-            Seeds.read(device).derive("resumed", engine.steps).apply(device)
-        if not engine.sites.is_private:
-            cure = "call torch.manual_seed(seed + fabric.global_rank) after fabric.setup"
-            self._same_noise = SameNoiseNotice(mesh, cure)
+            draws.seed("resumed", engine.steps)
 
     def _end_step(self, driver: LoopDriver) -> None:
         steps = self._loop.steps + 1
-        if self._same_noise is not None:
-            self._same_noise.see_step(torch_seeds(self.root_device))
+        if self._draws is not None:  # Fabric has no hook before a step
+            self._draws.compare(BEFORE_TRAINING, leader=driver.engine.group.workers[0])
         # An optimizer that has been idle for some batches is not waited for. When it steps again, this exchange may
         # fall between two optimizers' steps of one batch.
         with hidden_from_autograd(held(self._loop.optimizers()) if len(self._boundary.idle_steps) > 1 else ()):

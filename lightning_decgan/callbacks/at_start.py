@@ -8,10 +8,11 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer, TrainerFn
+from lightning_decgan.gossip.run.generators import get_random_state, go_on_from
 from lightning_decgan.gossip.run.seeds import draw_own_random_numbers
 from lightning_decgan.malloc import keep_freed_memory
 from lightning_decgan.strategy import DecentralizedGossipStrategy
-from lightning_decgan.strategy.data.resume import draw_alike, get_random_state, go_on_from
+from lightning_decgan.strategy.data.resume import draw_alike
 
 
 class KeepMemory(Callback):
@@ -55,11 +56,8 @@ class OwnRandomNumbers(Callback):
         worker = trainer.global_rank
         self._before = get_random_state()
         if isinstance(strategy, DecentralizedGossipStrategy):
-            if strategy.is_fitting:
-                order = strategy.run.data_order
-                if order.has_restored:  # a resumed run goes on with the numbers of its checkpoint
-                    return
-                order.are_own |= not order.is_resumed
+            if strategy.steps is not None:
+                strategy.steps.draws.are_own = True
             if strategy.is_open:  # ranks change there
                 worker = strategy.worker
         draw_own_random_numbers(worker)

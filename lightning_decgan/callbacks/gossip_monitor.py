@@ -85,7 +85,7 @@ class GossipMonitor(Callback):
 
     def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Logs how far the workers were from their mean when the consensus was taken."""
-        if self._gossip is None or self._gossip.evaluate != "consensus":
+        if self._gossip is None or self._gossip.evaluate == "local":
             return
         for name in ("consensus_distance", "relative_consensus_distance"):
             value = getattr(self._gossip, name)

@@ -40,6 +40,7 @@ from lightning_decgan.gossip.exchange.rounds import Tamper
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.optimizer_state import on_this_machine
 from lightning_decgan.gossip.run.connection import connect
+from lightning_decgan.gossip.run.seeds import RandomNumbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.peers.backend import BACKEND
@@ -54,7 +55,7 @@ from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.data import resume
 from lightning_decgan.strategy.elastic.own_pace import OwnSteps
-from lightning_decgan.strategy.evaluation.setup import Evaluations
+from lightning_decgan.strategy.evaluation.setup import EVALUATIONS, Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.access_tracking import AccessTracker
 from lightning_decgan.strategy.launchers import ScriptLauncher, SpawnLauncher
@@ -116,9 +117,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         buffers: `"local"` keeps buffers on each worker. `"average"` also gossips floating-point buffers (BatchNorm
             statistics), which `"auto"` sends exactly. It cannot be combined with `outer`, or with other compressions
             but `"exact"` and `"bfloat16"`.
-        evaluate: validate with the average of all workers, `"consensus"`, or with each worker's own model, `"local"`.
-            With `pace="own"` workers may validate their own models instead, if computing the average would take more
-            than 5 percent of the time since the last validation or checkpoint.
+        evaluate: `"consensus"` validates as DDP does: all workers have their average model, and equal shares of the
+            data. `"local"` validates each worker's own model. `"fast"` saves time with `pace="own"`: slower workers get
+            smaller shares, and each validates its own model if the average would take over 5 percent of the time,
+            unless a checkpoint callback monitors a score.
         seed: the seed for random topologies and for compression.
         timeout: how long a worker may stay silent before the others go on without it; `None`: 30 seconds, 10 with
             `decgan run`.
@@ -161,6 +163,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             that worker.
         start_method: how workers are started: `"popen"`, `"spawn"`, `"fork"` or `"forkserver"`; in a notebook it is
             always `"fork"`.
+        find_unused_parameters, static_graph, gradient_as_bucket_view, bucket_cap_mb, broadcast_buffers,
+            process_group_backend: options of DDP, so that a script may keep them. They have no effect.
 
     Raises:
         ValueError, TypeError: when the strategy is created or given to a Trainer, if a setting is not valid or the
@@ -192,7 +196,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         gossip_every: int = 1,
         outer: OuterNesterov | None = None,
         buffers: Literal["local", "average"] = "local",
-        evaluate: Literal["consensus", "local"] = "consensus",
+        evaluate: Literal["consensus", "local", "fast"] = "consensus",
         seed: int = 0,
         timeout: timedelta | None = None,
         on_failure: Literal["continue", "raise"] = "continue",
@@ -216,6 +220,12 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         precision_plugin: Precision | None = None,
         world_timeout: timedelta = default_pg_timeout,
         start_method: Literal["popen", "spawn", "fork", "forkserver"] = "popen",
+        find_unused_parameters: bool | None = None,
+        static_graph: bool | None = None,
+        gradient_as_bucket_view: bool | None = None,
+        bucket_cap_mb: float | None = None,
+        broadcast_buffers: bool | None = None,
+        process_group_backend: str | None = None,
     ) -> None:
         settings = Settings(
             topology=topology,
@@ -242,7 +252,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             site_per_worker=site_per_worker,
             group_devices=group_devices,
         )
-        check_choice("evaluate", evaluate, ("consensus", "local"))
+        check_choice("evaluate", evaluate, EVALUATIONS)
         check_choice("start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
         self.tamper: Tamper | None = None  # set by FaultInjector to corrupt outgoing messages
         run = Run(settings)
@@ -267,13 +277,13 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @property
     def evaluate(self) -> str:
-        """Which model is validated: `"consensus"` or `"local"`."""
-        return self.evaluations.model
+        """How the workers validate: `"consensus"`, `"local"` or `"fast"`."""
+        return self.evaluations.setting
 
     @evaluate.setter
-    def evaluate(self, model: str) -> None:
-        check_choice("evaluate", model, ("consensus", "local"))
-        self.evaluations.model = model
+    def evaluate(self, setting: str) -> None:
+        check_choice("evaluate", setting, EVALUATIONS)
+        self.evaluations.setting = setting
 
     @property
     @override
@@ -341,6 +351,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             if not self.settings.mode.has_rounds:
                 rerouting.watch_length(trainer)
         super().setup_environment()
+        if self.is_fitting:
+            self.evaluations.draws = RandomNumbers(self.peers, self.root_device)
         self._until_setup.enter_context(rerouting.no_group_for_preparing())
         prepares = self._until_setup.enter_context(current_launcher().preparing(self.peers))
         if prepares is not None:
@@ -361,6 +373,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         place = partial(start.find_place, environment, self.num_nodes, self.run_name)
         self.run.connection = connect(self.settings, workers, place, check_workers=launcher.check_workers)
         launcher.all_have_met()
+        self.evaluate = self.settings.flags.get("evaluate", self.evaluate)
         mesh, world, collectives, _ = self.peers
         mesh.members.timeout, mesh.world_timeout = timeouts  # replaces the timeouts of an earlier Trainer
         world.participants = Participants.ALL
@@ -388,7 +401,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if self.checkpoints.loader.restored is not None:
             saved = model.state_dict()  # users may override `state_dict`
             kept = {id(value) for name, value in Module.state_dict(model, keep_vars=True).items() if name in saved}
-        if self.is_fitting or self.evaluate == "consensus" or self.engine is None:
+        if self.is_fitting or self.evaluations.model == "consensus" or self.engine is None:
             consistency.start_from_first(collectives, model, sharing, kept)
         if self.is_fitting and self.checkpoints.loader.restored is None:
             for average in internals.averaged_modules(self.trainer)[1:]:  # callbacks have copied the module already
@@ -482,7 +495,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         assert steps is not None
         assert self._adapter is not None
         steps.edits.close()
-        steps.draws.read_seeds()
+        steps.draws.begin()
         if run.stage is Stage.TRAINING and finished_fits.take_result(run):
             run.stage = Stage.OVER
             raise _TunerExitException  # Lightning's way to return from `fit` without training
@@ -503,17 +516,26 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
                 self.totals.steps = trainer.fit_loop.total_batch_idx + 1
         if run.stage is Stage.TRAINING:
             self._adapter.begin_training()
+            if self.is_outside:
+                steps.draws.note_late_join()
             engine.begin(is_resumed=restored is not None)
             steps.begin_training()
-        has_random_state = run.data_order.go_on()
-        if engine.steps and not has_random_state and self.settings.mode.has_rounds:
+        if restored is not None:
+            self._resume_random_numbers(steps.draws, restored["data_order"])
+        elif engine.steps and self.settings.mode.has_rounds:
             steps.draws.seed("resumed", engine.steps)  # or the run would repeat the noise of its first steps
         steps.edits.open()
+
+    def _resume_random_numbers(self, draws: RandomNumbers, saved: dict[str, Any]) -> None:
+        """Continue with the random numbers of this worker's shard. All workers must call this."""
+        self.run.data_order.restore_after_hooks()
+        draws.resume(saved["now"].get("draws", {"are_own": saved.get("are_own", True)}))  # 0.7.0 reseeded every worker
+        self.run.data_order.continue_from_current_states()
 
     @property
     def _has_own_random_numbers(self) -> bool:
         """Whether the workers draw different numbers in the current batch. `DecentralizedGANModule` asks for this."""
-        return self.trainer.training and self.run.data_order.are_own
+        return self.trainer.training and self.steps is not None and self.steps.draws.are_own
 
     # ---- a batch ----
 
@@ -633,10 +655,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             trainer.callbacks = [
                 callback for callback in trainer.callbacks if not isinstance(callback, rerouting.FirstHooks)
             ]
+            self.evaluations.end_fit()
             self.steps = None
             self._adapter = None
             run.stage = None
-            self.evaluations.last_state = resume.get_random_state()
             run.accesses = AccessTracker()
             steps.close()
             engine.release()

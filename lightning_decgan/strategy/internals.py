@@ -21,6 +21,7 @@ from lightning_decgan.utils.temporary import changed
 if TYPE_CHECKING:
     from lightning_decgan.compat.lightning_api import Trainer
 
+_NO_SCORES = (None, "step", "epoch")
 REST_KEY = "gossip_rest_of_epoch"
 """The checkpoint key for the samples that are left in the checkpoint's epoch."""
 
@@ -31,6 +32,18 @@ SAVER_STATE = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save
 def stop_and_save_callbacks(trainer: Any) -> list[Any]:
     """Return the callbacks that decide when to save and when to stop."""
     return [callback for callback in trainer.callbacks if isinstance(callback, Checkpoint | EarlyStopping | Timer)]
+
+
+def savers_by_score(trainer: Any) -> list[Any]:
+    """Return the callbacks that choose checkpoints by a logged value."""
+    return [each for each in trainer.checkpoint_callbacks if getattr(each, "monitor", None) not in _NO_SCORES]
+
+
+def saves_at_end_of_this_epoch(trainer: Any, saver: Any) -> bool:
+    """Whether a callback is a `ModelCheckpoint` that may save in `on_train_epoch_end` of the current epoch."""
+    every_n_epochs = getattr(saver, "_every_n_epochs", 0)
+    is_due = every_n_epochs > 0 and (trainer.current_epoch + 1) % every_n_epochs == 0
+    return is_due and saver._should_save_on_train_epoch_end(trainer)
 
 
 def time_limit_of(callback: Any) -> str | None:

@@ -180,6 +180,10 @@ class Batches(Proxy):
 class FirstHooks(Callback):
     """A callback that runs before all of the user's callbacks, and so also before the module's hooks."""
 
+    def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Let the user's hooks see and change the script's seeds, also in a resumed run."""
+        trainer.strategy.run.data_order.set_aside_for_hooks()
+
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         """Report the batch as trained, before a ModelCheckpoint makes all workers meet."""
         trainer.strategy.steps.has_trained()

@@ -117,8 +117,8 @@ class Pull(pl.LightningModule):
     def train_dataloader(self):
         return DataLoader(range(SAMPLES), 4, shuffle=True)
 
-    def fit(self, pace="own", **settings):
-        trainer = gossip_trainer({"pace": pace}, **settings)
+    def fit(self, pace="own", evaluate="consensus", **settings):
+        trainer = gossip_trainer({"pace": pace, "evaluate": evaluate}, **settings)
         trainer.fit(self)
         return self
 

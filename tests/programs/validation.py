@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from tests.programs import modules
 from tests.programs.catalogue import Setting, expect, pl, program
-from tests.programs.common import Classifier, Validates, fit_in_rounds, images, near, trainer
+from tests.programs.common import AVERAGE_SECONDS, Classifier, Pull, Validates, fit_in_rounds, images, near, trainer
 
 
 @program(Setting.FIRST_IS_SLOWER)
@@ -36,7 +36,7 @@ def validation_outputs_are_gathered(folder):
             dist.all_gather(parts := [torch.zeros_like(own) for _ in range(2)], own)
             self.found += [sorted(self.all_gather(own).flatten().tolist()), sorted(torch.cat(parts).tolist())]
 
-    expect(Model().fit(max_epochs=3).found, [[*range(60)]] * 6)
+    expect(Model().fit(evaluate="fast", max_epochs=3).found, [[*range(60)]] * 6)
 
 
 @program(Setting.EQUAL_WORKERS, Setting.SECOND_IS_SLOWER)
@@ -53,7 +53,7 @@ def scores_of_a_sorted_validation_set_are_computed_at_the_end(folder):
             self.log("classes", float(len({sample // 15 for sample in self.outputs})), sync_dist=True)
             self.log("count", float(len(self.outputs)), sync_dist=True, reduce_fx="sum")
 
-    logged = Model().fit(max_epochs=1).trainer.callback_metrics
+    logged = Model().fit(evaluate="fast", max_epochs=2).trainer.callback_metrics
     expect([logged[name].item() for name in ("mean", "classes", "count")], pytest.approx([29.5, 4, 60]))
 
 
@@ -63,7 +63,63 @@ def collective_in_validation_steps(folder):
         def on_validation_batch_end(self, outputs, batch, batch_idx):
             self.found += self.all_gather(batch).flatten().tolist()
 
-    expect(Counter(Model().fit(max_epochs=3).found), dict.fromkeys(range(60), 3))
+    expect(Counter(Model().fit(evaluate="fast", max_epochs=3).found), dict.fromkeys(range(60), 3))
+
+
+@program(Setting.FIRST_IS_SLOWER)
+def each_worker_validates_the_share_that_it_has_under_ddp(folder):
+    class Model(Validates):
+        def on_validation_batch_end(self, outputs, batch, batch_idx):
+            self.found += batch.tolist()
+
+    model = Model().fit(max_epochs=3)
+    expect(model.found, [*range(dist.get_rank(), 60, 2)] * 3)
+
+
+class ScoresOnFirst(Pull):
+    """The workers' weights differ by their samples. The first worker alone computes the score."""
+
+    def training_step(self, batch, batch_idx):
+        super().training_step(batch, batch_idx)
+        return -self.w.sum() * batch.float().mean()
+
+    def score(self):
+        self.log("score", self.trainer.strategy.broadcast(self.w.sum().item()))
+
+
+class ScoresInValidation(ScoresOnFirst, Validates):
+    on_validation_epoch_end = ScoresOnFirst.score
+
+
+class ScoresAtEndOfEpoch(ScoresOnFirst):
+    on_train_epoch_end = ScoresOnFirst.score
+
+
+@program(Setting.FIRST_IS_SLOWER)
+def checkpoints_on_a_slow_line_hold_the_weights_that_were_scored(folder):
+    ways = [(ScoresInValidation, "own", "consensus"), (ScoresInValidation, "own", "fast")]
+    ways += [(ScoresAtEndOfEpoch, "own", "consensus"), (ScoresAtEndOfEpoch, "equal", "consensus")]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(AVERAGE_SECONDS, lambda *_: 60.0)
+        for number, (model, *settings) in enumerate(ways):
+            saver = pl.callbacks.ModelCheckpoint(folder / str(number), monitor="score", save_top_k=-1)
+            model().fit(*settings, max_epochs=3, callbacks=[saver], enable_checkpointing=True)
+            saved = [torch.load(path)["state_dict"]["w"].sum().item() for path in saver.best_k_models]
+            expect(saved, pytest.approx([score.item() for score in saver.best_k_models.values()], rel=1e-6))
+            expect(len(saved), 3)
+
+
+@program(Setting.FIRST_IS_SLOWER)
+def program_saves_the_validated_model_itself_on_a_slow_line(folder):
+    class Model(ScoresInValidation):
+        def on_validation_end(self):
+            self.trainer.save_checkpoint(folder / f"{self.current_epoch}.ckpt")
+            self.found.append(self.trainer.callback_metrics["score"].item())
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(AVERAGE_SECONDS, lambda *_: 60.0)
+        scores = Model().fit(max_epochs=3).found
+    expect([torch.load(folder / f"{epoch}.ckpt")["state_dict"]["w"].sum().item() for epoch in range(3)], scores)
 
 
 class SwapsWeights(Classifier):

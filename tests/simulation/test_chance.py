@@ -1,19 +1,16 @@
 """Workers that the script seeds alike toss the same coins, whichever batches they miss."""
 
-import os
 import random
 import time
 from collections import defaultdict
 
 import numpy as np
-import pytest
 import torch
-from lightning.pytorch import Callback, seed_everything
+from lightning.pytorch import seed_everything
 from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGANModule, DecentralizedGossipStrategy
-from lightning_decgan.callbacks import OwnRandomNumbers
 from tests.distributed.models import make_trainer
 from tests.simulation.runners import simulated
 
@@ -24,7 +21,7 @@ def toss():
     return random.random(), np.random.rand(), torch.rand(1).item()
 
 
-def run(lab, callback=Callback, draws_own_latents=True):
+def run(lab):
     """Train with a group of two, which a slower machine joins. Return what each worker drew, by kind and moment."""
     lab.separate_random_numbers()
     drawn = defaultdict(lambda: defaultdict(list))
@@ -54,10 +51,9 @@ def run(lab, callback=Callback, draws_own_latents=True):
             def on_train_epoch_end(self):
                 note("end", self.current_epoch)
 
-        Tossing._draws_own_latents = draws_own_latents
         seed_everything(0, verbose=False)
         gan = Tossing(nn.Linear(2, 2), nn.Linear(2, 1), latent_dim=2)
-        trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_epochs=EPOCHS, callbacks=[callback()])
+        trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_epochs=EPOCHS)
         trainer.fit(gan, DataLoader(torch.rand(80, 2), 2), DataLoader(torch.rand(6, 2), 2))
         return [event.kind for event in trainer.strategy.events]
 
@@ -81,20 +77,4 @@ def test_coins_fall_alike_and_latents_differ(lab):
     for kind, moments in drawn.items():
         assert {len({*tosses}) for tosses in moments} == {1}, kind
         assert len({tosses[0] for tosses in moments}) == len(moments) > 1, "each moment has new numbers"
-    assert notices == 0
-
-
-class SeedsTorchByRank(Callback):
-    def on_train_epoch_start(self, trainer, module):
-        torch.manual_seed(int(os.environ["RANK"]))
-
-
-@pytest.mark.parametrize(
-    ("callback", "different", "expected_notices"),
-    [(Callback, [1, 1, 1], 1), (OwnRandomNumbers, [3, 3, 3], 0), (SeedsTorchByRank, [1, 1, 3], 0)],
-)
-@simulated
-def test_the_script_decides_which_generators_differ(lab, callback, different, expected_notices):
-    drawn, notices = run(lab, callback, draws_own_latents=False)
-    assert [len({*values}) for values in zip(*drawn["batch"][-1], strict=True)] == different
-    assert notices == expected_notices
+    assert notices == 1, "a training step of the user's may draw more than the latents"

@@ -136,16 +136,15 @@ class Wanders(LightningModule):
 class Home:
     """A machine with 0.3 Mbit/s, on which the exact weights and their average would take over a minute."""
 
-    def __init__(self, lab, seconds, first=None, saver=(), workers=2, **settings):
+    def __init__(self, lab, seconds, first=None, saver=(), workers=2, evaluate="consensus", **settings):
         self.times = {"batch": [], "validation": []}
         self.module = Wanders(seconds, lambda kind: self.times[kind].append(lab.kernel.now))
         self.saver = ModelCheckpoint(disk := lab.folder / f"disk {len(lab.workers)}", **dict(saver))
 
         def train():
             usual = {"max_steps": 30, "callbacks": [self.saver], "enable_checkpointing": True}
-            trainer = make_trainer(
-                DecentralizedGossipStrategy(min_workers=workers), 1, default_root_dir=disk, **usual | settings
-            )
+            strategy = DecentralizedGossipStrategy(min_workers=workers, evaluate=evaluate)
+            trainer = make_trainer(strategy, 1, default_root_dir=disk, **usual | settings)
             trainer.fit(self.module, DataLoader(torch.zeros(1000)), DataLoader(torch.zeros(20)))
             return lab.kernel.now
 
@@ -179,9 +178,19 @@ def test_the_last_mean_is_sent_once_in_plain_sight_and_survives_a_break(lab, out
 
 
 @simulated
-def test_a_slower_friend_with_a_moving_average_does_not_hold_up_a_validation(lab):
-    fast = Home(lab, 0.5, max_steps=50, val_check_interval=20)
-    slow = Home(lab, 1.0, fast, max_steps=50, val_check_interval=20)
+def test_validations_that_wait_long_say_how_to_win_the_time_back(lab):
+    settings = {"max_steps": 50, "val_check_interval": 10}
+    fast = Home(lab, 0.5, **settings)
+    Home(lab, 1.0, fast, **settings)
+    lab.finish()
+    assert len(fast.worker.said("--evaluate fast")) == 1
+
+
+@simulated
+def test_a_slower_friend_with_a_moving_average_does_not_hold_up_a_fast_validation(lab):
+    settings = {"evaluate": "fast", "max_steps": 50, "val_check_interval": 20}
+    fast = Home(lab, 0.5, **settings)
+    slow = Home(lab, 1.0, fast, **settings)
     lab.finish()
     assert longest_gap(fast.times["batch"][10:]) < 4
     assert sum(when > fast.times["batch"][30] for when in slow.times["validation"]) == 1
@@ -191,7 +200,7 @@ def test_a_slower_friend_with_a_moving_average_does_not_hold_up_a_validation(lab
 @simulated
 def test_a_slow_first_machine_fetches_only_the_best_checkpoint_and_only_after_the_training(lab):
     saver = {"monitor": "step", "mode": "max", "save_top_k": 2, "filename": "{step:.0f}"}
-    settings = {"saver": saver, "max_steps": 50, "val_check_interval": 20}
+    settings = {"saver": saver, "evaluate": "fast", "max_steps": 50, "val_check_interval": 20}
     slow = Home(lab, 1.0, **settings)
     lab.wait(0.5)
     fast = Home(lab, 0.5, slow, **settings)

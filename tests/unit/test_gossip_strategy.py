@@ -59,7 +59,7 @@ def make_trainer(strategy: Any, devices: int = 4, **arguments: Any) -> Trainer:
         ({"max_delay": 2, "overlap": False}, "max_delay must be 0 with overlap=False, found 2"),
         ({"overlap": "yes"}, "overlap must be one of True, False, found 'yes'"),
         ({"buffers": "x"}, "buffers must be one of local, average, found 'x'"),
-        ({"evaluate": None}, "evaluate must be one of consensus, local, found None"),
+        ({"evaluate": None}, "evaluate must be one of consensus, local, fast, found None"),
         ({"on_failure": "stop"}, "on_failure must be one of continue, raise, found 'stop'"),
         ({"start_method": "thread"}, "start_method must be one of popen, spawn, fork, forkserver, found"),
         ({"timeout": 3}, "timeout must be a positive datetime.timedelta such as timedelta(seconds=30), found 3"),

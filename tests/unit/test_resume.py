@@ -10,7 +10,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
-from lightning_decgan.strategy.data.resume import DataOrder, get_random_state, set_random_state
+from lightning_decgan.gossip.run.generators import get_random_state, set_random_state
+from lightning_decgan.strategy.data.resume import DataOrder
 
 
 def draw() -> tuple[float, float, float, float]:

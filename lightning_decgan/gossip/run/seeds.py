@@ -1,57 +1,234 @@
-"""Reads and sets the seeds of the global random generators, and notices workers that draw the same noise.
+"""Decides which random numbers a worker draws. The rule is the same for Python's, NumPy's and torch's generators.
 
-As under DDP, workers that the script has seeded alike draw alike. So they all take the same branch of
-`if random.random() < 0.5`, but they also draw the same latents. Only the user knows which of the two a draw is for.
+**A generator that the script seeds alike on all workers draws alike, and one that it seeds differently draws
+differently.** So under DDP all workers take the same branch of `if random.random() < 0.5`, but they also draw the same
+latents. Only the user knows which of the two a draw is for. Three things would break the rule here:
+
+- A worker may skip batches, join late or run out of data. In such a run each batch, and each hook between epochs, gets
+  a seed that is derived from the script's latest seed and from its place in the training.
+- The rank of a worker that joins late is provisional, and another worker may have seeded with the same. So where the
+  workers' seeds differ, such a worker mixes its ID into its own.
+- A checkpoint brings back the states from before. If they are alike, and the script now seeds the workers differently,
+  each worker mixes its ID into them.
 """
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import random
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
-from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.gossip.run.generators import get_random_state, global_generators, set_random_state, short_hash
+from lightning_decgan.peers.rendezvous.meeting import Peers
 
 _log = logging.getLogger("lightning_decgan")
 
-_COMPARED_STEPS = 50  # the other workers' seeds arrive with their heartbeats, within this many steps
+BEFORE_TRAINING = -1
+"""Stands for the epoch of a seed that the script has set before the first epoch."""
 
 
-class Seeds(NamedTuple):
-    """One number for each global generator. A script may seed some of them alike on all workers, and others by rank."""
+@dataclass
+class _Seed:
+    """The seed that the script has given to one generator.
 
-    python: int
-    numpy: int
-    cpu: int
-    device: int
+    Attributes:
+        value: the number from which the seeds of batches and hooks are derived.
+        checksum: a checksum of the script's seed, for the other workers.
+        epoch: the epoch at whose start it was set. It is None if it was set at another time, at which not every worker
+            may have done so. Only seeds of the same epoch are compared.
+        is_from_hook: whether it was set after this worker had connected, and so could read its rank.
+        differs: whether two workers are known to have different seeds.
+    """
+
+    value: int
+    checksum: int
+    epoch: int | None
+    is_from_hook: bool
+    differs: bool = False
 
     @classmethod
-    def read(cls, device: torch.device) -> Seeds:
-        """Return the current seeds. Python and NumPy forget theirs, so a hash of the state stands in for each."""
-        _, keys, position, *_ = np.random.get_state(legacy=True)
-        return cls(_hash(random.getstate()), _hash(np.asarray(keys).tobytes(), position), *torch_seeds(device))
-
-    def derive(self, *key: object) -> Seeds:
-        """Return new seeds, each of which depends only on the old one and on `key`."""
-        return Seeds(*(_hash(seed, key) for seed in self))
-
-    def apply(self, device: torch.device) -> None:
-        """Seed the generators."""
-        random.seed(self.python)
-        np.random.seed(self.numpy)
-        torch.default_generator.manual_seed(self.cpu)
-        if device.type != "cpu":
-            torch.get_device_module(device).manual_seed(self.device)
+    def of(cls, value: int, epoch: int | None, is_from_hook: bool) -> _Seed:
+        return cls(value, _checksum(value), epoch, is_from_hook)
 
 
-def torch_seeds(device: torch.device) -> tuple[int, int]:
-    """Return the seeds of torch's generators for the CPU and for the device."""
-    device_seed = getattr(torch.get_device_module(device), "initial_seed", torch.initial_seed)
-    return torch.initial_seed(), device_seed()
+class _Published(NamedTuple):
+    """What other workers learn of a `_Seed`."""
+
+    epoch: int | None
+    checksum: int
+    differs: bool
+
+
+class RandomNumbers:
+    """Keeps this module's rule for one worker in one training. Create it when the worker has connected.
+
+    Attributes:
+        are_own: whether the script has declared that each worker draws its own numbers, and has not seeded since.
+        cure: tells the user how to make workers differ, if they draw the same noise; empty if that needs no notice.
+        saved_state: the random state that `save` has saved; empty once it is restored.
+    """
+
+    def __init__(self, peers: Peers, device: torch.device) -> None:
+        self._peers, self._mesh = peers, peers.mesh
+        self._generators = global_generators(device)
+        self._seeds: dict[str, _Seed] = {}
+        self._first_checksums: dict[str, int] = {}
+        self._has_joined_late = False
+        self._published: dict[str, Any] = {}
+        self.are_own = False
+        self.cure = ""
+        self.saved_state: dict[str, Any] = {}
+
+    def begin(self) -> None:
+        """Take the current seeds for the script's, at the start of the training."""
+        self._seeds = {
+            name: _Seed.of(generator.read_seed(), BEFORE_TRAINING, is_from_hook=generator.was_seeded())
+            for name, generator in self._generators.items()
+        }
+        self._first_checksums = {name: seed.checksum for name, seed in self._seeds.items()}
+        self._generators["numpy"].has_drawn = False  # a split of the data, say, is rightly drawn alike
+
+    # ---- seeds for batches and hooks ----
+
+    def seed(self, *moment: object) -> None:
+        """Seed the generators for a moment of the training."""
+        self._update()
+        for name, generator in self._generators.items():
+            generator.seed(short_hash(self._seeds[name].value, moment))
+        self._mark()
+
+    def save(self) -> None:
+        """Save the random state, so that a batch or a validation does not change what the loaders draw."""
+        self._update()
+        self.saved_state = get_random_state()
+
+    def restore(self, keeps_new_seed: bool) -> None:
+        """Restore the saved state, if any. With `keeps_new_seed`, a seed that was set since then counts on."""
+        if not self.saved_state:
+            return
+        if keeps_new_seed:
+            self._update()
+        set_random_state(self.saved_state)
+        self.saved_state = {}
+        self._mark()
+
+    def _update(self, epoch: int | None = None) -> None:
+        """Take over the seeds that the script has set since the last look."""
+        for name, generator in self._generators.items():
+            if name in self._seeds and generator.was_seeded():
+                self._seeds[name] = _Seed.of(generator.read_seed(), epoch, is_from_hook=True)
+                self.are_own &= name != "cpu"
+
+    def _mark(self) -> None:
+        for generator in self._generators.values():
+            generator.mark()
+
+    def _mix(self, name: str, *key: object) -> None:
+        """Make a generator's numbers depend on `key` from now on."""
+        seed, generator = self._seeds[name], self._generators[name]
+        seed.value = short_hash(seed.value, key)
+        seed.checksum = _checksum(seed.value)
+        generator.seed(short_hash(generator.hash_state(), key))
+        self._mark()
+
+    # ---- comparing the workers ----
+
+    def note_late_join(self) -> None:
+        """Record that this worker joins a training that has begun without it."""
+        self._has_joined_late = True
+
+    def compare(self, epoch: int, leader: int) -> None:
+        """Compare this worker's seeds with the others', before each step.
+
+        Args:
+            epoch: the epoch at whose start the script may have seeded since the last step, as in `_Seed`.
+            leader: the leader of this worker's group.
+        """
+        self._update(epoch)
+        mesh = self._mesh
+        statuses = mesh.statuses(mesh.view.workers)
+        others = {worker: status.get("seeds", {}) for worker, status in statuses.items() if worker != mesh.worker}
+        alike: dict[str, set[int]] = {name: {mesh.worker} for name in self._seeds}
+        for name, seed in self._seeds.items():
+            published = {worker: _Published(*theirs[name]) for worker, theirs in others.items() if name in theirs}
+            rivals = {worker: theirs for worker, theirs in published.items() if theirs.epoch == seed.epoch}
+            if not seed.differs and any(each.differs or each.checksum != seed.checksum for each in rivals.values()):
+                seed.differs = True
+                if self._has_joined_late:
+                    # A seed from before the hooks holds no provisional rank, so a group that has one seed keeps one.
+                    self._mix(name, mesh.worker if seed.is_from_hook else leader)
+            alike[name].update(worker for worker, theirs in rivals.items() if theirs.checksum == seed.checksum)
+        self._publish()
+        if self.cure:
+            self._notice_same_noise(alike)
+
+    def _publish(self) -> None:
+        comparable = {name: seed for name, seed in self._seeds.items() if seed.epoch is not None}
+        seeds = {name: [*_Published(seed.epoch, seed.checksum, seed.differs)] for name, seed in comparable.items()}
+        if seeds != self._published:
+            # A script may seed in every step, so only the first seeds get a message of their own.
+            publish = self._mesh.note if self._published else self._mesh.tell
+            publish(seeds=seeds)
+            self._published = seeds
+
+    def _notice_same_noise(self, alike: dict[str, set[int]]) -> None:
+        """Say once what it costs if workers draw alike from torch or NumPy. Python's generator is left for coins."""
+        by_library = {"torch": alike["cpu"] & alike.get("device", alike["cpu"])}
+        if self._generators["numpy"].has_drawn:
+            by_library["NumPy"] = alike["numpy"]
+        for library, workers in by_library.items():
+            if sorted(workers)[1:2] == [self._mesh.worker]:  # one worker speaks for all
+                _log.info(
+                    "the workers have the same seed, so they draw the same random numbers from %s, as under DDP. If"
+                    " these are latents or data, more workers add less than they could. Unless chance decides what a"
+                    " step does, %s",
+                    library,
+                    self.cure,
+                )
+                self.cure = ""
+                return
+
+    # ---- checkpoints ----
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what a run needs, besides the generators' states, to resume bit for bit."""
+        if not self.saved_state:  # a seed from a batch is taken over at its end, and one from a validation never
+            self._update()
+        seeds = {name: asdict(seed) for name, seed in self._seeds.items()}
+        return {"seeds": seeds, "first_checksums": self._first_checksums, "are_own": self.are_own}
+
+    def resume(self, saved: Mapping[str, Any]) -> None:
+        """Load a `state_dict`, after `begin` and after the generators have their states back. All must call this.
+
+        Older checkpoints have only the entry `are_own`.
+        """
+        self._mark()
+        for name, generator in self._generators.items():
+            restored = _Seed.of(generator.read_seed(), BEFORE_TRAINING, is_from_hook=False)
+            self._seeds[name] = replace(restored, **saved.get("seeds", {}).get(name, {}))
+        has_changed = saved.get("first_checksums") != self._first_checksums
+        report = [has_changed, self._first_checksums, {name: seed.checksum for name, seed in self._seeds.items()}]
+        reports = self._peers.collectives.gather_values("a comparison of seeds", report).values()
+        have_changed, scripts_checksums, restored_checksums = zip(*reports, strict=True)
+        self.are_own = saved["are_own"] or (self.are_own and any(have_changed))
+        if not any(have_changed):
+            return
+        for name in self._seeds:
+            if _count_different(name, scripts_checksums) > _count_different(name, restored_checksums):
+                self._mix(name, self._mesh.worker)
+
+
+def _checksum(seed: int) -> int:
+    return short_hash(seed) % 2**16  # too short to give away a secret seed
+
+
+def _count_different(name: str, checksums_by_worker: Sequence[Mapping[str, int]]) -> int:
+    return len({checksums.get(name) for checksums in checksums_by_worker})
 
 
 def draw_own_random_numbers(worker: int, steps: int = 0) -> None:
@@ -64,41 +241,3 @@ def draw_own_random_numbers(worker: int, steps: int = 0) -> None:
         torch.manual_seed(seed)
         np.random.seed(seed)
         random.seed(seed)
-
-
-class SameNoiseNotice:
-    """Says once what it costs if this worker has the seed of another.
-
-    Args:
-        mesh: carries a hash of the seed to the other workers.
-        cure: tells the user how to give each worker its own numbers.
-    """
-
-    def __init__(self, mesh: Mesh, cure: str) -> None:
-        self._mesh = mesh
-        self._cure = cure
-        self._steps_left = _COMPARED_STEPS
-
-    def see_step(self, seeds: tuple[int, int]) -> None:
-        """Give the notice, if it is due. `seeds` are those that the script has given to torch."""
-        mesh = self._mesh
-        if not self._steps_left:
-            return
-        if self._steps_left == _COMPARED_STEPS:  # only now, as the hooks before the first step may set a seed
-            mesh.tell(seed=_hash(seeds))
-        self._steps_left -= 1
-        own_seed = mesh.members.own.status["seed"]
-        statuses = mesh.statuses(mesh.view.workers)
-        alike = sorted(worker for worker, status in statuses.items() if status.get("seed") == own_seed)
-        if alike[1:2] == [mesh.worker]:  # one worker speaks for all
-            self._steps_left = 0
-            _log.info(
-                "the workers have the same seed, so they draw the same random numbers, as under DDP. If these are"
-                " latents or data, more workers add less than they could. Unless chance decides what a step does, %s",
-                self._cure,
-            )
-
-
-def _hash(*values: object) -> int:
-    """Return a hash of 32 bits, which is the same in every process."""
-    return int.from_bytes(hashlib.blake2b(repr(values).encode(), digest_size=4).digest())

@@ -86,7 +86,7 @@ class Settings:
     def assign(self, name: str, value: Any) -> None:
         """Change a setting as if it had been given from the start: validate it, and choose the defaults anew."""
         changed = Settings(**self._given | {name: value})
-        changed.override(self._options)
+        changed.override(self.flags)
         self._given = changed._given
         for field in fields(self):
             setattr(self, field.name, getattr(changed, field.name))
@@ -96,10 +96,10 @@ class Settings:
 
         The options may come from another machine, so they never undo `data="own"`.
         """
-        self._options = dict(options)
+        self.flags = dict(options)  # those that are no settings, such as `evaluate`, are for the front end
         if self.data == "own":
             options = {**options, "data": "own"}
-        vars(self).update({name: options[name] for name in RUN_OPTIONS if name in options})
+        vars(self).update({name: options[name] for name in RUN_OPTIONS if name in options and name in self._given})
         check_choice("data", self.data, (None, "own", "shared"))
         for name, least in (("rounds", 1), ("gossip_every", 1), ("seed", 0), ("min_workers", 1)):
             setattr(self, name, check_integer(name, getattr(self, name), least))

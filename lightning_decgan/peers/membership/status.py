@@ -40,8 +40,8 @@ class Status(TypedDict, total=False):
     data: Sequence[Any]
     #: A hash of the worker's first batch, which shows if workers do not split their data.
     first_batch: str
-    #: A hash of the worker's seed, which shows if workers draw the same noise. Missing with `data="own"`.
-    seed: int
+    #: A short checksum of each random generator's seed, which shows if workers draw alike (`gossip/run/seeds.py`).
+    seeds: dict[str, Sequence[Any]]
     #: With `decgan train`, the name of its site in the table of classes.
     site_name: str
     #: The names of the workers that average their gradients with this one, itself included and their leader first.

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Subset, get_worker_info
 
+from lightning_decgan.gossip.run.generators import drawing_from
 from lightning_decgan.gossip.run.sites import Data, Sites
 from lightning_decgan.strategy.data import sharding
-from lightning_decgan.strategy.data.resume import drawing_from
 from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
 
 FOR_OTHER_SITES = "for_other_sites"

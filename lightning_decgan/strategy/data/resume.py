@@ -8,73 +8,17 @@ from __future__ import annotations
 
 import functools
 import itertools
-import random
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
 from typing import Any
 
-import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
 from lightning_decgan.compat.lightning_api import _Stateful
 from lightning_decgan.compat.patches import patch, patch_class
-
-
-def get_random_state() -> dict[str, Any]:
-    """Return the states of Python's, NumPy's and torch's generators, as plain values and tensors.
-
-    Example:
-        >>> state = get_random_state()
-        >>> first = torch.rand(2)
-        >>> set_random_state(state)
-        >>> torch.equal(first, torch.rand(2))
-        True
-    """
-    version, internal, gauss = random.getstate()
-    algorithm, keys, *rest = np.random.get_state(legacy=True)
-    return {
-        # A tensor, because pickling single numbers is slow.
-        "python": [version, torch.from_numpy(np.array(internal, np.int64)), gauss],
-        "numpy": [str(algorithm), torch.from_numpy(np.asarray(keys).astype(np.int64)), *map(float, rest)],
-        "torch": torch.get_rng_state(),
-        "cuda": torch.cuda.get_rng_state() if torch.cuda.is_available() and torch.cuda.is_initialized() else None,
-    }
-
-
-def set_random_state(state: dict[str, Any]) -> None:
-    """Put back what `get_random_state` returned."""
-    version, internal, gauss = state["python"]
-    random.setstate((version, tuple(internal.tolist()), gauss))
-    algorithm, keys, position, has_gauss, cached = state["numpy"]
-    np.random.set_state((algorithm, keys.numpy().astype(np.uint32), int(position), int(has_gauss), cached))
-    torch.set_rng_state(state["torch"])
-    if state["cuda"] is not None and torch.cuda.is_available():
-        torch.cuda.set_rng_state(state["cuda"])
-
-
-def go_on_from(state: dict[str, Any]) -> None:
-    """Restore the random states and reseed from them, so that numbers drawn since the save do not repeat."""
-    set_random_state(state)
-    random.seed(random.getrandbits(64))
-    np.random.seed(np.random.randint(2**31))
-    torch.manual_seed(int(torch.randint(2**62, (), device="cpu")))
-
-
-@contextmanager
-def drawing_from(numbers: Sequence[int]) -> Iterator[None]:
-    """Within the block, seed Python's, NumPy's and torch's CPU generators from `numbers`; restore them afterwards."""
-    before = get_random_state()
-    seed = int(np.random.SeedSequence(numbers).generate_state(1)[0])
-    torch.default_generator.manual_seed(seed)
-    np.random.seed(seed)
-    random.seed(seed)
-    try:
-        yield
-    finally:
-        set_random_state(before)
+from lightning_decgan.gossip.run.generators import drawing_from, get_random_state, set_random_state
 
 
 class DataOrder:
@@ -93,8 +37,6 @@ class DataOrder:
     Attributes:
         goes_on: whether the next epoch continues each loader where the last epoch left it.
         is_sharded: whether the samplers themselves leave out the samples that a resumed epoch has already trained on.
-        has_restored: whether the saved random states have been restored.
-        are_own: whether each worker is known to have its own random numbers.
     """
 
     def __init__(self, seen: Callable[[], int]) -> None:
@@ -102,10 +44,11 @@ class DataOrder:
         self._loaders: list[DataLoader] = []
         self._epoch_start: dict[str, Any] | None = None
         self._restored: dict[str, Any] | None = None
+        self._scripts_states: dict[str, Any] | None = None
+        self._set_aside: dict[str, Any] | None = None
         self._unfinished: dict[int, Iterator[Any]] = {}  # unfinished iterators, by the id of their loader
         self.goes_on = self.is_sharded = False
-        self.has_restored = False
-        self.are_own = False
+        self._has_restored = False
 
     def follow(self, loader: DataLoader, on_length: Callable[[], object] = bool) -> None:
         """Record the random states whenever this loader begins an epoch. It is patched in place and keeps its type.
@@ -137,24 +80,34 @@ class DataOrder:
     def state_dict(self, now: dict[str, Any] | None = None) -> dict[str, Any]:
         """Return what a resumed run needs. `now` holds the random states to continue with; by default the current."""
         now = (now or get_random_state()) | self._generators()
-        return {"now": now, "epoch_start": self._epoch_start, "are_own": self.are_own}
+        return {"now": now, "epoch_start": self._epoch_start}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a `state_dict`. The position in the data is restored when the first batch is fetched."""
         self._restored = state
-        self.are_own = state.get("are_own", True)  # up to 0.7.0 every worker was reseeded
 
-    @property
-    def is_resumed(self) -> bool:
-        """Whether a checkpoint brings the random states."""
-        return self.has_restored or self._restored is not None
+    def set_aside_for_hooks(self) -> None:
+        """Give the hooks at the start of the training the script's random states, if a checkpoint's are restored.
 
-    def go_on(self) -> bool:
-        """Restore the saved random states once, if the run is resumed, and return whether it is."""
-        if self._restored is not None and not self.has_restored:
+        They are if the loader has no length, because Lightning then fetches the first batch before those hooks.
+        """
+        if self._scripts_states is not None:
+            self._set_aside = get_random_state()
+            set_random_state(self._scripts_states)
+
+    def restore_after_hooks(self) -> None:
+        """Give the generators the checkpoint's states, whatever those hooks have seeded."""
+        if self._set_aside is not None:
+            set_random_state(self._set_aside)
+        elif self._restored is not None:
             self._restore(self._restored["now"])
-            self.has_restored = True
-        return self.has_restored
+        self._has_restored = True
+        self._scripts_states = self._set_aside = None
+
+    def continue_from_current_states(self) -> None:
+        """Let the current random states replace those from which the first batch would continue."""
+        if self._restored is not None:
+            self._restored = self._restored | {"now": self._restored["now"] | get_random_state()}
 
     def _iterate(self, loader: DataLoader, batches: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Yield one epoch of a loader, without the batches that a resumed run has done; `batches` is its `__iter__`."""
@@ -165,9 +118,11 @@ class DataOrder:
         if restored is not None:
             if len(self._loaders) == 1 and not isinstance(loader, _Stateful) and restored["epoch_start"] is not None:
                 skip = 0 if self.is_sharded else self._seen()
-            if skip or not self.has_restored:  # otherwise keep the states, as hooks may have drawn from them
+            if not self._has_restored:
+                self._scripts_states = get_random_state()
+            if skip or not self._has_restored:  # otherwise keep the states, as hooks may have drawn from them
                 self._restore(restored["epoch_start"] if skip else restored["now"])
-            self.has_restored = True
+            self._has_restored = True
         self._epoch_start = get_random_state() | self._generators()
         unfinished = self._unfinished.pop(id(loader), None)
         iterator: Any = unfinished if self.goes_on and unfinished is not None else batches()

@@ -22,13 +22,12 @@ from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.data import samplers
 from lightning_decgan.strategy.elastic.epochs import Epochs
 from lightning_decgan.strategy.elastic.join_state import JoinStates
 from lightning_decgan.strategy.elastic.loaders import Loaders
 from lightning_decgan.strategy.elastic.rates import RunsRates
 from lightning_decgan.strategy.elastic.skipping import Skipping
-from lightning_decgan.strategy.evaluation import means
+from lightning_decgan.strategy.evaluation.shares import Validations
 from lightning_decgan.strategy.fit_state import Stage
 from lightning_decgan.strategy.introspection import snapshots
 from lightning_decgan.strategy.introspection.state_transfer import JOIN_STATE_BYTES
@@ -49,6 +48,7 @@ class OwnSteps(Steps):
         self._until_first_batch = ExitStack()  # holds what is undone before a joining worker's first batch
         self._stream_has_ended = False  # whether this worker's stream has ended in this epoch
         self._rates = RunsRates(self._engine)
+        self._validations = Validations(self._run, self._engine, self._evaluations, self._logs)
 
     @override
     def close(self) -> None:
@@ -356,36 +356,9 @@ class OwnSteps(Steps):
 
     @override
     def _run_validation(self, validate: Callable[[], None]) -> None:
-        """Run a validation, once the workers have agreed whether to average their models and how to split its data."""
         if self._run.stage is not Stage.TRAINING:
             validate()
             return
-        evaluations, roster = self._evaluations, self._engine.roster
-        loaders, batches = internals.loaders_and_batches(internals.validation_loop(self._trainer))
-        # A loader that cannot be given a share has None in place of its batch size.
-        own_sizes = [samplers.sampler_of(loader) and samplers.batch_size_of(loader) for loader in loaders]
-        report = [evaluations.means.vote(), evaluations.has_collectives, roster.pace_of(self._mesh.worker), own_sizes]
-        reports = self._engine.peers.collectives.gather_values("a validation", report)
-        reports.setdefault(self._mesh.worker, report)  # the others may have evicted this worker, and met without it
-        self._run.follow_members()
         self._skipping.note_hooks()
-        votes, have_collectives, _, _ = zip(*reports.values(), strict=True)
-        site = self._run.sites.own.workers  # the workers with which this worker shares its data
-        capacities = {worker: (pace, sizes) for worker, (_, _, pace, sizes) in reports.items() if worker in site}
-        for worker, is_behind in zip(reports, means.are_behind(votes), strict=True):
-            if is_behind and worker in capacities and not means.is_taken(votes):  # it validates a single batch
-                pace, sizes = capacities[worker]
-                capacities[worker] = pace * 1e-9, sizes
-        paces = [pace for pace, _ in capacities.values()]
-        slowest, fastest = min(paces), max(paces)
-        capacities = {worker: (pace / fastest, sizes) for worker, (pace, sizes) in capacities.items()}
-        # With collectives in its steps, a validation needs equally many batches on all workers.
-        is_by_pace = slowest < fastest and False in have_collectives and True not in have_collectives
-        shares = samplers.validating_by_pace(loaders if is_by_pace else [], batches, capacities, self._mesh.worker)
-        is_one_site = len(capacities) == len(reports)  # otherwise not all workers may have a share to weight by
-        with (
-            changed(evaluations, has_mean=means.is_taken(votes)),
-            shares as samples,
-            changed(self._logs, share=samples if is_one_site else 0),
-        ):
+        with self._validations.agreed():
             validate()

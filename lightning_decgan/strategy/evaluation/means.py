@@ -1,8 +1,8 @@
 """Decides whether a validation or a checkpoint uses the exact mean of all workers' models, or a worker's own model.
 
-At equal pace it always uses the mean. Otherwise the workers vote when they meet. They take the mean if it is cheap, or
-if the training is ending. If a worker's moving averages are behind the others', they also take a mean that is merely
-brief. Without a mean such a worker validates as little as it can, and does not write the checkpoint.
+At equal pace it always uses the mean. Otherwise the workers vote when they meet. They take the mean if a score is to
+belong to it, if it is cheap, or if the training is ending. If a worker's moving averages are behind the others', they
+also take a mean that is merely brief. Without a mean such a worker does not write the checkpoint.
 """
 
 from __future__ import annotations
@@ -63,10 +63,16 @@ class Means:
     def __init__(self, run: Run) -> None:
         self._run = run
         self._last = -1, 0.0, True  # the last vote's batch and time, and whether the mean was cheap
+        self._scored_batch: int | None = None
 
     def begin_training(self) -> None:
         """Start the timer. Call this before the first batch."""
         self._last = -1, time.perf_counter(), True
+        self._scored_batch = None
+
+    def require(self) -> None:
+        """Vote for the mean until the next batch, so that a score and the checkpoints under it have the same model."""
+        self._scored_batch = self._run.trainer.fit_loop.total_batch_idx
 
     def vote(self) -> Vote:
         """Return this worker's vote. The cost is judged once per batch, so a validation and its checkpoints agree."""
@@ -80,7 +86,7 @@ class Means:
             self._last = run.trainer.fit_loop.total_batch_idx, now, is_cheap
         return Vote(
             is_cheap,
-            internals.is_ending(run.trainer),
+            internals.is_ending(run.trainer) or self._scored_batch == run.trainer.fit_loop.total_batch_idx,
             seconds <= _BRIEF_SECONDS,
             engine.averager.lag,
             len(self._averages()),

@@ -3,70 +3,101 @@
 from __future__ import annotations
 
 import logging
-from contextlib import ExitStack
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import MisconfigurationException
+from lightning_decgan.gossip.run.generators import get_random_state, go_on_from
+from lightning_decgan.gossip.run.seeds import RandomNumbers
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.data import resume
-from lightning_decgan.strategy.data.draws import Draws
 from lightning_decgan.strategy.evaluation.means import Means
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
 
+EVALUATIONS = ("consensus", "local", "fast")
+"""The values of the strategy's argument `evaluate`."""
+
 
 class Evaluations:
     """Prepares each validation, test and prediction of one strategy, and cleans up after it.
 
     Attributes:
-        model: the strategy's argument `evaluate`: `"consensus"` evaluates the average of all workers' models, and
-            `"local"` each worker's own.
+        setting: the strategy's argument `evaluate`.
         means: casts this worker's vote on whether to average all workers' models.
         has_mean: whether the workers average their models for the current validation.
         has_collectives: whether the user's code calls collectives in validation steps; None until that is known.
         validates_as: the rank and the world size for which the validation loaders were made.
-        draws: derives the seeds of the current or last `fit`.
+        draws: decides on the random numbers of the current or last `fit`.
         scripts_state: the random state from before `fit`. The script continues from it when that call returns.
-        last_state: the training's random state at the end of the last `fit`.
     """
 
-    def __init__(self, run: Run, model: str) -> None:
+    def __init__(self, run: Run, setting: str) -> None:
         self._run = run
-        self.model = model
+        self.setting = setting
         self.means = Means(run)
         self.has_mean = True
         self.has_collectives: bool | None = None
         self.validates_as: tuple[int, int] | None = None
         self.scripts_state: dict[str, Any] = {}
-        self.last_state: dict[str, Any] = {}
-        self.draws: Draws | None = None
+        self._last_state: dict[str, Any] = {}
+        self.draws: RandomNumbers | None = None
         self._calls_before_batches = 0
         self._until_predicted = ExitStack()
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_until_predicted": ExitStack()}
+        return vars(self) | {"_until_predicted": ExitStack(), "draws": None}
+
+    @property
+    def model(self) -> str:
+        """Which model is evaluated: `"consensus"`, the average of all workers, or `"local"`, each worker's own."""
+        return "local" if self.setting == "local" else "consensus"
+
+    @property
+    def is_fast(self) -> bool:
+        """Whether the user lets a validation differ from DDP's to save time. `shares.py` says how."""
+        return self.setting == "fast"
+
+    def begin_training(self) -> None:
+        """Start the timer for means, and warn if checkpoints will not hold the model that is scored."""
+        run = self._run
+        self.means.begin_training()
+        may_have_others = run.settings.mode.is_open or len(run.peers.world.workers) > 1
+        savers = internals.savers_by_score(run.trainer)
+        if self.model == "local" and savers and may_have_others and run.peers.world.is_first:
+            _log.warning(
+                "with evaluate='local', %r is a score of each worker's own model, while a checkpoint holds their"
+                " average. To file checkpoints under their own scores, set evaluate='consensus'",
+                savers[0].monitor,
+            )
 
     def begin_fit(self) -> None:
         """Save the script's random state and forget the last `fit`'s validations, at the start of a `fit`."""
-        self.scripts_state = resume.get_random_state()
-        self.last_state = {}
+        self.scripts_state = get_random_state()
+        self._last_state = {}
         self.validates_as = self.has_collectives = None
+
+    def end_fit(self) -> None:
+        """Keep the training's random state, for a checkpoint that the script saves after `fit`."""
+        self._last_state = self.state_of_training
 
     @property
     def state_of_training(self) -> dict[str, Any]:
-        """The random state from which a resumed run should continue; empty if that is the current state."""
-        if self._run.stage and self.draws is not None:
-            return self.draws.outside_state
-        return self.last_state
+        """The random state and the seeds from which a resumed run should continue."""
+        if self._run.stage is None or self.draws is None:
+            return self._last_state
+        return (self.draws.saved_state or get_random_state()) | {"draws": self.draws.state_dict()}
 
     def prepare_validation(self) -> None:
         """Save the random state and update the loaders, when a validation is due after this batch."""
         assert self._run.engine is not None
         assert self.draws is not None
         self.draws.save()  # a validation does not change what the training draws
+        if self.setting == "consensus" or (self.is_fast and internals.savers_by_score(self._run.trainer)):
+            self.means.require()
         if self._run.settings.mode.has_rounds:
             # An exchange from an earlier step may still be in flight. Apply it now, before hooks swap in other weights.
             self._run.engine.settle()
@@ -82,6 +113,30 @@ class Evaluations:
             self.apply_mean()
         if self._follow_ranks():  # a worker was lost after this worker had taken its share of the data
             internals.validation_loop(run.trainer).reset()
+
+    @contextmanager
+    def ending_epoch(self, logged_before: Collection[str]) -> Iterator[None]:
+        """Give the model the average within the block, if `on_train_epoch_end` logs the score of a checkpoint.
+
+        All workers must call this. `logged_before` has the names that this worker has logged in other hooks.
+        """
+        run, trainer = self._run, self._run.trainer
+        savers = [
+            each for each in internals.savers_by_score(trainer) if internals.saves_at_end_of_this_epoch(trainer, each)
+        ]
+        is_scored = False
+        if savers and self.model == "consensus":
+            # A worker that has just joined may not have logged anything yet.
+            reports = run.gather_values([saver.monitor in logged_before for saver in savers], "a look for scores")
+            is_scored = not all(map(any, zip(*reports, strict=False)))
+        if not is_scored:
+            yield
+            return
+        assert run.engine is not None
+        self.means.require()
+        self.apply_mean()
+        yield
+        run.engine.consensus.restore()
 
     def choose_predictions(self, is_for_one_device: bool) -> None:
         """Let each worker predict all samples as rank 0 of 1, if the script expects that. All workers must call this.
@@ -118,7 +173,7 @@ class Evaluations:
         if run.stage is None or run.engine is None:
             before, self.scripts_state = self.scripts_state, {}
             if before:
-                resume.go_on_from(before)  # all workers must agree on the script's next draws, such as a data split
+                go_on_from(before)  # all workers must agree on the script's next draws, such as a data split
             return
         run.engine.consensus.restore()
         if self.draws is not None:

@@ -34,7 +34,7 @@ class EqualSteps(Steps):
     @property
     @override
     def _seeds_each_batch(self) -> bool:
-        return not self._is_even and not self._run.data_order.are_own  # different numbers need not be kept in step
+        return not self._is_even and not self.draws.are_own  # different numbers need not be kept in step
 
     @property
     @override

@@ -18,14 +18,12 @@ from typing import Any
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.averaging.edits import Edits
-from lightning_decgan.gossip.run.seeds import SameNoiseNotice
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.stop import Stop
 from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.strategy import internals, rerouting
 from lightning_decgan.strategy.checkpoints.own_model import OwnModel
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
-from lightning_decgan.strategy.data.draws import Draws
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.program import has_hook
@@ -46,7 +44,7 @@ class Steps:
     """Runs the batches and epochs of one `fit`.
 
     Attributes:
-        draws: keeps the random numbers of the workers in step.
+        draws: decides which random numbers the batches and hooks get.
         edits: detects the changes that hooks make to the model.
         own_model: saves this machine's model when it leaves, or when the training ends.
     """
@@ -75,8 +73,8 @@ class Steps:
         self._may_end_early = has_hook(self._trainer, "on_train_batch_start")
         self._group_may_end_early: bool | None = None  # a script may give a callback to one rank alone
         self.own_model = OwnModel(run, checkpoints)
-        self.draws = evaluations.draws = Draws(engine.gossiper.vector.device)
-        self._same_noise: SameNoiseNotice | None = None
+        assert evaluations.draws is not None
+        self.draws = evaluations.draws
         self.edits = Edits(run.module)
         self._notices = Notices(engine, self.edits, self._trainer)
         self.edits.open()
@@ -103,10 +101,9 @@ class Steps:
     def begin_training(self) -> None:
         """Start the timers and enter the first epoch. Call this after `Engine.begin` has started or joined the run."""
         self._time_limits.begin_timing()
-        self._evaluations.means.begin_training()
-        if not self._run.sites.is_private and not getattr(self._run.module, "_draws_own_latents", False):
-            cure = "add the callback lightning_decgan.callbacks.OwnRandomNumbers()"
-            self._same_noise = SameNoiseNotice(self._mesh, cure)
+        self._evaluations.begin_training()
+        if not getattr(self._run.module, "_draws_own_latents", False):
+            self.draws.cure = "add the callback lightning_decgan.callbacks.OwnRandomNumbers()"
         self._enter_epoch()
 
     def has_trained(self) -> None:
@@ -192,12 +189,11 @@ class Steps:
         if self._group_may_end_early is None:
             self._group_may_end_early = self._group.any("a comparison of hooks", self._may_end_early)
         self._has_met_group = False
+        self.draws.compare(self._trainer.current_epoch, leader=self._group.workers[0])
         fetched = self._fetch()
         if self._seeds_each_batch:
             self.draws.save()
             self.draws.seed("batch", *position)
-        if self._same_noise is not None:
-            self._same_noise.see_step(self.draws.of_torch())
         if not self._batches.total.ready:  # latent diffusion models set their scale in the first `on_train_batch_start`
             self.edits.open()
         return fetched
@@ -293,8 +289,9 @@ class Steps:
         self._run.follow_members()
         if self._notices.is_due_each_epoch:
             self.edits.open()
-        self._logs.end_epoch()
-        original()
+        with self._evaluations.ending_epoch(self._logs.names_before_epoch_end):
+            self._logs.end_epoch()
+            original()
         self._notices.is_due = True
         self.follow_stop()
         self._enter_epoch()

@@ -25,10 +25,12 @@ class Logs:
 
     Attributes:
         share: this worker's samples in a validation with unequal shares; otherwise 0.
+        names_before_epoch_end: the names of the values that were logged elsewhere than in `on_train_epoch_end`.
     """
 
     def __init__(self, run: Run) -> None:
         self._run, self.share = run, 0
+        self.names_before_epoch_end: set[str] = set()
         self._logged: str | None = None  # the name of the value that is being logged
 
     def log(self, original: Callable[..., None], fx: str, name: str, value: Any, **settings: Any) -> None:
@@ -37,6 +39,8 @@ class Logs:
             settings["sync_dist_fn"] = _Sync(self)
         if self.share and fx == "on_validation_epoch_end" and settings.get("batch_size") is None:
             settings["batch_size"] = self.share  # Lightning would give every worker's mean the weight 1
+        if fx != "on_train_epoch_end" and name not in self.names_before_epoch_end:
+            self.names_before_epoch_end |= {name, f"{name}_step", f"{name}_epoch"}
         self._logged = name
         try:
             original(fx, name, value, **settings)

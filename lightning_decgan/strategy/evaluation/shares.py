@@ -1,0 +1,106 @@
+"""Lets workers at their own pace agree on the model and on the shares of the data for a validation.
+
+By default a validation is DDP's: all workers have the same model and equal shares. That is right for every score, but
+the workers wait for the mean and for the slowest. With `evaluate="fast"` each gets a share that fits its pace, and they
+may do without the mean (`means.py`).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from lightning_decgan.engine.core import Engine
+from lightning_decgan.strategy import internals
+from lightning_decgan.strategy.data import samplers
+from lightning_decgan.strategy.evaluation import means
+from lightning_decgan.strategy.evaluation.setup import Evaluations
+from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.outputs.metric_sync import Logs
+from lightning_decgan.utils.temporary import changed
+
+_NOTICEABLE, _NOTICEABLE_SECONDS = 0.1, 20.0  # the user is told if validations wait for this part of the time, and long
+_ONE_BATCH = 1e-9  # a factor on a worker's pace that leaves it the smallest share
+
+
+class _Report(NamedTuple):
+    """What a worker reports before a validation.
+
+    Attributes:
+        vote: whether it wants the mean.
+        has_collectives: whether its validation steps call collectives; None before its first validation.
+        pace: the fraction of the steps that it trains.
+        batch_sizes: of each of its loaders; None for a loader that cannot be given a share.
+    """
+
+    vote: means.Vote
+    has_collectives: bool | None
+    pace: float
+    batch_sizes: list[int | None]
+
+
+class Validations:
+    """Prepares the validations of one `fit` at own pace, and says what their waits cost."""
+
+    def __init__(self, run: Run, engine: Engine, evaluations: Evaluations, logs: Logs) -> None:
+        self._run, self._engine, self._evaluations, self._logs = run, engine, evaluations, logs
+        self._began, self._waited_seconds = time.perf_counter(), 0.0
+        self._has_told_cost = False
+
+    @contextmanager
+    def agreed(self) -> Iterator[None]:
+        """Meet the other workers, and validate within the block as they have agreed. All must call this."""
+        collectives, worker = self._engine.peers.collectives, self._run.worker
+        loaders, batches = internals.loaders_and_batches(internals.validation_loop(self._run.trainer))
+        batch_sizes = [samplers.sampler_of(loader) and samplers.batch_size_of(loader) for loader in loaders]
+        evaluations = self._evaluations
+        own = _Report(
+            evaluations.means.vote(), evaluations.has_collectives, self._engine.roster.pace_of(worker), batch_sizes
+        )
+        reports = {each: _Report(*fields) for each, fields in collectives.gather_values("a validation", own).items()}
+        reports.setdefault(worker, own)  # the others may have evicted this worker, and met without it
+        self._run.follow_members()
+        capacities = self._capacities(reports)
+        is_one_site = len(capacities) == len(reports)  # otherwise not all workers may have a share to weight by
+        seconds_before = collectives.seconds
+        with (
+            changed(evaluations, has_mean=means.is_taken([report.vote for report in reports.values()])),
+            samplers.validating_by_pace(loaders if capacities else [], batches, capacities, worker) as samples,
+            changed(self._logs, share=samples if is_one_site else 0),
+        ):
+            yield
+        self._waited_seconds += collectives.seconds - seconds_before
+        self._tell_cost()
+
+    def _capacities(self, reports: dict[int, _Report]) -> dict[int, tuple[float, list[int | None]]]:
+        """Return the pace and the batch sizes of each worker of this site; nothing if they take equal shares."""
+        # With collectives in its steps, a validation needs equally many batches on all workers.
+        have_collectives = {report.has_collectives for report in reports.values()} - {None}
+        if not self._evaluations.is_fast or have_collectives != {False}:
+            return {}
+        votes, site = [report.vote for report in reports.values()], self._run.sites.own.workers
+        paces = {}
+        for (worker, report), is_behind in zip(reports.items(), means.are_behind(votes), strict=True):
+            if worker in site:  # a worker with outdated moving averages should count as little as it can
+                paces[worker] = report.pace * (_ONE_BATCH if is_behind and not means.is_taken(votes) else 1.0)
+        if len({*paces.values()}) == 1:
+            return {}
+        return {worker: (pace / max(paces.values()), reports[worker].batch_sizes) for worker, pace in paces.items()}
+
+    def _tell_cost(self) -> None:
+        """Say once how to win back the time that validations have waited, if that is much."""
+        engine = self._engine
+        part = self._waited_seconds / (time.perf_counter() - self._began)
+        is_much = part > _NOTICEABLE and self._waited_seconds > _NOTICEABLE_SECONDS
+        could_be_fast = self._evaluations.setting == "consensus" and engine.settings.pace == "own"
+        if self._has_told_cost or not (is_much and could_be_fast) or internals.is_ending(self._run.trainer):
+            return
+        self._has_told_cost = True
+        detail = (
+            f"this worker has spent {part:.0%} of its time waiting in validations, for the average of all models and"
+            " for slower workers. Validate less often. Or, if each score is a mean over samples or a torchmetrics"
+            " metric that all workers compute, say --evaluate fast (evaluate='fast' in the strategy)"
+        )
+        engine.events.add("waits", engine.steps, None, detail)
