@@ -12,6 +12,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 from lightning_decgan.gan.sampling import evaluating
+from lightning_decgan.gan.trial import is_ours
 from lightning_decgan.utils.casting import convert
 from lightning_decgan.utils.temporary import changed
 
@@ -73,22 +74,18 @@ def can_measure_statistics(network: nn.Module, decay: float) -> bool:
 
     That takes further forward passes. Only this package's networks are known to change nothing else in them.
     """
-    network = getattr(network, "_orig_mod", network)
-    if decay < _LEAST_DECAY or not type(network).__module__.startswith("lightning_decgan."):
+    if decay < _LEAST_DECAY or not is_ours(network):
         return False
     norms = [layer for layer in network.modules() if isinstance(layer, _NormBase)]
     return bool(norms) and all(isinstance(layer, nn.BatchNorm2d) and layer.training for layer in norms)
 
 
 @torch.no_grad()
-def measure_statistics(average: nn.Module, updates: int, latent: Tensor, labels: Tensor | None) -> None:
+def measure_statistics(average: nn.Module, updates: int, *arguments: Tensor) -> None:
     """Move an average's BatchNorm statistics towards those of a batch that it draws. A young one forgets sooner."""
     momentum = max(1 / (1 + updates / 16), _LEAST_MOMENTUM)
-    inputs = [latent.to(next(average.parameters()).dtype)]
-    if labels is not None:
-        inputs.append(labels)
     with evaluating(average), ExitStack() as measuring:
         for layer in average.modules():
             if isinstance(layer, nn.BatchNorm2d):
                 measuring.enter_context(changed(layer, training=True, momentum=momentum))
-        average(*inputs)
+        average(*arguments)

@@ -75,10 +75,10 @@ class DecentralizedGANModule(LightningModule, Objective):
     values must be in [-1, 1] only if the generator ends in a tanh, as this package's do.
 
     Args:
-        generator: Maps latents ``(n, latent_dim)`` to images in the shape of the data. With an attribute
-            ``num_classes`` that is not None it is called with labels ``(n,)`` as well, and so is the discriminator,
-            which must have as many; batches are then ``(images, labels)``, and in training as many images of each
-            class are generated.
+        generator: Maps latents ``(n, latent_dim)`` to images in the shape of the data. One that begins with a
+            convolution gets them as ``(n, latent_dim, 1, 1)``. With an attribute ``num_classes`` that is not None it
+            is called with labels ``(n,)`` as well, and so is the discriminator, which must have as many; batches are
+            then ``(images, labels)``, and in training as many images of each class are generated.
         discriminator: Maps images to logits ``(n, ...)`` (no sigmoid). The two networks share no parameter. With a list
             of discriminators, losses and penalties are computed for each and summed; they share one optimizer.
         latent_dim: Length of a latent vector; ``generator.latent_dim`` by default, or no latents at all for a
@@ -155,6 +155,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         "_last_finite",
         "_logit_shapes",
         "_has_checked_range",
+        "_latent_axes",
         "joint",
     )
 
@@ -206,6 +207,11 @@ class DecentralizedGANModule(LightningModule, Objective):
             self.num_classes = None
         else:
             latent_dim = getattr(generator, "latent_dim", None) if latent_dim is None else latent_dim
+            if latent_dim is None:
+                raise TypeError(
+                    "latent_dim must be the length of the generator's latents, found None: pass latent_dim=100, for"
+                    " example, or give the generator an attribute latent_dim"
+                )
             self.latent_dim = check_integer("latent_dim", latent_dim, 1)
             self.num_classes = getattr(generator, "num_classes", None)
         if mirror not in (False, True):
@@ -457,7 +463,7 @@ class DecentralizedGANModule(LightningModule, Objective):
             return
         if labels is not None and (more := self.more_labels(labels)) is not None:  # the mixture of the training
             latent, labels = torch.cat([latent, latent]), torch.cat([labels, more])
-        measure_statistics(self.ema_generator, updates, latent, labels)
+        measure_statistics(self.ema_generator, updates, *self._arguments_for(self.ema_generator, latent, labels))
 
     def _turns_since_average(self) -> int:
         """The generator's steps since the average was last updated, with those that a slower worker has skipped."""

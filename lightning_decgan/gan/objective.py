@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from lightning_decgan.gan.augment import DiffAugment
+from lightning_decgan.gan.calls import call_generator
 from lightning_decgan.gan.checks import (
     check_classes,
     check_images,
@@ -113,7 +114,7 @@ class Objective(Game, Sampling):
     @override
     def generate(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
         """Samples by the generator in training; its inputs, if it has any, take the place of ``labels``."""
-        return super().generate(latent, labels) if self.latent_dim or labels is None else self.generator(labels)
+        return call_generator(self.generator, *self._arguments_for(self.generator, latent, labels, cast=False))
 
     @override
     def _discriminator_arguments(self, images: Tensor, labels: Tensor | None) -> tuple[Tensor, ...]:

@@ -43,7 +43,7 @@ class Replay:
         all_images, all_labels = [images[count:]], [labels[count:]]
         for generator in dict.fromkeys(self._generators[label] for label in drawn):
             own = labels.new_tensor([label for label in drawn if self._generators[label] is generator])
-            latents = gan.sample_latent(len(own)).to(next(generator.parameters()).dtype)
-            all_images.append(generator(latents, own).to(images.dtype).clamp(-1, 1))
+            arguments = gan._arguments_for(generator, gan.sample_latent(len(own)), own)
+            all_images.append(generator(*arguments).to(images.dtype).clamp(-1, 1))
             all_labels.append(own)
         return torch.cat(all_images), torch.cat(all_labels)

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_decgan.data.class_table import ClassTable
+from lightning_decgan.gan.calls import call_generator, missing_axes, with_axes
 from lightning_decgan.utils.checks import check_integer
 
 
@@ -96,6 +97,7 @@ class Sampling:
     latent_dim: int
     num_classes: int | None
     _takes_input = False  # whether the generator maps an input to a sample
+    _latent_axes: int | None = None  # 2 if the generator takes (n, z, 1, 1); found out at its first call
     class_table: ClassTable | None = None  # where sites have data of their own; `num_classes` then counts its slots
 
     def sample_latent(self, n: int) -> Tensor:
@@ -143,9 +145,8 @@ class Sampling:
                 "this generator needs an input: call translate(inputs), and give callbacks that draw samples a function"
                 " that does so, as sample=..."
             )
-        return self._run_generator(
-            ema, latent if latent.is_floating_point() else latent.float(), *self._classes(len(latent), labels)
-        )
+        latent = latent if latent.is_floating_point() else latent.float()
+        return self._run_generator(ema, latent, self._classes(len(latent), labels))
 
     @torch.no_grad()
     def translate(self, inputs: Tensor, *, seed: int | None = None, ema: bool = True) -> Tensor:
@@ -162,28 +163,41 @@ class Sampling:
         if not self._takes_input:
             raise ValueError("translate needs a subclass that overrides generator_input: call sample(n)")
         with seeded(seed, self._sampling_device):
-            latent = [self.sample_latent(len(inputs))] if self.latent_dim else []
-            return self._run_generator(ema, *latent, inputs.to(self._sampling_device))
+            latent = self.sample_latent(len(inputs)) if self.latent_dim else None
+            return self._run_generator(ema, latent, inputs.to(self._sampling_device))
 
-    def _run_generator(self, ema: bool, *arguments: Tensor) -> Tensor:
+    def _run_generator(self, ema: bool, latent: Tensor | None, labels: Tensor | None) -> Tensor:
         network = self.ema_generator if ema and self.ema_generator is not None else self.generator
-        dtype = next(network.parameters()).dtype
         with evaluating(network):
-            return full_precision(
-                network(*(each.to(dtype) if each.is_floating_point() else each for each in arguments))
-            )
+            return full_precision(call_generator(network, *self._arguments_for(network, latent, labels)))
+
+    def _arguments_for(
+        self, network: nn.Module, latent: Tensor | None, labels: Tensor | None, *, cast: bool = True
+    ) -> list[Tensor]:
+        """What to call the generator, or a copy of it, with. ``cast`` converts floats to the dtype of its weights."""
+        latent = latent if self.latent_dim or labels is None else None
+        arguments = [each for each in (latent, labels) if each is not None]
+        if cast:
+            dtype = next(network.parameters()).dtype
+            arguments = [each.to(dtype) if each.is_floating_point() else each for each in arguments]
+        first, *others = arguments
+        if not isinstance(first, Tensor) or first.ndim != 2:  # a subclass's latents may be anything
+            return arguments
+        if self._latent_axes is None:
+            self._latent_axes = missing_axes(network, first, *others)
+        return [with_axes(first, self._latent_axes), *others]
 
     @property
     def _sampling_device(self) -> torch.device:
         return next(self.generator.parameters()).device
 
-    def _classes(self, n: int, labels: Tensor | int | None) -> tuple[Tensor, ...]:
+    def _classes(self, n: int, labels: Tensor | int | None) -> Tensor | None:
         if self.num_classes is None:
             if labels is not None:
                 raise ValueError("labels must be None: the generator has no classes (num_classes)")
-            return ()
+            return None
         classes = torch.as_tensor(self.classes_in_turn(n) if labels is None else labels)
         classes = classes.expand(n) if classes.ndim == 0 else classes
         if classes.shape != (n,) or not bool(torch.isin(classes, torch.arange(self.num_classes).to(classes)).all()):
             raise ValueError(f"labels must be {n} classes from 0 to {self.num_classes - 1}, found {labels!r}")
-        return (classes.to(self._sampling_device),)
+        return classes.to(self._sampling_device)

@@ -19,6 +19,7 @@ import torch._functorch.config as functorch_config
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lightning_decgan.gan.calls import call_discriminator
 from lightning_decgan.gan.penalties import mean_square, twice_differentiable
 from lightning_decgan.gan.sampling import full_precision
 
@@ -86,7 +87,7 @@ class Game:
         return torch.cat([each.reshape(len(images), -1) for each in logits], 1)
 
     def _logits_of(self, network: nn.Module, images: Tensor, labels: Tensor | None) -> Tensor:
-        logits = network(*self._discriminator_arguments(images, labels))
+        logits = call_discriminator(network, *self._discriminator_arguments(images, labels))
         if not isinstance(logits, Tensor):
             raise TypeError(
                 f"a discriminator must return one tensor of logits, found {type(logits).__name__}: give several"

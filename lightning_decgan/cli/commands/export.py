@@ -59,17 +59,18 @@ def main(argv: Sequence[str]) -> int:
         table.sites = table.trained(arguments.site)
         trained = replace(trained, site=arguments.site)
     generator: Any = generator_of(trained.model)
+    latent_shape = trained.model.sample_latent(1).shape[1:]
     torch.manual_seed(arguments.seed)
     buffer = io.BytesIO()
     if ending == ".ckpt":
         torch.save(trained.without_training(), buffer)
     elif ending == ".pt2":
-        torch.export.save(_program(generator), buffer)
+        torch.export.save(_program(generator, latent_shape), buffer)
     else:
-        buffer.write(_onnx(_program(generator)))
+        buffer.write(_onnx(_program(generator, latent_shape)))
     write_bytes_atomically(path, buffer.getbuffer())
 
-    batches = [_inputs(generator, count) for count in (1, 5)]
+    batches = [_inputs(generator, latent_shape, count) for count in (1, 5)]
     difference = max(
         float((run_exported(path, *inputs, trust_targets=arguments.trust_targets) - generator(*inputs)).abs().max())
         for inputs in batches
@@ -77,7 +78,7 @@ def main(argv: Sequence[str]) -> int:
     print(f"pixels differ by at most {difference:.1e} from the original's, which go from -1 to 1")
     classes = f", classes (n,) int64 from 0 to {generator.num_classes - 1}" if generator.num_classes else ""
     shape = ", ".join(map(str, generator(*batches[0]).shape[1:]))
-    print(f"latents (n, {generator.latent_dim}) float32{classes} -> images (n, {shape}) float32")
+    print(f"latents (n, {', '.join(map(str, latent_shape))}) float32{classes} -> images (n, {shape}) float32")
     if hasattr(generator, "class_shares"):
         shares = enumerate(zip(generator.class_names, generator.class_shares.tolist(), strict=True))
         print("shares of the classes:", ", ".join(f"{label} {name} {share:.1%}" for label, (name, share) in shares))
@@ -102,18 +103,18 @@ def run_exported(path: Path, *inputs: Tensor, trust_targets: bool = False) -> Te
     return load_generator(path, trust_targets=trust_targets)(*inputs)
 
 
-def _inputs(generator: Any, count: int) -> tuple[Tensor, ...]:
+def _inputs(generator: Any, latent_shape: Sequence[int], count: int) -> tuple[Tensor, ...]:
     import torch
 
-    latent = torch.randn(count, generator.latent_dim)
+    latent = torch.randn(count, *latent_shape)
     return (latent, torch.arange(count) % generator.num_classes) if generator.num_classes else (latent,)
 
 
-def _program(generator: Any) -> ExportedProgram:
+def _program(generator: Any, latent_shape: Sequence[int]) -> ExportedProgram:
     """The generator as a graph for any number of images."""
     import torch
 
-    inputs, batch = _inputs(generator, 5), torch.export.Dim("batch", max=_MOST_IMAGES)
+    inputs, batch = _inputs(generator, latent_shape, 5), torch.export.Dim("batch", max=_MOST_IMAGES)
     # A network of the user's own may do anything.
     with as_usage_error(Exception, prefix=f"{type(generator).__name__} cannot be exported by torch.export: "):
         return torch.export.export(generator, inputs, dynamic_shapes=tuple({0: batch} for _ in inputs))

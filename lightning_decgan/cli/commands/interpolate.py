@@ -60,7 +60,8 @@ def main(argv: Sequence[str]) -> int:
     model, label = trained.model, trained.label(arguments.label)
     torch.manual_seed(arguments.seed)
     anchors = model.sample_latent(points * arguments.walks).unflatten(0, (points, arguments.walks))
-    latents = walk(anchors, arguments.steps, closed=moves)
+    # A subclass may draw latents with more axes, and angles are those between whole latents.
+    latents = walk(anchors.flatten(2), arguments.steps, closed=moves).unflatten(2, anchors.shape[2:])
     frames = [model.render(latent, labels=label, ema=not arguments.no_ema) for latent in latents]
     if moves:
         columns = math.ceil(math.sqrt(arguments.walks))
