@@ -34,6 +34,7 @@ from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import ClassTable
 from lightning_decgan.gan import DecentralizedGANModule
+from lightning_decgan.gan.calls import accept_flat_latents
 from lightning_decgan.gan.sampling import in_proportion
 from lightning_decgan.strategy.checkpoints import format as shards
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
@@ -330,6 +331,7 @@ def generator_of(model: DecentralizedGANModule) -> nn.Module:
     for name in ("latent_dim", "num_classes"):  # networks of one's own may lack these, or have properties
         if getattr(generator, name, "") != getattr(model, name):
             setattr(generator, name, getattr(model, name))
+    accept_flat_latents(generator)
     return generator if model.class_table is None else TrainedClasses(generator, model.class_table).eval()
 
 
