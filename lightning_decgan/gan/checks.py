@@ -15,7 +15,8 @@ from lightning_decgan.gan.sampling import evaluating, seeded
 if TYPE_CHECKING:
     from lightning_decgan.gan.step import Game
 
-_RESHAPING = ("View", "UnsafeView", "Reshape", "Squeeze", "Unsqueeze", "Permute", "Transpose", "Clone", "ToCopy")
+RESHAPING = ("View", "UnsafeView", "Reshape", "Squeeze", "Unsqueeze", "Permute", "Transpose", "Clone", "ToCopy")
+"""Autograd's names of the operations that change no value."""
 
 
 def each_of(discriminator: nn.Module) -> list[nn.Module]:
@@ -110,7 +111,7 @@ def _ends_in_tanh(game: Game, latent: Tensor, labels: Tensor | None) -> bool:
     """Whether the last operation of the generator, apart from reshaping, is a tanh."""
     with evaluating(game.generator), torch.enable_grad(), torch.compiler.set_stance("force_eager"):
         operation = game.generate(latent, labels).grad_fn
-    while operation is not None and operation.name().startswith(_RESHAPING):
+    while operation is not None and operation.name().startswith(RESHAPING):
         operation = operation.next_functions[0][0]
     return operation is not None and operation.name().startswith("Tanh")
 

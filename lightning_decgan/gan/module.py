@@ -79,8 +79,9 @@ class DecentralizedGANModule(LightningModule, Objective):
             convolution gets them as ``(n, latent_dim, 1, 1)``. With an attribute ``num_classes`` that is not None it
             is called with labels ``(n,)`` as well, and so is the discriminator, which must have as many; batches are
             then ``(images, labels)``, and in training as many images of each class are generated.
-        discriminator: Maps images to logits ``(n, ...)`` (no sigmoid). The two networks share no parameter. With a list
-            of discriminators, losses and penalties are computed for each and summed; they share one optimizer.
+        discriminator: Maps images to logits ``(n, ...)``. A sigmoid at its end gets a warning, and is undone for the
+            losses that apply one themselves. The two networks share no parameter. With a list of discriminators,
+            losses and penalties are computed for each and summed; they share one optimizer.
         latent_dim: Length of a latent vector; ``generator.latent_dim`` by default, or no latents at all for a
             generator with an input.
         loss: A name of :data:`~lightning_decgan.gan.losses.LOSSES`, an object with its two methods, or a pair of
@@ -156,6 +157,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         "_logit_shapes",
         "_has_checked_range",
         "_latent_axes",
+        "_sigmoids",
         "joint",
     )
 
@@ -422,6 +424,7 @@ class DecentralizedGANModule(LightningModule, Objective):
                 self.batches_seen = self.trainer.fit_loop.total_batch_idx
             if self._joint is None:  # in each fit anew, as layers may be in another mode
                 self.joint = treats_samples_independently(self, real, labels)
+            self._find_sigmoids(real, labels, warn=True)
             self._has_checked_range = True
         if self.mirror:
             real = mirror_half(real)
@@ -477,6 +480,8 @@ class DecentralizedGANModule(LightningModule, Objective):
         real = self.real_images(batch)
         with seeded(batch_idx + (self.global_rank << 32), self._sampling_device):
             labels = self._conditions(batch, len(real))
+            if self.discriminator.training not in self._sigmoids:
+                self._find_sigmoids(real, labels, warn=False)
             fake = self.generate(self.sample_latent(len(real)), labels)
             real_logits, fake_logits = self.discriminate(real, labels), self.discriminate(fake, labels)
         losses = {

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any
 
 import torch
@@ -26,6 +27,7 @@ from lightning_decgan.gan.losses import GANLoss
 from lightning_decgan.gan.networks.base import ImageGenerator
 from lightning_decgan.gan.penalties import LazyPenalty, r1, r2
 from lightning_decgan.gan.sampling import Sampling
+from lightning_decgan.gan.sigmoid import sigmoids_to_undo, to_logits
 from lightning_decgan.gan.step import Game
 
 
@@ -38,6 +40,9 @@ class Objective(Game, Sampling):
     discriminator_every_steps: int
     own_slots: Sequence[int]
     _penalties: list[LazyPenalty]
+
+    # For training mode and evaluation mode: the indices of the discriminators whose last sigmoid is undone.
+    _sigmoids: Mapping[bool, tuple[int, ...]] = MappingProxyType({})
 
     # Losses and penalties
 
@@ -68,7 +73,7 @@ class Objective(Game, Sampling):
                 for each in each_of(self.discriminator)
             ]
         else:
-            plain = self.augment is None and not labels
+            plain = self.augment is None and not labels and not self._undone_sigmoids
             judges = [self.discriminator if plain else _Judge(self.discriminator, self.discriminate, labels)]
             due = [penalty for penalty in due if penalty.function not in (r1, r2)]
         terms = [penalty(judge, real, fake) for judge in judges for penalty in due]
@@ -89,6 +94,24 @@ class Objective(Game, Sampling):
     def _due_penalties(self) -> list[LazyPenalty]:
         step = self.batches_seen // self.discriminator_every_steps
         return [penalty for penalty in self._penalties if penalty.is_due(step)]
+
+    def _find_sigmoids(self, real: Tensor, labels: Tensor | None, *, warn: bool) -> None:
+        """Note which discriminators end in a sigmoid in their present mode."""
+        names = ("discriminator_loss", "generator_loss")
+        own = [getattr(getattr(self, name), "__func__", None) is not getattr(Objective, name) for name in names]
+        found = sigmoids_to_undo(self, real, labels, has_own_losses=own, warn=warn)
+        self._sigmoids = {**self._sigmoids, self.discriminator.training: found}
+
+    @property
+    def _undone_sigmoids(self) -> tuple[int, ...]:
+        """The indices for the discriminator's present mode, or those for training if that mode was not tried."""
+        return self._sigmoids.get(self.discriminator.training, self._sigmoids.get(True, ()))
+
+    @override
+    def _logits_of(self, network: nn.Module, images: Tensor, labels: Tensor | None) -> Tensor:
+        output = super()._logits_of(network, images, labels)
+        has_sigmoid = any(each_of(self.discriminator)[index] is network for index in self._undone_sigmoids)
+        return to_logits(output) if has_sigmoid else output
 
     # From a batch to the networks
 

@@ -17,11 +17,10 @@ def is_ours(network: nn.Module) -> bool:
 
 
 @contextmanager
-def trial(device: torch.device, *networks: nn.Module) -> Iterator[None]:
-    """Run networks uncompiled within the block, then restore their buffers and attributes and all random states."""
-    layers = [layer for network in networks for layer in network.modules()]
-    tables = [(table, dict(table)) for layer in layers for table in (vars(layer), layer._buffers)]
-    buffers = [(buffer, buffer.clone()) for network in networks for buffer in network.buffers()]
+def trial(device: torch.device, network: nn.Module) -> Iterator[None]:
+    """Run a network uncompiled within the block, then restore its buffers and attributes and all random states."""
+    tables = [(table, dict(table)) for layer in network.modules() for table in (vars(layer), layer._buffers)]
+    buffers = [(buffer, buffer.clone()) for buffer in network.buffers()]
     python_state, numpy_state = random.getstate(), np.random.get_state()
     on_cpu = device.type == "cpu"
     forked = torch.random.fork_rng([]) if on_cpu else torch.random.fork_rng([device], device_type=device.type)
@@ -34,7 +33,8 @@ def trial(device: torch.device, *networks: nn.Module) -> Iterator[None]:
         random.setstate(python_state)
         np.random.set_state(numpy_state)
         for table, entries in tables:
-            table.clear()
+            for name in table.keys() - entries.keys():
+                del table[name]
             table.update(entries)
         for buffer, before in buffers:
             buffer.data.copy_(before)
