@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Mapping, Sized
 from dataclasses import replace
 from typing import Any
 
@@ -13,9 +13,10 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Subset
 
 from lightning_decgan.callbacks.batches import find_callback, gather_rows, training_batches
-from lightning_decgan.callbacks.sample_grid import Sampler, check_sampler, draw, undisturbed, validated
+from lightning_decgan.callbacks.sample_grid import Sampler, check_sampler, conditions_of, draw, undisturbed, validated
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer, TrainerFn, rank_zero_warn
 from lightning_decgan.gan import DecentralizedGANModule
+from lightning_decgan.gan.batches import IMAGE_KEYS, described
 from lightning_decgan.gan.sampling import in_proportion
 from lightning_decgan.metrics import ClassifierFeatures, Fidelity
 from lightning_decgan.metrics.cache import digest
@@ -24,7 +25,9 @@ from lightning_decgan.utils.checks import check_integer
 
 
 def images_of(batch: Any) -> Tensor:
-    """The images of a batch: the batch itself, its first element, or its entry `"image"` or `"images"`.
+    """The images of a batch: the batch itself, its first element, or an entry of a dictionary.
+
+    That entry is the first of `"images"`, `"image"`, `"pixel_values"` and `"img"`.
 
     Example:
         >>> images_of((torch.zeros(2, 1, 8, 8), torch.tensor([3, 4]))).shape
@@ -33,12 +36,12 @@ def images_of(batch: Any) -> Tensor:
     found = batch
     if isinstance(batch, list | tuple) and batch:
         found = batch[0]
-    elif isinstance(batch, dict):
-        found = batch.get("images", batch.get("image"))
+    elif isinstance(batch, Mapping):
+        found = next((batch[key] for key in IMAGE_KEYS if key in batch), None)
     if not isinstance(found, Tensor):
         raise TypeError(
             "a batch must be a tensor of images, a tuple or list that begins with one, or a dictionary with 'image' or "
-            f"'images', found {type(batch).__name__}"
+            f"'images', found {described(batch)}: give FidelityCallback(images=...) a function that returns them"
         )
     return found
 
@@ -49,6 +52,8 @@ class FidelityCallback(Callback):
     The real images are those of the validation batches. For callbacks that watch a score, such as
     `EarlyStopping(monitor="frechet_distance")`, it goes by its short name as well, which no logger writes; of several
     such callbacks that is the first one's.
+
+    A conditional GAN draws with the labels of the real images, and a generator with an input with their inputs.
 
     Under a decentralized strategy that validates on the consensus, it is the consensus that is scored. Lightning's
     sanity check scores the untrained model, provided that it sees the whole validation set
@@ -118,7 +123,7 @@ class FidelityCallback(Callback):
         self._real_place = (0, 0)  # among how many workers the known real images were split, and this one's rank
         self._needs_real = True
         self._scores_apart = False
-        self._real_labels: list[Tensor] = []  # of the same images, for a conditional GAN
+        self._real_labels: list[Tensor] = []  # of the same images: their labels, or the generator's inputs
 
     @property
     def features_name(self) -> str:
@@ -262,8 +267,12 @@ class FidelityCallback(Callback):
                 " [0, 1], scale both kinds by its arguments images and sample"
             )
         self.fidelity.update(real.to(pl_module.device), real=True)
-        if gan and gan.num_classes is not None:
-            self._real_labels.append(gan.real_labels(batch))
+        if gan and self.sample is None:
+            # An input may be made at random, as a mask is. That takes none of the training's random numbers.
+            with undisturbed(gan, self.seed + len(self._real_labels)):
+                conditions = conditions_of(gan, batch)
+            if conditions is not None:
+                self._real_labels.append(conditions.cpu() if gan._takes_input else conditions)  # inputs may be large
 
     def _filling_batches(self, trainer: Trainer) -> DataLoader:
         """Return this worker's share of the training images that fill the real ones up. They are spread evenly."""

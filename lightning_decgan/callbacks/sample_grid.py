@@ -7,7 +7,7 @@ import math
 import random
 import unicodedata
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -21,6 +21,7 @@ from lightning_decgan.callbacks.batches import Every, training_batches
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer
 from lightning_decgan.data.base import ImageDataModule, names_of_classes
 from lightning_decgan.gan import DecentralizedGANModule
+from lightning_decgan.gan.batches import real_samples
 from lightning_decgan.gan.sampling import evaluating, seeded
 from lightning_decgan.utils.checks import check_integer
 from lightning_decgan.utils.files import write_bytes_atomically
@@ -138,13 +139,18 @@ def real_grid(data: ImageDataModule, names: Sequence[str], samples: int, columns
     """A grid of training images; with names, a row for each class. Places for which there is no image stay empty."""
     images = data.train_dataset
     order = np.random.default_rng(seed).permutation(len(images))
+
+    def image(index: int) -> Tensor:
+        item = images[index]
+        return real_samples(item, must_be_images=False) if isinstance(item, Mapping) else item[0]
+
     if not names:
-        return image_grid(torch.stack([images[index][0] for index in order[:samples].tolist()]), columns)
+        return image_grid(torch.stack([image(index) for index in order[:samples].tolist()]), columns)
     columns, labels = min(columns, math.ceil(samples / len(names))), data.labels("train").numpy()[order]
-    cells = torch.full((len(names), columns, *images[0][0].shape), GAP_VALUE / 127.5 - 1, device="cpu")
+    cells = torch.full((len(names), columns, *image(0).shape), GAP_VALUE / 127.5 - 1, device="cpu")
     for label in range(len(names)):
         for column, index in enumerate(order[labels == label][:columns].tolist()):
-            cells[label, column] = images[index][0]
+            cells[label, column] = image(index)
     return with_row_names(image_grid(cells.flatten(0, 1), columns), names)
 
 
@@ -191,12 +197,33 @@ SampleGrid(sample=...) a function sample(pl_module, n) -> images in [-1, 1]
         )
 
 
+def conditions_of(pl_module: LightningModule, batch: Any) -> Tensor | None:
+    """What `draw` needs to make images like those of a batch: its labels, or the generator's inputs; else None."""
+    if not isinstance(pl_module, DecentralizedGANModule):
+        return None
+    if _translates(pl_module):
+        return pl_module.generator_input(batch)
+    return None if pl_module.num_classes is None else pl_module.real_labels(batch)
+
+
+def _translates(module: LightningModule) -> bool:
+    """Whether the module is a GAN whose generator takes an input, and which has no way to sample without one."""
+    return isinstance(module, DecentralizedGANModule) and module._takes_input and not _has_own_sampling(module)
+
+
+def _has_own_sampling(gan: DecentralizedGANModule) -> bool:
+    own = (getattr(getattr(gan, name), "__func__", None) for name in ("sample", "render"))
+    return [*own] != [DecentralizedGANModule.sample, DecentralizedGANModule.render]
+
+
 def draw(pl_module: LightningModule, n: int, sample: Sampler | None, labels: Tensor | None = None) -> Tensor:
-    """Images from the function given, otherwise from the module's own method `sample`, of these classes if any."""
+    """Images from the function given, otherwise from the module's own method, with these labels or inputs if any."""
     if sample is not None:
         return sample(pl_module, n)
-    own: Any = pl_module.sample
-    return own(n) if labels is None else own(n, labels=labels)
+    module: Any = pl_module
+    if labels is None:
+        return module.sample(n)
+    return module.translate(labels) if _translates(module) else module.sample(n, labels=labels)
 
 
 class SampleGrid(Callback):
@@ -209,6 +236,7 @@ class SampleGrid(Callback):
 
     Of a conditional GAN each class has a row, with its name, if the DataModule names at most 20. Under
     `decgan run train FOLDER` these are the classes of all sites; other grids show the sites in their proportions.
+    A generator that takes inputs, or labels that are vectors, gets those of the first batch in every grid.
 
     Before training it writes `real.png` beside the grids: images of an `ImageDataModule` as the networks get them. A
     name that the font cannot write becomes a number, which `legend.txt` explains.
@@ -229,6 +257,8 @@ class SampleGrid(Callback):
         >>> trainer = Trainer(callbacks=[SampleGrid(samples=16, columns=4)], accelerator="cpu", logger=False)
     """
 
+    own_attributes = ("_conditions", "_has_seen_batch")
+
     def __init__(
         self,
         every_n_steps: int = 0,
@@ -247,11 +277,14 @@ class SampleGrid(Callback):
         self.dirpath = self._folder = None if dirpath is None else Path(dirpath)
         self.last_path: Path | None = None
         self._every = Every(self.every_n_steps)
+        self._conditions: Tensor | None = None  # of the first batch, if the generator needs more than a class
+        self._has_seen_batch = False
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Checks that there is something to draw from, and settles the folder (rank 0 tells it to everybody)."""
         check_sampler("SampleGrid", pl_module, self.sample)
         self._folder, self._every = self.dirpath, Every(self.every_n_steps)
+        self._conditions, self._has_seen_batch = None, False
         if self.dirpath is None:
             # Both are broadcasts: all ranks must come by here, so it cannot wait for the first grid.
             folder, logger = Path(trainer.log_dir or trainer.default_root_dir), trainer.logger
@@ -277,10 +310,35 @@ class SampleGrid(Callback):
         if legend := row_names(names)[1]:
             write_bytes_atomically(self._folder / LEGEND, "".join(f"{line}\n" for line in legend).encode())
 
-    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *_: Any) -> None:
+    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, *arguments: Any) -> None:
         """Draws the worker's own model each `every_n_steps` batches."""
+        if self.every_n_steps and arguments:
+            self._keep_conditions(pl_module, batch=arguments[1])
         if self.every_n_steps and self._every.has_passed(training_batches(trainer)):
             self._draw(trainer, pl_module)
+
+    def on_validation_batch_end(
+        self,
+        trainer: Trainer,
+        pl_module: LightningModule,
+        outputs: Any,
+        batch: Any,
+        batch_idx: int,
+        dataloader_idx: int = 0,
+    ) -> None:
+        """Keeps the generator's inputs of the first batch, if it takes any."""
+        self._keep_conditions(pl_module, batch)
+
+    def _keep_conditions(self, gan: LightningModule, batch: Any) -> None:
+        if self._has_seen_batch or self.sample is not None or not isinstance(gan, DecentralizedGANModule):
+            return
+        self._has_seen_batch = True
+        if _has_own_sampling(gan) or not (gan._takes_input or gan._has_own_labels):
+            return
+        with undisturbed(gan, self.seed):  # an input may be made at random, as a mask is
+            found = conditions_of(gan, batch)
+        if found is not None and (gan._takes_input or found.ndim > 1):
+            self._conditions = found[: self.samples].to("cpu", copy=True)
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Draws the model that was validated; in Lightning's sanity check: the model before training."""
@@ -295,7 +353,9 @@ class SampleGrid(Callback):
         shown = "consensus" if is_consensus else "model" if worker is None else f"worker-{worker}"
         names = _named_classes(pl_module, trainer.datamodule) if self.sample is None else {}  # type: ignore[attr-defined]
         with undisturbed(pl_module, self.seed):
-            if 0 < len(names) <= MOST_NAMED_ROWS:
+            if self._conditions is not None:
+                grid = image_grid(draw(pl_module, len(self._conditions), None, self._conditions), self.columns)
+            elif 0 < len(names) <= MOST_NAMED_ROWS:
                 columns = min(self.columns, math.ceil(self.samples / len(names)))
                 labels = torch.tensor([*names] * columns) if pl_module.class_table is not None else None
                 images = draw(pl_module, columns * len(names), None, labels).unflatten(0, (columns, -1)).transpose(0, 1)

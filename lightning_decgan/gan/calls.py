@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
+from lightning_decgan.gan.batches import described
 from lightning_decgan.gan.trial import is_ours, trial
 
 _GENERATOR_ARGUMENTS = (
@@ -62,11 +63,8 @@ def _check_signature(player: str, network: nn.Module, arguments: Sequence[Tensor
         ) from None
 
 
-def _described(arguments: Sequence[Any]) -> str:
-    return " and ".join(
-        f"{each.dtype} of shape {tuple(each.shape)}" if isinstance(each, Tensor) else type(each).__name__
-        for each in arguments
-    )
+def _described(arguments: Sequence[Tensor]) -> str:
+    return " and ".join(map(described, arguments))
 
 
 @torch.compiler.disable

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
@@ -33,7 +33,8 @@ def check_networks(generator: nn.Module, discriminator: nn.Module, with_classes:
         others = getattr(discriminator, "num_classes", getattr(network, "num_classes", None))
         if classes != others and (classes is not None or isinstance(network, ImageDiscriminator)):
             raise ValueError(
-                f"generator and discriminator must have the same num_classes, found {classes} and {others}"
+                f"generator and discriminator must have the same num_classes, found {classes} and {others}: give"
+                " both this attribute, or for conditions that are no classes override generator_input"
             )
     held = set(generator.parameters())
     shared = [name for name, parameter in discriminator.named_parameters() if parameter in held]
@@ -72,36 +73,6 @@ def check_classes(num_classes: int | None, data: object) -> None:
     raise ValueError(f"num_classes must be {classes}, the classes of {type(data).__name__}, found {num_classes}")
 
 
-def real_samples(batch: Any, must_be_images: bool) -> Tensor:
-    """The samples of a batch: the batch itself, or the first element of a sequence such as ``(images, labels)``."""
-    samples = batch[0] if isinstance(batch, Sequence) and len(batch) else batch
-    is_float = isinstance(samples, Tensor) and samples.is_floating_point()
-    if not is_float or samples.ndim < 2 or (must_be_images and samples.ndim != 4):
-        wanted = "images (n, C, H, W) in [-1, 1]" if must_be_images else "samples with two or more dimensions (n, ...)"
-        raise TypeError(f"batch must be floating-point {wanted}, or begin with them, found {_described(samples)}")
-    return samples
-
-
-def check_inputs(inputs: Any, count: int) -> Tensor:
-    """Return what ``generator_input`` has returned, if it is one input for each of ``count`` real samples."""
-    if not isinstance(inputs, Tensor) or inputs.shape[:1] != (count,):
-        raise TypeError(f"generator_input must return a tensor ({count}, ...), found {_described(inputs)}")
-    return inputs
-
-
-def class_labels(batch: Any, num_classes: int) -> Tensor:
-    """The classes of a batch ``(images, labels)``; on a GPU, where looking takes time, torch checks their range."""
-    labels = batch[1] if isinstance(batch, Sequence) and len(batch) > 1 else None
-    if not isinstance(labels, Tensor) or labels.ndim != 1 or labels.is_floating_point():
-        raise TypeError(
-            f"batch must be (images, labels) with integer labels (n,) for conditional networks, found"
-            f" {_described(labels)} for labels"
-        )
-    if labels.device.type == "cpu" and not bool(((labels >= 0) & (labels < num_classes)).all()):
-        raise ValueError(f"labels must be from 0 to {num_classes - 1}, found {labels.min()} to {labels.max()}")
-    return labels.long()
-
-
 def slots_of(labels: Tensor, slots: Sequence[int]) -> Tensor:
     """The slot of each label, in turn if there are fewer slots than labels: a site may be a single class."""
     return torch.tensor(slots).to(labels.device, non_blocking=True)[labels % len(slots)]
@@ -138,10 +109,6 @@ def check_range(game: Game, images: Tensor, labels: Tensor | None, sample_latent
         " so a discriminator could tell the two apart by their range",
         stacklevel=2,
     )
-
-
-def _described(value: Any) -> str:
-    return f"{value.dtype} of shape {tuple(value.shape)}" if isinstance(value, Tensor) else type(value).__name__
 
 
 @torch.compiler.disable

@@ -301,7 +301,7 @@ class DecentralizedGANModule(LightningModule, Objective):
     @override
     def more_labels(self, labels: Tensor) -> Tensor | None:
         """Random classes of all sites, if these have data of their own and this one may lack some classes."""
-        if self._trainer is None or not getattr(self.trainer.strategy, "has_sites", False):
+        if self._trainer is None or not getattr(self.trainer.strategy, "has_sites", False) or labels.ndim > 1:
             return None
         classes = self.num_classes if self.class_table is None else len(self.class_table.names)
         return torch.randint_like(labels, classes) if classes and len({*self.own_slots}) < classes else None

@@ -13,22 +13,16 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from lightning_decgan.gan.augment import DiffAugment
+from lightning_decgan.gan.batches import check_inputs, class_labels, real_samples
 from lightning_decgan.gan.calls import call_generator
-from lightning_decgan.gan.checks import (
-    check_classes,
-    check_images,
-    check_inputs,
-    class_labels,
-    each_of,
-    real_samples,
-    slots_of,
-)
+from lightning_decgan.gan.checks import check_classes, check_images, each_of, slots_of
 from lightning_decgan.gan.losses import GANLoss
 from lightning_decgan.gan.networks.base import ImageGenerator
 from lightning_decgan.gan.penalties import LazyPenalty, r1, r2
 from lightning_decgan.gan.sampling import Sampling
 from lightning_decgan.gan.sigmoid import sigmoids_to_undo, to_logits
 from lightning_decgan.gan.step import Game
+from lightning_decgan.gan.trial import is_ours
 
 
 class Objective(Game, Sampling):
@@ -116,9 +110,9 @@ class Objective(Game, Sampling):
     # From a batch to the networks
 
     def real_images(self, batch: Any) -> Tensor:
-        """The real samples ``(n, ...)`` of a batch: the batch itself or the first element of a sequence."""
+        """The real samples ``(n, ...)`` of a batch: the batch itself, its first element, or its images in a dict."""
         must_be_images = isinstance(self.generator, ImageGenerator) or isinstance(self.augment, DiffAugment)
-        return real_samples(batch, must_be_images)
+        return real_samples(batch, must_be_images, self._takes_input)
 
     def generator_input(self, batch: Any) -> Tensor | None:
         """Override this to return the inputs ``(n, ...)`` from which the generator should make a batch's real samples.
@@ -148,17 +142,22 @@ class Objective(Game, Sampling):
         return *super()._discriminator_arguments(first, None), *others
 
     def real_labels(self, batch: Any) -> Tensor:
-        """The classes ``(n,)`` of the real images: the second element of a batch; for conditional GANs only."""
+        """The classes ``(n,)`` of the real images: a batch's second element or ``"label"``; for conditional GANs."""
         assert self.num_classes is not None
         if self.class_table is not None:
             return slots_of(class_labels(batch, sys.maxsize), self.own_slots)
-        return class_labels(batch, self.num_classes)
+        return class_labels(batch, self.num_classes, decode_one_hot=is_ours(self.generator))
+
+    @property
+    @override
+    def _has_own_labels(self) -> bool:
+        return type(self).real_labels is not Objective.real_labels
 
     def check_data(self, data: Any, with_classes: bool = True) -> None:
         """Raise unless the networks fit a DataModule. A subclass may make other images or labels of a batch."""
         if type(self).real_images is Objective.real_images:
             check_images(self.generator, self.discriminator, data)
-        if with_classes and self.class_table is None and type(self).real_labels is Objective.real_labels:
+        if with_classes and self.class_table is None and not self._has_own_labels:
             check_classes(self.num_classes, data)
 
     def _conditions(self, batch: Any, count: int) -> Tensor | None:

@@ -82,11 +82,14 @@ def full_precision(tensor: Tensor) -> Tensor:
 def in_proportion(labels: Tensor, n: int) -> Tensor:
     """``n`` classes, each as often in proportion as among ``labels``: scores compare images that are mixed alike.
 
+    Conditions with more axes, such as vectors, are picked at even distances.
+
     Example:
         >>> in_proportion(torch.tensor([1, 0, 1, 1]), 8)
         tensor([0, 0, 1, 1, 1, 1, 1, 1])
     """
-    return labels.sort().values[torch.arange(n, device=labels.device) * len(labels) // n]
+    ordered = labels.sort().values if labels.ndim == 1 else labels
+    return ordered[torch.arange(n, device=labels.device) * len(labels) // n]
 
 
 class Sampling:
@@ -122,7 +125,8 @@ class Sampling:
 
         Args:
             n: How many.
-            labels: Of a conditional generator: the classes ``(n,)``, or one class for all; None: all in turn.
+            labels: Of a conditional generator: the classes ``(n,)``, or one class for all; None: all in turn. A
+                subclass whose ``real_labels`` returns vectors passes such vectors ``(n, ...)``.
             seed: Of the latents; the global random state is left as it is. None draws from the global state.
             ema: Use the averaged generator, if there is one.
 
@@ -191,6 +195,11 @@ class Sampling:
     def _sampling_device(self) -> torch.device:
         return next(self.generator.parameters()).device
 
+    @property
+    def _has_own_labels(self) -> bool:
+        """Whether a subclass reads the labels of a batch, which may then be any tensors."""
+        return False
+
     def _classes(self, n: int, labels: Tensor | int | None) -> Tensor | None:
         if self.num_classes is None:
             if labels is not None:
@@ -198,6 +207,8 @@ class Sampling:
             return None
         classes = torch.as_tensor(self.classes_in_turn(n) if labels is None else labels)
         classes = classes.expand(n) if classes.ndim == 0 else classes
+        if classes.ndim > 1 and len(classes) == n and self._has_own_labels:
+            return classes.to(self._sampling_device)
         if classes.shape != (n,) or not bool(torch.isin(classes, torch.arange(self.num_classes).to(classes)).all()):
             raise ValueError(f"labels must be {n} classes from 0 to {self.num_classes - 1}, found {labels!r}")
         return classes.to(self._sampling_device)
