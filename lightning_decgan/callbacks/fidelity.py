@@ -46,6 +46,11 @@ def images_of(batch: Any) -> Tensor:
     return found
 
 
+def is_mirrored(module: LightningModule) -> bool:
+    """Whether the module is a GAN that learns its images both ways round."""
+    return isinstance(module, DecentralizedGANModule) and module.mirror
+
+
 class FidelityCallback(Callback):
     """Logs distances between generated and real images under `fidelity/<features>/...` at every validation.
 
@@ -53,7 +58,8 @@ class FidelityCallback(Callback):
     `EarlyStopping(monitor="frechet_distance")`, it goes by its short name as well, which no logger writes; of several
     such callbacks that is the first one's.
 
-    A conditional GAN draws with the labels of the real images, and a generator with an input with their inputs.
+    A conditional GAN draws with the labels of the real images, and a generator with an input with their inputs. For
+    a GAN with `mirror=True` every real image counts twice: as it is, and flipped from left to right.
 
     Under a decentralized strategy that validates on the consensus, it is the consensus that is scored. Lightning's
     sanity check scores the untrained model, provided that it sees the whole validation set
@@ -123,6 +129,7 @@ class FidelityCallback(Callback):
         self._real_place = (0, 0)  # among how many workers the known real images were split, and this one's rank
         self._needs_real = True
         self._scores_apart = False
+        self._mirrors = False
         self._real_labels: list[Tensor] = []  # of the same images: their labels, or the generator's inputs
 
     @property
@@ -142,7 +149,9 @@ class FidelityCallback(Callback):
 
     @property
     def state_key(self) -> str:
-        """Scores of other features are others: a resumed run does not take them for its own."""
+        """A resumed run does not take over scores of other features, or with another setting of `mirror`."""
+        if self._mirrors:
+            return self._generate_state_key(features=self.features_name, mirror=True)
         return self._generate_state_key(features=self.features_name)
 
     def state_dict(self) -> dict[str, Any]:
@@ -157,6 +166,7 @@ class FidelityCallback(Callback):
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Checks that there is something to draw from."""
         check_sampler("FidelityCallback", pl_module, self.sample)
+        self._mirrors = is_mirrored(pl_module)
         datamodule = trainer.datamodule  # type: ignore[attr-defined]  # set by one of Trainer's parts
         if self.min_real_images and not hasattr(datamodule, "train_dataset"):
             raise ValueError(f"min_real_images needs a DataModule with a train_dataset, found {datamodule!r}")
@@ -266,6 +276,8 @@ class FidelityCallback(Callback):
                 "FidelityCallback scores images in [-1, 1], and no real one has a value below 0: if yours are in"
                 " [0, 1], scale both kinds by its arguments images and sample"
             )
+        if self._mirrors:  # both ways round, so that the score does not depend on how the images are split
+            real = torch.stack([real, real.flip(-1)], 1).flatten(0, 1)
         self.fidelity.update(real.to(pl_module.device), real=True)
         if gan and self.sample is None:
             # An input may be made at random, as a mask is. That takes none of the training's random numbers.
@@ -325,7 +337,8 @@ class FidelityCallback(Callback):
         sampler = None if _has_ready_batches(loader) or _is_split_by_pace(loader) else getattr(loader, "sampler", None)
         if self._needs_real and self.fidelity.real_features and isinstance(sampler, DistributedSampler):
             own = len(range(sampler.rank, len(sampler.dataset), sampler.num_replicas))  # type: ignore[arg-type]
-            self.fidelity.real_features = [torch.cat(list(self.fidelity.real_features))[:own]]
+            rows = 2 * own if self._mirrors else own
+            self.fidelity.real_features = [torch.cat(list(self.fidelity.real_features))[:rows]]
             self._real_labels = [torch.cat(self._real_labels)[:own]] if self._real_labels and own else []
 
     def _passes_over(self, trainer: Trainer) -> bool:

@@ -95,7 +95,7 @@ class DecentralizedGANModule(LightningModule, Objective):
             :class:`~lightning_decgan.gan.augment.DiffAugment` such as ``"color,translation,cutout"``, or a
             differentiable callable.
         mirror: Flip half of the real images from left to right, so that the generator learns both. Leave it off for
-            letters and whatever else has a right way round.
+            letters and whatever else has a right way round. Scores then compare with both ways round too.
         optimizer: A callable ``(params, lr=...) -> torch.optim.Optimizer``, or the name of a class in
             :mod:`lightning_decgan.optim` or :mod:`torch.optim`; each player has one. The default is
             ``OptimisticAdam`` with ``betas=(0.0, 0.99)``.
@@ -483,6 +483,8 @@ class DecentralizedGANModule(LightningModule, Objective):
             if self.discriminator.training not in self._sigmoids:
                 self._find_sigmoids(real, labels, warn=False)
             fake = self.generate(self.sample_latent(len(real)), labels)
+            if self.mirror:
+                real = mirror_half(real)
             real_logits, fake_logits = self.discriminate(real, labels), self.discriminate(fake, labels)
         losses = {
             "val/d_loss": adversarial_loss(self, "discriminator_loss", real_logits, fake_logits),

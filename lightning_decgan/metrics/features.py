@@ -112,6 +112,7 @@ def train_classifier_features(
     device: torch.device | str = "cpu",
     groups: int | None = None,
     most_images: int | None = None,
+    mirror: bool = False,
 ) -> ClassifierFeatures:
     """Train a :class:`ClassifierFeatures` on the labels of a DataModule, or load the one trained before.
 
@@ -127,6 +128,7 @@ def train_classifier_features(
         groups: Learn this many groups of similar images in the place of the labels. None: one for each
             hundred images, from 4 to 32, if the data has fewer than two classes.
         most_images: Train on at most this many images, spread evenly over the data.
+        mirror: Flip half of the training images from left to right, for a GAN with ``mirror=True``.
 
     Example:
         >>> import tempfile
@@ -147,12 +149,13 @@ def train_classifier_features(
         name += f"_{most_images}"
     if epochs is None:
         epochs = min(max(round(60_000 / len(train)), 4), 30)
-    key = digest(_VERSION, datamodule.fingerprint(), epochs, seed, torch.device(device).type, *[groups] * bool(groups))
+    options = [groups] * bool(groups) + ["mirror"] * bool(mirror)
+    key = digest(_VERSION, datamodule.fingerprint(), epochs, seed, torch.device(device).type, *options)
     with one_thread(), torch.random.fork_rng(devices=[]):  # more threads only slow so small a network down
         torch.random.default_generator.manual_seed(seed)  # torch.manual_seed would seed accelerators as well
         network = ClassifierFeatures(datamodule.channels, datamodule.image_size, classes, name=name)
         tensors = cached(
-            f"{name}-{key[:16]}", lambda: _train(network, datamodule, train, epochs, device, groups), cache_dir
+            f"{name}-{key[:16]}", lambda: _train(network, datamodule, train, epochs, device, groups, mirror), cache_dir
         )
     network.accuracy = tensors.pop("accuracy").item()
     network.load_state_dict(tensors)
@@ -166,6 +169,7 @@ def _train(
     epochs: int,
     device: torch.device | str,
     groups: int | None,
+    mirror: bool,
 ) -> dict[str, Tensor]:
     """Train by AdamW with a one-cycle learning rate; return the weights and the validation accuracy."""
     validation, workers = datamodule.val_dataset, datamodule.num_workers
@@ -179,6 +183,8 @@ def _train(
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 4e-3, epochs=epochs, steps_per_epoch=len(loader))
     batches = (batch for _ in range(epochs) for batch in loader)
     for images, labels in with_progress(batches, epochs * len(loader), f"training {network.name} {_ONCE}"):
+        if mirror:
+            images = torch.where(torch.rand(len(images), 1, 1, 1) < 0.5, images.flip(3), images)
         loss = functional.cross_entropy(network.head(network(images.to(device))), labels.to(device))
         optimizer.zero_grad()
         loss.backward()
@@ -197,6 +203,7 @@ def real_features(
     part: str = "validation",
     *,
     cache_dir: str | Path | None = None,
+    mirror: bool = False,
 ) -> Tensor:
     """Return the features of a DataModule's images in the order of the data set; they are cached.
 
@@ -205,9 +212,10 @@ def real_features(
         network: The feature network.
         part: "train", "validation" or "test".
         cache_dir: See :func:`train_classifier_features`.
+        mirror: Append the features of the same images flipped from left to right, for a GAN with ``mirror=True``.
 
     Returns:
-        ``(n, num_features)`` on the CPU.
+        ``(n, num_features)`` on the CPU, or ``(2 n, num_features)`` with ``mirror``.
 
     Raises:
         ValueError: If the data has no such part.
@@ -220,15 +228,24 @@ def real_features(
         torch.Size([359, 64])
     """
     datamodule.setup("fit")
+    flips = (False, True) if mirror else (False,)
+    return torch.cat([_cached_features(datamodule, network, part, cache_dir, flip) for flip in flips])
+
+
+def _cached_features(
+    datamodule: ImageDataModule, network: nn.Module, part: str, cache_dir: str | Path | None, flip: bool
+) -> Tensor:
     dataset = datamodule.part(part)
+    title = f"{part}-mirrored" if flip else part
     device = next(network.parameters(), torch.empty(0)).device
 
     def features_of(images: Tensor) -> Tensor:
+        images = images.flip(3) if flip else images
         return extract(network, images.to(device), real=True).cpu()
 
     def compute() -> dict[str, Tensor]:
         loader = DataLoader(dataset, 256, num_workers=datamodule.num_workers)
-        batches = with_progress(loader, len(loader), f"features of the {part} images {_ONCE}")
+        batches = with_progress(loader, len(loader), f"features of the {title} images {_ONCE}")
         return {"features": torch.cat([features_of(images) for images, *_ in batches])}
 
     def is_valid(tensors: dict[str, Tensor]) -> bool:
@@ -238,8 +255,8 @@ def real_features(
         return bool((found - kept).norm() <= 5e-3 * kept.norm())  # more than rounding in TF32
 
     # The fingerprint knows nothing of test images.
-    key = digest(datamodule.fingerprint(), part, len(dataset), network_digest(network), device.type)
-    name = re.sub(r"[^\w.-]+", "_", f"{datamodule.name}-{part}-{network.name}-{key[:16]}")
+    key = digest(datamodule.fingerprint(), title, len(dataset), network_digest(network), device.type)
+    name = re.sub(r"[^\w.-]+", "_", f"{datamodule.name}-{title}-{network.name}-{key[:16]}")
     return cached(name, compute, cache_dir, is_valid)["features"]
 
 

@@ -31,6 +31,7 @@ def find_copies(
     part: str = "validation",
     seed: int = 0,
     labels: Tensor | None = None,
+    mirror: bool = False,
 ) -> dict[str, Any] | None:
     """Compares samples with the training images nearest to them, and draws the nearest of all.
 
@@ -46,6 +47,8 @@ def find_copies(
         part: which images are held out, "validation" or "test".
         seed: of the latent points, and of which held-out images are taken.
         labels: the samples' classes.
+        mirror: search the mirror images of the training images too. They are numbered after the originals, as in
+            `real_features`, from which `real` then comes with `mirror=True`.
 
     Returns:
         The numbers of `lightning_decgan.metrics.Memorization`, the picture's path, and the samples that it shows; None
@@ -53,13 +56,13 @@ def find_copies(
     """
     if not torch.isfinite(fake).all():
         return None
-    training = real_features(data, network, "train")
+    training = real_features(data, network, "train", mirror=mirror)
     found = check_memorization(fake, training, real, neighbors=NEIGHBORS, seed=seed)
     numbers, train_images, held_out = found.numbers, data.train_dataset, data.part(part)
 
     def rows(title: str, images: list[Tensor], nearest: Tensor, distances: Tensor) -> Rows:
         beside = [
-            torch.stack([image, *(train_images[int(row)][0] for row in rows)])
+            torch.stack([image, *(_image(train_images, int(row)) for row in rows)])
             for image, rows in zip(images, nearest, strict=True)
         ]
         labels = [f"{distance:.3g}" for distance in distances[:, 0]]
@@ -82,7 +85,7 @@ def find_copies(
         ),
         rows(
             f"the nearest of {len(found.held_out_rows)} held-out images",
-            [held_out[int(found.held_out_rows[row])][0] for row in others],
+            [_image(held_out, int(found.held_out_rows[row])) for row in others],
             found.held_out_neighbors[others],
             found.held_out_distances[others],
         ),
@@ -91,6 +94,12 @@ def find_copies(
     pairs = zip(own.tolist(), found.neighbors[own].tolist(), found.distances[own].tolist(), strict=True)
     nearest = [{"sample": row, "training_images": images, "distances": distances} for row, images, distances in pairs]
     return {"features": network.name, **numbers, "picture": picture, "nearest": nearest}
+
+
+def _image(images: Any, row: int) -> Tensor:
+    """The image of a row of features; the rows after the last image are the mirror images."""
+    image = images[row % len(images)][0]
+    return image if row < len(images) else image.flip(-1)
 
 
 def _draw(path: Path, *rows: Any, **settings: Any) -> str | None:

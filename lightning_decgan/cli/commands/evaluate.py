@@ -133,9 +133,10 @@ def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, 
     elif arguments.features != "inception":
         settings = replace(settings, kernel_subset_size=min(settings.kernel_subset_size, count, arguments.samples))
     settings.check_counts(count, arguments.samples)
-    network = _load_features(arguments, data)
+    mirror = trained.model.mirror
+    network = _load_features(arguments, data, mirror)
     trained.model.to(arguments.device)
-    real = metrics.real_features(data, network, arguments.part)
+    real = metrics.real_features(data, network, arguments.part, mirror=mirror)
     drawn = {"samples": arguments.samples, "seed": arguments.seed}
     labels = trained.labels_like(data, arguments.part, arguments.samples)
 
@@ -149,7 +150,8 @@ def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, 
         "data": data.name,
         "data_sha256": data.fingerprint(),
         "part": arguments.part,
-        "real_images": len(real),
+        "real_images": count,
+        "mirror": mirror,
         **drawn,
         "features": network.name,
         "features_accuracy": getattr(network, "accuracy", None),
@@ -165,7 +167,7 @@ def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, 
 
         path = arguments.picture or run_folder(trained.path) / "memorization.png"
         result["memorization"] = find_copies(
-            trained.model, data, network, real, fake, path, arguments.part, arguments.seed, labels
+            trained.model, data, network, real, fake, path, arguments.part, arguments.seed, labels, mirror
         )
     if arguments.per_worker:
         result["workers"] = []
@@ -206,7 +208,7 @@ def _load_data(arguments: argparse.Namespace, trained: TrainedModel) -> ImageDat
     return data
 
 
-def _load_features(arguments: argparse.Namespace, data: ImageDataModule) -> Any:
+def _load_features(arguments: argparse.Namespace, data: ImageDataModule, mirror: bool) -> Any:
     """The feature network, on the device."""
     import torch
 
@@ -219,7 +221,7 @@ def _load_features(arguments: argparse.Namespace, data: ImageDataModule) -> Any:
     if arguments.features == "inception":
         network: Any = inception_features(arguments.weights)
     elif arguments.features == "cnn":
-        network = train_classifier_features(data)
+        network = train_classifier_features(data, mirror=mirror)
     elif ":" in arguments.features:
         network = import_features(arguments.features)
     else:
@@ -286,9 +288,10 @@ def _print_result(result: dict[str, Any]) -> None:
     workers = {f"worker {entry['worker']}": entry["scores"] for entry in result.get("workers", ())}
     for model, scores in ({"consensus": result["scores"]} | workers).items():
         table.add_row(model, *(f"{value:.5g}" for value in scores.values()))
+    mirrored = " and their mirror images" if result["mirror"] else ""
     lines = [
         f"features: {result['features']}; against {result['real_images']} {result['part']} images of "
-        f"{result['data']}; computed by {result['scorer']} {result['scorer_version']}"
+        f"{result['data']}{mirrored}; computed by {result['scorer']} {result['scorer_version']}"
     ]
     if shares := result["classes"]:
         least, most = min(shares, key=shares.__getitem__), max(shares, key=shares.__getitem__)
