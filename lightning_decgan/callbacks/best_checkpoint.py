@@ -8,7 +8,7 @@ from typing import Any
 from typing_extensions import override
 
 from lightning_decgan.callbacks.batches import find_callback
-from lightning_decgan.callbacks.fidelity import FidelityCallback
+from lightning_decgan.callbacks.fidelity import FidelityCallback, is_mirrored
 from lightning_decgan.compat.lightning_api import LightningModule, ModelCheckpoint, Trainer
 from lightning_decgan.utils.checks import check_choice
 
@@ -56,6 +56,8 @@ class BestCheckpoint(ModelCheckpoint):
         super().setup(trainer, pl_module, stage)
         scores = find_callback(trainer, FidelityCallback)
         self._features = scores and scores.features_name
+        if scores is not None and is_mirrored(pl_module):  # a record against unmirrored images does not count
+            self._features = f"mirrored {self._features}"
         self.save_top_k = 0 if scores is None else self.save_top_k or self._wanted
 
     @override

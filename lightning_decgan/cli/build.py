@@ -25,6 +25,7 @@ from omegaconf.errors import MissingMandatoryValue, OmegaConfBaseException
 from torch.nn import Module
 
 from lightning_decgan.callbacks import FidelityCallback
+from lightning_decgan.callbacks.fidelity import is_mirrored
 from lightning_decgan.cli.arguments import UsageError, as_usage_error, one_line
 from lightning_decgan.cli.callbacks.log_file import LogFile
 from lightning_decgan.cli.callbacks.own_curves import OwnCurves
@@ -88,7 +89,7 @@ def make_run(config: DictConfig, offer: joining.RunOffer | None = None) -> tuple
         joining.check_classes(config, offer, datamodule)
     for_sites = _for_sites(config, model, datamodule)
     _check_model(config, model, datamodule)
-    named = {name: make(config, f"callbacks.{name}") for name, entry in config.callbacks.items() if entry is not None}
+    named = {name: _make_callback(config, name, model) for name, entry in config.callbacks.items() if entry is not None}
     last = Path(config.run_dir, "checkpoints", "last.ckpt")
     callbacks = [*for_sites, *named.values(), EmbedConfig(config), LogFile(), SaveAndStop(last)]
     callbacks += [OwnResults(last), OwnCurves(Path(config.run_dir, OWN_CURVES))] * is_open_run()
@@ -116,6 +117,15 @@ def make_run(config: DictConfig, offer: joining.RunOffer | None = None) -> tuple
         raise UsageError(line)
     _check_amount(config, trainer, named)
     return trainer, model, datamodule
+
+
+def _make_callback(config: DictConfig, name: str, model: Any) -> Any:
+    """Make a callback. The classifier whose features score a GAN learns mirror images if the GAN does."""
+    key = f"callbacks.{name}"
+    has_classifier = str(OmegaConf.select(config, f"{key}.features._target_")).endswith(".train_classifier_features")
+    if has_classifier and is_mirrored(model):
+        return make(config, key, features={"mirror": True})
+    return make(config, key)
 
 
 def _for_sites(config: DictConfig, model: Any, datamodule: Any) -> list[Any]:
