@@ -13,16 +13,13 @@ from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
 from lightning_decgan.gan.batches import described
-from lightning_decgan.gan.trial import is_ours, trial
+from lightning_decgan.gan.trial import can_try, is_ours, trial
 
-_GENERATOR_ARGUMENTS = (
+_CONDITIONS = (
     "For classes, give both networks an attribute num_classes. For any other condition, such as a one-hot vector,"
-    " attributes or an embedding, override generator_input(self, batch) to return it, and pass latent_dim=... if the"
-    " generator takes a latent as well"
-)
-_DISCRIMINATOR_ARGUMENTS = (
-    "It gets the classes if both networks have an attribute num_classes. It gets the result of generator_input if you"
-    " override discriminator_input(self, samples, inputs) to return (samples, inputs)"
+    " attributes or an embedding, override generator_input(self, batch) to return it. Then pass latent_dim=... if the"
+    " generator takes a latent as well, and override discriminator_input(self, samples, inputs) to return"
+    " (samples, inputs) if the discriminator takes the condition"
 )
 
 
@@ -31,7 +28,7 @@ def call_generator(generator: nn.Module, *arguments: Tensor) -> Tensor:
     try:
         return generator(*arguments)
     except (TypeError, ValueError, IndexError, RuntimeError) as error:
-        _check_signature("generator", generator, arguments, _GENERATOR_ARGUMENTS)
+        _check_signature("generator", generator, arguments)
         if not isinstance(error, torch.OutOfMemoryError):
             error.add_note(
                 f"The generator was called with {_described(arguments)}. If it needs latents of another shape, reshape"
@@ -46,11 +43,11 @@ def call_discriminator(discriminator: nn.Module, *arguments: Tensor) -> Any:
     try:
         return discriminator(*arguments)
     except TypeError:
-        _check_signature("discriminator", discriminator, arguments, _DISCRIMINATOR_ARGUMENTS)
+        _check_signature("discriminator", discriminator, arguments)
         raise
 
 
-def _check_signature(player: str, network: nn.Module, arguments: Sequence[Tensor], cure: str) -> None:
+def _check_signature(player: str, network: nn.Module, arguments: Sequence[Tensor]) -> None:
     try:
         signature = inspect.signature(getattr(network, "_orig_mod", network).forward)
         signature.bind(*arguments)
@@ -59,7 +56,7 @@ def _check_signature(player: str, network: nn.Module, arguments: Sequence[Tensor
     except TypeError:
         raise TypeError(
             f"{player} must take {len(arguments)} argument(s), {_described(arguments)}, found"
-            f" forward({', '.join(signature.parameters)}). {cure}"
+            f" forward({', '.join(signature.parameters)}). {_CONDITIONS}"
         ) from None
 
 
@@ -69,10 +66,10 @@ def _described(arguments: Sequence[Tensor]) -> str:
 
 @torch.compiler.disable
 @torch.no_grad()
-def missing_axes(generator: nn.Module, latent: Tensor, *others: Tensor) -> int:
+def missing_axes(generator: nn.Module, latent: Tensor, *others: Tensor) -> int | None:
     """How many axes of length 1 a generator needs after latents ``(n, z)``: 2 if it takes ``(n, z, 1, 1)``.
 
-    Only a generator that may begin with a convolution is tried. The answer is 0 if no shape fits.
+    Only a generator that may begin with a convolution is tried. The answer is None if no shape fits.
 
     Example:
         >>> missing_axes(nn.ConvTranspose2d(5, 1, 4), torch.zeros(3, 5))
@@ -81,7 +78,7 @@ def missing_axes(generator: nn.Module, latent: Tensor, *others: Tensor) -> int:
     layers, size = [*generator.modules()], latent.shape[1]
     candidates = sorted({len(layer.kernel_size) for layer in layers if isinstance(layer, _ConvNd)})
     takes_vectors = any(isinstance(layer, nn.Linear) and layer.in_features == size for layer in layers)
-    if is_ours(generator) or takes_vectors or not candidates:
+    if is_ours(generator) or takes_vectors or not candidates or not can_try(generator):
         return 0
     count = 3 if size == 2 else 2  # a 1D convolution would take a square batch for one sample
     rows = torch.arange(count, device=latent.device) % len(latent)
@@ -90,10 +87,10 @@ def missing_axes(generator: nn.Module, latent: Tensor, *others: Tensor) -> int:
             generator.eval()
             if len(generator(with_axes(latent[rows], axes), *(each[rows] for each in others))) == count:
                 return axes
-    return 0
+    return None
 
 
-def with_axes(latent: Tensor, axes: int) -> Tensor:
+def with_axes(latent: Tensor, axes: int | None) -> Tensor:
     """Append axes of length 1 to latents ``(n, z)``. Latents of any other shape stay as they are."""
     return latent[(..., *[None] * axes)] if axes and latent.ndim == 2 else latent
 

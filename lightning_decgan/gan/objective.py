@@ -131,7 +131,9 @@ class Objective(Game, Sampling):
     @override
     def generate(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
         """Samples by the generator in training; its inputs, if it has any, take the place of ``labels``."""
-        return call_generator(self.generator, *self._arguments_for(self.generator, latent, labels, cast=False))
+        samples = call_generator(self.generator, *self._arguments_for(self.generator, latent, labels, cast=False))
+        self._latent_axes = self._latent_axes or 0  # these latents fit, even if no trial has succeeded
+        return samples
 
     @override
     def _discriminator_arguments(self, images: Tensor, labels: Tensor | None) -> tuple[Tensor, ...]:

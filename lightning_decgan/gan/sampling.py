@@ -187,7 +187,7 @@ class Sampling:
         first, *others = arguments
         if not isinstance(first, Tensor) or first.ndim != 2:  # a subclass's latents may be anything
             return arguments
-        if self._latent_axes is None:
+        if self._latent_axes is None:  # also after a first call with wrong arguments
             self._latent_axes = missing_axes(network, first, *others)
         return [with_axes(first, self._latent_axes), *others]
 

@@ -19,7 +19,7 @@ from torch.autograd.graph import Node, saved_tensors_hooks
 from lightning_decgan.gan.checks import RESHAPING, each_of
 from lightning_decgan.gan.losses import Hinge, NonSaturating, RelativisticPairing, Wasserstein
 from lightning_decgan.gan.step import Game
-from lightning_decgan.gan.trial import is_ours, trial
+from lightning_decgan.gan.trial import can_try, is_ours, trial
 
 if TYPE_CHECKING:
     from lightning_decgan.gan.objective import Objective
@@ -69,7 +69,8 @@ def sigmoids_to_undo(
     networks = each_of(gan.discriminator)
     has_own_call = type(gan).discriminate is not Game.discriminate
     is_certain = type(gan.loss) in (NonSaturating, RelativisticPairing) and not has_own_call and not any(has_own_losses)
-    if not (is_certain or warn) or (not has_own_call and all(map(is_ours, networks))):
+    gives_logits = not has_own_call and all(map(is_ours, networks))
+    if gives_logits or not (is_certain or warn) or not can_try(gan.discriminator):
         return ()
     calls: list[Any] = [functools.partial(Game._logits_of, gan, network) for network in networks]
     outputs = [_try(gan, call, real, labels) for call in ([gan.discriminate] if has_own_call else calls)]
@@ -100,7 +101,7 @@ def _warn(name: str, is_undone: bool) -> None:
 @contextmanager
 def _trying(gan: Any, device: torch.device) -> Iterator[None]:
     """A trial of the module's methods, with gradients. Errors are dropped: the step raises those that matter."""
-    with suppress(Exception), trial(device, gan), torch.inference_mode(False), torch.enable_grad():
+    with suppress(Exception), torch.inference_mode(False), trial(device, gan), torch.enable_grad():
         vars(gan)["log"] = lambda *_, **__: None  # a subclass may log there; the trial puts the method back
         yield
 

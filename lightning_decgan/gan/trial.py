@@ -9,6 +9,7 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 
 def is_ours(network: nn.Module) -> bool:
@@ -16,25 +17,37 @@ def is_ours(network: nn.Module) -> bool:
     return type(getattr(network, "_orig_mod", network)).__module__.startswith("lightning_decgan.")
 
 
+def can_try(network: nn.Module) -> bool:
+    """Whether a trial would leave the network as it is. A lazy layer draws its weights in its first pass."""
+    return not any(map(is_lazy, [*network.parameters(), *network.buffers()]))
+
+
 @contextmanager
 def trial(device: torch.device, network: nn.Module) -> Iterator[None]:
-    """Run a network uncompiled within the block, then restore its buffers and attributes and all random states."""
-    tables = [(table, dict(table)) for layer in network.modules() for table in (vars(layer), layer._buffers)]
-    buffers = [(buffer, buffer.clone()) for buffer in network.buffers()]
+    """Run a network uncompiled and on copies of its buffers. Its attributes and all random states are restored."""
+    attributes = [(vars(layer), dict(vars(layer))) for layer in network.modules()]
+    buffers = [
+        (layer, name, buffer)
+        for layer in network.modules()
+        for name, buffer in layer._buffers.items()
+        if buffer is not None and not is_lazy(buffer)
+    ]
     python_state, numpy_state = random.getstate(), np.random.get_state()
     on_cpu = device.type == "cpu"
     forked = torch.random.fork_rng([]) if on_cpu else torch.random.fork_rng([device], device_type=device.type)
     torch.clear_autocast_cache()  # its weights were cast with or without a gradient
     try:
+        for layer, name, buffer in buffers:
+            layer._buffers[name] = buffer.detach().clone()
         with forked, torch.compiler.set_stance("force_eager"):
             yield
     finally:
         torch.clear_autocast_cache()
         random.setstate(python_state)
         np.random.set_state(numpy_state)
-        for table, entries in tables:
-            for name in table.keys() - entries.keys():
-                del table[name]
-            table.update(entries)
-        for buffer, before in buffers:
-            buffer.data.copy_(before)
+        for layer, name, buffer in buffers:
+            layer._buffers[name] = buffer
+        for present, before in attributes:
+            for name in present.keys() - before.keys():
+                del present[name]
+            present.update(before)
