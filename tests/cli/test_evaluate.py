@@ -20,7 +20,14 @@ from lightning_decgan.cli.commands.copies import find_copies
 from lightning_decgan.cli.commands.evaluate import features_of_samples
 from lightning_decgan.cli.options.config import compose
 from lightning_decgan.data import DigitsDataModule, ImageFolderDataModule
-from lightning_decgan.metrics import ClassifierFeatures, ExtractorFeatures, real_features, train_classifier_features
+from lightning_decgan.metrics import (
+    ClassifierFeatures,
+    ExtractorFeatures,
+    extract,
+    network_digest,
+    real_features,
+    train_classifier_features,
+)
 from tests.checkpoints import tiny_checkpoint, with_shards
 from tests.cli.conftest import FEATURE_EPOCHS
 
@@ -232,6 +239,24 @@ def test_a_generator_that_copies_is_found_out_and_shown(tmp_path, monkeypatch):
     assert all((kept == image).flatten(1).all(1).any() for image in held_out.images[:, 0])
     diverged = torch.full_like(fake, float("nan"))
     assert find_copies(Copier(train), data, network, real, diverged, tmp_path / "n.png") is None
+
+    both = real_features(data, network, mirror=True)
+    assert both[: len(real)].equal(real)
+    torch.testing.assert_close(both[len(real) :], extract(network, kept.flip(3), real=True))
+    copier = Copier(train.flip(3))
+    fake = features_of_samples(copier, network, 300, seed=3)
+    assert find_copies(copier, data, network, both, fake, tmp_path / "o.png", seed=3, mirror=True)["ratio"] < 1e-3
+    torch.testing.assert_close(shown[2].images[:, 0], shown[2].images[:, 1])
+
+
+def test_a_mirrored_run_is_scored_by_a_classifier_of_both_ways_round(tmp_path, scored):
+    result, printed = scored(tiny_checkpoint(tmp_path, "+model.mirror=true"), *FAST)
+    assert "against 359 validation images of digits and their mirror images" in printed
+    data = DigitsDataModule()
+    network = train_classifier_features(data, epochs=FEATURE_EPOCHS, mirror=True)
+    assert result["features_sha256"] == network_digest(network)
+    guesses = network.head(real_features(data, network, mirror=True)).argmax(1).view(2, -1)
+    assert (guesses == data.labels("validation")).float().mean(1).min() > 0.7
 
 
 def test_samples_are_the_same_however_many_are_drawn_and_have_the_classes_in_turn(tmp_path):

@@ -645,7 +645,7 @@ def test_networks_that_cannot_play_are_named():
 @pytest.mark.parametrize(
     ("batch", "message"),
     [
-        ({"images": torch.zeros(2, 1, 8, 8)}, "batch must be floating-point images .*, found dict"),
+        ({"text": "a cat"}, "batch must be floating-point images .*, found dict"),
         (torch.zeros(2, 8, 8), r"found torch.float32 of shape \(2, 8, 8\)"),
         ((torch.zeros(2, 1, 8, 8, dtype=torch.uint8), None), r"\[-1, 1\], .*found torch.uint8 of shape"),
     ],
