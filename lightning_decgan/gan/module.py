@@ -89,6 +89,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         penalty: A name of :data:`~lightning_decgan.gan.penalties.PENALTIES`, a callable
             ``(discriminator, real, fake) -> scalar``, a :class:`~lightning_decgan.gan.penalties.LazyPenalty` with a
             weight and an interval of its own, or a list of these.
+            If a discriminator gives a sample several logits, as for patches, the named penalties take their sum.
         penalty_weight: Factor of the penalty (the papers' gamma and lambda).
         penalty_every_steps: Compute the penalty on each n-th step of the discriminator only, with n times the weight.
         augment: What real and generated images go through before the discriminator sees them: a policy of
