@@ -212,8 +212,8 @@ class DecentralizedGANModule(LightningModule, Objective):
             latent_dim = getattr(generator, "latent_dim", None) if latent_dim is None else latent_dim
             if latent_dim is None:
                 raise TypeError(
-                    "latent_dim must be the length of the generator's latents, found None: pass latent_dim=100, for"
-                    " example, or give the generator an attribute latent_dim"
+                    "latent_dim must be an integer >= 1, found None: pass the length of the generator's latents, as in"
+                    " latent_dim=100, or give the generator an attribute latent_dim"
                 )
             self.latent_dim = check_integer("latent_dim", latent_dim, 1)
             self.num_classes = getattr(generator, "num_classes", None)

@@ -25,7 +25,11 @@ def can_try(network: nn.Module) -> bool:
 @contextmanager
 def trial(device: torch.device, network: nn.Module) -> Iterator[None]:
     """Run a network uncompiled and on copies of its buffers. Its attributes and all random states are restored."""
-    attributes = [(vars(layer), dict(vars(layer))) for layer in network.modules()]
+    tables = [vars(layer) for layer in network.modules()]
+    values = [value for table in tables for value in table.values()]
+    dicts = [(each, dict(each)) for each in (*tables, *values) if type(each) is dict]
+    lists = [(each, list(each)) for each in values if type(each) is list]
+    generators = [(each, each.get_state()) for each in values if isinstance(each, torch.Generator)]
     buffers = [
         (layer, name, buffer)
         for layer in network.modules()
@@ -47,7 +51,11 @@ def trial(device: torch.device, network: nn.Module) -> Iterator[None]:
         np.random.set_state(numpy_state)
         for layer, name, buffer in buffers:
             layer._buffers[name] = buffer
-        for present, before in attributes:
+        for present, before in dicts:
             for name in present.keys() - before.keys():
                 del present[name]
             present.update(before)
+        for items, earlier in lists:
+            items[:] = earlier
+        for generator, state in generators:
+            generator.set_state(state)
