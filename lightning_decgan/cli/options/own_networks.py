@@ -30,13 +30,21 @@ def drop_recipe_settings(config: DictConfig, typed: Collection[str]) -> list[str
         for key in unread_keys(section) if isinstance(section, DictConfig) else ():
             place = f"{player}.{key}"
             is_users = {f"model.{place}", f"model.{player}"} & {*typed} or _is_set(place, _own_files())
-            # A link such as ${num_classes} passes on an option of the run, which must not get lost.
-            is_link = OmegaConf.is_interpolation(section, key)
-            if not is_users and not is_link and _is_set(place, config_dir().glob("*/*.yaml")):
+            if not is_users and not _passes_on_option(section, key) and _is_set(place, config_dir().glob("*/*.yaml")):
                 with open_dict(section):
                     value = section.pop(key)
                 lines.append(f"the recipe's model.{place}={value} is left out: {section._target_} does not take it")
     return lines
+
+
+def _passes_on_option(section: DictConfig, key: str) -> bool:
+    """Whether a setting links to an option of the run, such as ${num_classes}, that would get lost without it.
+
+    The images' shape does not get lost: the data has it, and the networks are checked against the data.
+    """
+    if not OmegaConf.is_interpolation(section, key):
+        return False
+    return key not in ("channels", "image_size") and section[key] is not None
 
 
 def _own_files() -> Iterator[Path]:
