@@ -10,7 +10,7 @@ import functools
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -20,9 +20,6 @@ from lightning_decgan.gan.checks import RESHAPING, each_of
 from lightning_decgan.gan.losses import Hinge, NonSaturating, RelativisticPairing, Wasserstein
 from lightning_decgan.gan.step import Game
 from lightning_decgan.gan.trial import can_try, is_ours, trial
-
-if TYPE_CHECKING:
-    from lightning_decgan.gan.objective import Objective
 
 # Autograd's names of operations.
 _KEEPING_PROBABILITIES = {
@@ -52,7 +49,7 @@ def to_logits(probabilities: Tensor) -> Tensor:
 
 @torch.compiler.disable
 def sigmoids_to_undo(
-    gan: Objective, real: Tensor, labels: Tensor | None, *, has_own_losses: Sequence[bool], warn: bool
+    gan: Any, real: Tensor, labels: Tensor | None, *, has_own_losses: Sequence[bool], warn: bool
 ) -> tuple[int, ...]:
     """Return the indices of the discriminators whose probabilities should become logits.
 
@@ -60,7 +57,7 @@ def sigmoids_to_undo(
     logits there is only the warning. A loss that takes probabilities, or least squares, gets none.
 
     Args:
-        gan: Its discriminators run once, in their present mode.
+        gan: The module. Its discriminators run once, in their present mode.
         real: A batch of real samples.
         labels: Their classes, or the generator's inputs.
         has_own_losses: For each player, whether a subclass overrides its loss.
@@ -106,7 +103,7 @@ def _trying(gan: Any, device: torch.device) -> Iterator[None]:
         yield
 
 
-def _try(gan: Objective, call: Callable[..., Tensor], real: Tensor, labels: Tensor | None) -> Tensor:
+def _try(gan: Game, call: Callable[..., Tensor], real: Tensor, labels: Tensor | None) -> Tensor:
     """Return the call's result with its graph, which keeps no activations. A call that fails gives no graph."""
     with _trying(gan, real.device):
         samples = real.detach().clone().requires_grad_().clone()  # the network may change them in place
@@ -140,7 +137,7 @@ def _ending(last: Node | None) -> Ending:
     return Ending.LOGITS if last is None else ending(last)
 
 
-def _loss_squashes(gan: Objective, output: Tensor) -> bool:
+def _loss_squashes(gan: Game, output: Tensor) -> bool:
     """Whether a player's loss applies a sigmoid of its own, as ``binary_cross_entropy_with_logits`` does."""
     points = output.detach().requires_grad_()
 

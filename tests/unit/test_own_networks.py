@@ -110,7 +110,7 @@ def test_penalties_take_the_sum_of_a_samples_logits():
 
 def test_a_generator_that_begins_with_a_convolution_gets_latents_with_axes():
     generator = nn.Sequential(nn.ConvTranspose2d(4, 1, 8), nn.BatchNorm2d(1), nn.Tanh())
-    with pytest.raises(TypeError, match="found None: pass .* latent_dim="):
+    with pytest.raises(TypeError, match=r"found None: pass .* latent_dim="):
         DecentralizedGANModule(generator, DCGANDiscriminator(width=2))
     gan, latent = DecentralizedGANModule(generator, DCGANDiscriminator(width=2), latent_dim=4), torch.randn(3, 4)
     with pytest.raises(RuntimeError, match=r"called with torch.float32 of shape \(3, 3\).* override sample_latent"):
