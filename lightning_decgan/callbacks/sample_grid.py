@@ -342,7 +342,7 @@ class SampleGrid(Callback):
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Draws the model that was validated; in Lightning's sanity check: the model before training."""
-        is_consensus = getattr(trainer.strategy, "evaluate", None) == "consensus"
+        is_consensus = getattr(trainer.strategy, "evaluate", "local") != "local"
         with validated(pl_module, trainer.callbacks):  # type: ignore[attr-defined]  # set by one of Trainer's parts
             self._draw(trainer, pl_module, is_consensus)
 

@@ -145,7 +145,6 @@ class DecentralizedGANModule(LightningModule, Objective):
         torch.Size([2, 1, 8, 8])
     """
 
-    _draws_own_latents = True  # so the gossip strategy need not point out that the workers have one seed
     # What the gossip strategy may copy between sites, and what it never copies between workers.
     shared_attributes: Sequence[str] = ("batches_seen", "given_as_objects", "same_for_all")
     own_attributes: Sequence[str] = (
@@ -275,6 +274,11 @@ class DecentralizedGANModule(LightningModule, Objective):
         """Latents ``(n, latent_dim)`` from N(0, I), on the generator's device. Each worker draws different ones."""
         with self._own_random_numbers():
             return super().sample_latent(n)
+
+    @property
+    def _draws_own_latents(self) -> bool:
+        """Whether the gossip strategy need not point out that the workers have one seed. Another step may draw more."""
+        return type(self).training_step is DecentralizedGANModule.training_step
 
     def _own_random_numbers(self) -> AbstractContextManager[None]:
         """Draw differently on each worker within the block. Workers that drew alike before it do so after it."""

@@ -148,10 +148,10 @@ def test_a_lightning_whose_registry_has_changed_can_still_be_imported(after_torc
 def test_a_script_can_build_the_strategy_from_the_registry_with_ddps_options(after_torch) -> None:
     found = after_torch(
         """
-        from lightning.fabric.strategies import STRATEGY_REGISTRY, ParallelStrategy
+        from lightning.fabric.strategies import STRATEGY_REGISTRY, Strategy
         from lightning.pytorch.strategies import DDPStrategy, StrategyRegistry
         found = []
-        for registry, base in ((StrategyRegistry, DDPStrategy), (STRATEGY_REGISTRY, ParallelStrategy)):
+        for registry, base in ((StrategyRegistry, DDPStrategy), (STRATEGY_REGISTRY, Strategy)):
             entry = registry["decentralized_gossip_spawn"]
             options = {"find_unused_parameters": True, "process_group_backend": "nccl", **entry["init_params"]}
             found += [issubclass(entry.get("strategy"), base), entry["strategy"](**options)._start_method]
