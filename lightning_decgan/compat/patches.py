@@ -73,6 +73,9 @@ PATCHES = {
     "torch.distributed.fsdp:fully_shard": "says that each worker needs the whole model",
     "torch.distributed.fsdp:FullyShardedDataParallel.__init__": "says that each worker needs the whole model",
     "deepspeed:initialize": "says that each worker needs the whole model",
+    # ---- only during a search with Optuna, by cli/search.py ----
+    "hydra_plugins.hydra_optuna_sweeper._impl:OptunaSweeperImpl": "writes down the values of each job",
+    "optuna:create_study": "finishes the jobs of an interrupted search, and gives the study their scores",
 }
 """What each patch is for, by the module and the name of its target."""
 
