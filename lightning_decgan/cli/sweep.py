@@ -9,6 +9,7 @@ import logging
 import math
 import os
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -27,13 +28,25 @@ log = logging.getLogger(__name__)
 
 
 class SweepFolder(Callback):
-    """Remembers the folder of the current sweep, which Hydra tells only to its callbacks and to the jobs."""
+    """Remembers the folder of the current sweep, and lets an Optuna search go on in it.
+
+    Hydra tells the folder and the sweeper only to its callbacks and to the jobs.
+    """
 
     path: ClassVar[Path | None] = None
+    until_end: ClassVar[ExitStack] = ExitStack()  # the command closes it, as Hydra calls no hook after an error
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Hydra calls this in the command's own process, before the first job."""
         SweepFolder.path = Path(config.hydra.sweep.dir).absolute()
+        if _is_search(config.hydra):
+            from lightning_decgan.cli import search
+
+            SweepFolder.until_end.enter_context(search.installed())
+
+
+def _is_search(hydra: Any) -> bool:
+    return "hydra_optuna_sweeper" in hydra.sweeper._target_
 
 
 def swept_options(typed: Mapping[str, str]) -> dict[str, str]:
@@ -89,7 +102,7 @@ def run_job(config: DictConfig, swept: Mapping[str, str], train: Callable[[], di
 
 def _check_scores(config: DictConfig) -> None:
     """Refuse a search that would have nothing to minimize."""
-    if "optuna" in HydraConfig.get().sweeper._target_:
+    if _is_search(HydraConfig.get()):
         targets = " ".join(str(value) for _, value in leaves(OmegaConf.to_container(config.callbacks)))
         if "FidelityCallback" not in targets or "RunSummary" not in targets:
             raise UsageError(
@@ -109,7 +122,8 @@ def _go_on(config: DictConfig) -> dict[str, Any] | None:
         config.run_dir = f"{first}{own}"
         return None
     if _options(OmegaConf.load(first / CONFIG)) != _options(config):
-        raise UsageError(f"hydra.sweep.dir must be new or the folder of the same sweep, found another run in {first}")
+        kind = "Optuna search" if _is_search(HydraConfig.get()) else "sweep"
+        raise UsageError(f"hydra.sweep.dir must be new or the folder of the same {kind}, found another run in {first}")
     folders = [first]
     while (following := first.with_name(f"{first.name}-{len(folders) + 1}")).exists():
         folders.append(following)

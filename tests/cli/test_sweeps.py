@@ -9,9 +9,12 @@ import statistics
 import sys
 from pathlib import Path
 
+import optuna
 import pytest
 from omegaconf import OmegaConf
 
+from lightning_decgan.cli.commands import train
+from lightning_decgan.cli.run_folder.runs import claim_folder
 from tests.cli.conftest import GOSSIP, SCORED
 from tests.cli.test_report import SCORE, Page, change_summary, column
 from tests.idx_files import write_fashion_mnist
@@ -228,8 +231,56 @@ def test_optuna_minimizes_the_last_score_and_goes_on_after_a_bad_trial(decgan, t
     found = OmegaConf.load(sweep / "optimization_results.yaml")
     assert found.best_value == min(scores)
     best = OmegaConf.load(sweep / str(scores.index(min(scores))) / "config.yaml")
-    assert best.lr in found.best_params.values()
+    assert found.best_params == {"lr": best.lr, "batch_size": 8}
     assert f"sent by all workers lr={best.lr:.6g} 1 " in Page(sweep / "report.html").text
+
+
+@pytest.fixture
+def search(decgan, tmp_path, monkeypatch):
+    """Runs a search in `tmp_path / "search"` whose jobs do not train: a job's score is its learning rate."""
+    rates = []
+
+    def run(*words, interrupted_job=None):
+        def score_at_once(config, typed, *_):
+            folder = claim_folder(config, typed)
+            rates.append(config.lr)
+            if folder.name == interrupted_job:
+                raise KeyboardInterrupt
+            summary = {"status": "finished", "scores": {"frechet_distance": config.lr}}
+            (folder / "summary.json").write_text(json.dumps(summary))
+            return summary
+
+        monkeypatch.setattr(train, "train", score_at_once)
+        monkeypatch.setattr(train, "_write_page", lambda *_: [])
+        return decgan(*command("optuna", "hydra.sweep.dir=search", *words), cwd=tmp_path)
+
+    run.rates = rates
+    return run
+
+
+@pytest.mark.parametrize(
+    ("sampler", "has_storage"),
+    [
+        (["hydra.sweeper.sampler.seed=1"], False),
+        (["hydra/sweeper/sampler=grid", "lr=0.1,0.2,0.3,0.4"], True),
+    ],
+)
+def test_an_interrupted_search_finishes_its_jobs_and_repeats_none(search, tmp_path, sampler, has_storage):
+    storage = f"sqlite:///{tmp_path}/search/study.db"
+    words = [*sampler, *[f"hydra.sweeper.storage={storage}", "hydra.sweeper.study_name=rates"] * has_storage]
+    assert search(*words, "hydra.sweeper.n_trials=3", interrupted_job="2").code == 130
+    ended = search(*words, "hydra.sweeper.n_trials=4")
+    assert ended.code == 0, ended.err
+    first, second, interrupted, finished, new = search.rates
+    assert interrupted == finished
+    assert len({first, second, finished, new}) == 4
+    found = OmegaConf.load(tmp_path / "search" / "optimization_results.yaml")
+    assert (found.best_params, found.best_value) == ({"lr": min(search.rates)}, min(search.rates))
+    if has_storage:
+        assert [trial.value for trial in optuna.load_study("rates", storage).trials] == [first, second, finished, new]
+    else:
+        assert "same Optuna search, found one over other values of lr" in search("lr=interval(0.1, 0.2)").err
+        assert "same Optuna search, found another run" in search(*words, "steps=5").err
 
 
 def test_optuna_without_scores_is_refused(decgan, tmp_path):

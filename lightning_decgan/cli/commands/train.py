@@ -147,6 +147,7 @@ def _run_hydra(application: Callable[[], Any], words: Sequence[str]) -> None:
         # Hydra reads its command line from sys.argv alone, and prints errors unless it is asked to raise them.
         changes.enter_context(changed(sys, argv=["decgan train", *words]))
         changes.enter_context(restored_environment(HYDRA_FULL_ERROR="1"))
+        changes.enter_context(sweep.SweepFolder.until_end)
         # From Python 3.14 on, argparse checks each help text when it is added, and one of Hydra's is not a string.
         if hasattr(ArgumentParser, "_check_help"):
             changes.enter_context(changed(ArgumentParser, _check_help=lambda *_: None))
