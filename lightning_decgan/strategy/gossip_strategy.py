@@ -55,6 +55,7 @@ from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.data import resume
 from lightning_decgan.strategy.elastic.own_pace import OwnSteps
+from lightning_decgan.strategy.evaluation.scored_sites import ScoredSites
 from lightning_decgan.strategy.evaluation.setup import EVALUATIONS, Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.access_tracking import AccessTracker
@@ -260,6 +261,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.logs = Logs(run)
         self.evaluations = Evaluations(run, evaluate)
         self.checkpoints = Checkpoints(run, self.files, self.evaluations)
+        self.scored_sites = ScoredSites(run)
         run.on_members = self.files.follow_members
         self.steps: Steps | None = None  # the training loop of the current `fit`
         self._adapter: TrainerAdapter | None = None
@@ -520,6 +522,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
                 steps.draws.note_late_join()
             engine.begin(is_resumed=restored is not None)
             steps.begin_training()
+            self.scored_sites.begin_training()
         if restored is not None:
             self._resume_random_numbers(steps.draws, restored["data_order"])
         elif engine.steps and self.settings.mode.has_rounds:
@@ -617,6 +620,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             warn_of_old_torch()
         read = partial(call_loading, super().load_checkpoint)
         checkpoint = self.checkpoints.loader.load(checkpoint_path, read, weights_only)
+        if self.is_fitting and self.steps is None:  # a resume, and not a Tuner that undoes its search
+            self.scored_sites.load(checkpoint)
         if self.engine is not None:  # the model gets other weights, as it does after a learning rate search
             self.engine.consensus.forget()
             self.engine.gossiper.forget()

@@ -209,13 +209,18 @@ class FirstHooks(Callback):
             trainer.strategy.evaluations.see_last_batch()
             trainer.strategy.logs.end_epoch()
 
+    def on_validation_end(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Look whether the sites have changed, before callbacks compare the new scores with earlier ones."""
+        trainer.strategy.scored_sites.end_validation()
+
     def on_save_checkpoint(self, trainer: Any, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Save which samples of the epoch are still to be trained on.
+        """Save which samples of the epoch are still to be trained on, and which sites have measured the scores.
 
         If faster workers were given more samples than slower ones, the batch count does not show which are left.
         """
         if (rest := trainer.strategy.steps.rest_of_epoch()) is not None:
             checkpoint[REST_KEY] = rest
+        trainer.strategy.scored_sites.save(checkpoint)
 
     def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
         """Give the model the average of all workers, because users save their model in this hook."""

@@ -82,10 +82,13 @@ def _have_same_data(one: Row, other: Row, setting: str | None) -> bool:
         return False
     if _machine(one) == _machine(other):  # scripts that draw random data expect to share it, as under DDP
         return True
-    # It is enough that half of the digests match, because machines may decode an image slightly differently.
-    pairs = zip(one_data.digests, other_data.digests, strict=False)
-    matches = [left == right for left, right in pairs if left and right]
-    return "own" not in settings and 2 * sum(matches) >= len(matches)
+    return "own" not in settings and do_digests_match(one_data.digests, other_data.digests)
+
+
+def do_digests_match(one: Sequence[str], other: Sequence[str]) -> bool:
+    """Whether half of the known digests match. That is enough, as machines may decode an image slightly differently."""
+    matches = [left == right for left, right in zip(one, other, strict=False) if left and right]
+    return 2 * sum(matches) >= len(matches)
 
 
 def find_sites(rows: Iterable[Row], setting: str | None = None) -> list[Site]:
@@ -206,6 +209,10 @@ class Sites:
         """The setting `data` if all workers must have the same. Under `decgan run` each publishes its own."""
         return None if self._settings.mode.is_open else self._settings.data
 
+    def rows_by_worker(self) -> dict[int, Row]:
+        """Return the latest membership rows of the workers that the program sees."""
+        return {row.number: row for row in self._rows(self._world.workers)}
+
     def _rows(self, workers: Iterable[int]) -> list[Row]:
         """Return the latest membership rows of the given workers, leaving out workers that have gone."""
         mesh = self._mesh
@@ -257,7 +264,7 @@ class Sites:
 
     def log_changes(self) -> None:
         """Log on each machine whether the machines have the same data, if that has changed."""
-        rows = {row.number: row for row in self._rows(self._world.workers)}
+        rows = self.rows_by_worker()
         own_row = rows[self._mesh.worker]
         sites = find_sites(rows.values(), self._common_setting)
         own_site = next([rows[worker] for worker in site.workers] for site in sites if own_row.number in site.workers)

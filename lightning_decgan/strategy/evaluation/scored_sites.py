@@ -1,0 +1,206 @@
+"""Keeps scores from being compared unless the same sites have measured them.
+
+Each site validates on its own data. So a logged score means something else once a site has joined or left. Every worker
+remembers the sites of a score for itself, and tells the others only how they differ from the present ones.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from lightning_decgan.compat.lightning_api import EarlyStopping, ModelCheckpoint
+from lightning_decgan.gossip.run.sites import data_of, do_digests_match
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
+from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
+from lightning_decgan.strategy.fit_state import Run
+
+_log = logging.getLogger("lightning_decgan")
+
+_KEY = "scored_sites"  # in a checkpoint
+_COUNTERS = ("step", "epoch")  # a ModelCheckpoint that monitors one of these keeps the latest checkpoints
+
+Marks = list[list[Any]]
+"""The marks of some sites, as plain values for a checkpoint."""
+
+
+class Change(enum.StrEnum):
+    """How the present sites differ from those of an earlier score."""
+
+    NONE = enum.auto()
+    #: Some sites are absent, and none is new.
+    FEWER = enum.auto()
+    NEW = enum.auto()
+
+
+class Mark(NamedTuple):
+    """What tells a site from the others, also after a return or a resume. What is 0 or empty is unknown.
+
+    Attributes:
+        samples: the number of its training samples.
+        digests: the hashes of a few of them, which a site with `data="own"` does not publish.
+        host: the machine of such a site, under `decgan run`. Elsewhere a resumed job may get other machines.
+    """
+
+    samples: int = 0
+    digests: Sequence[str] = ()
+    host: str = ""
+
+    def matches(self, other: Mark) -> bool:
+        """Whether nothing that is known of both tells them apart."""
+        if self.samples and other.samples and self.samples != other.samples:
+            return False
+        if self.host and other.host and self.host != other.host:
+            return False
+        return do_digests_match(self.digests, other.digests)
+
+
+_UNKNOWN = Mark()  # matches any site
+_NEVER_MET = Mark(samples=-1, host="?")  # matches none
+
+
+def present_sites(strategy: Any) -> Marks:
+    """Return the marks of the sites that take part. Where workers cannot form sites, that is one unknown site."""
+    if not _may_have_sites(strategy):
+        return [[*_UNKNOWN]]
+    run: Run = strategy.run
+    rows, marks = run.sites.rows_by_worker(), []
+    for site in run.sites.among(rows):
+        first = rows[site.workers[0]]
+        data = data_of(first)
+        host = first.endpoint.host if data.setting == "own" and run.settings.mode.is_open else ""
+        marks.append([*_UNKNOWN] if data.setting == "shared" else [site.samples, [*data.digests], host])
+    return marks
+
+
+def compare_sites(strategy: Any, earlier: Marks | None) -> tuple[Change, Marks]:
+    """Compare the present sites with those of an earlier score. All workers must call this, and get the same answer.
+
+    Args:
+        strategy: any strategy.
+        earlier: the sites of that score; None if this worker does not know them, as one that has joined does not.
+
+    Returns:
+        The change, as the first worker that knows the earlier sites sees it; and the earlier sites, as far as this
+        worker can tell them. A score whose sites nobody knows counts as that of a single site.
+    """
+    present = present_sites(strategy)
+    own = None if earlier is None else _change(earlier, present)
+    answers = [own, _change([[*_UNKNOWN]], present)]
+    reports = strategy.gather_values(answers, "the sites of a score") if _may_have_sites(strategy) else [answers]
+    informed, guessed = zip(*reports, strict=True)
+    change = Change(next(filter(None, (*informed, *guessed))))
+    if change is Change.FEWER and own is not Change.FEWER:
+        earlier = [*present, [*_NEVER_MET]]
+    return change, earlier or present
+
+
+def _may_have_sites(strategy: Any) -> bool:
+    run = getattr(strategy, "run", None)
+    return isinstance(run, Run) and run.connection is not None and not run.settings.mode.has_rounds
+
+
+def _change(earlier: Marks, present: Marks) -> Change:
+    unmatched = [Mark(*mark) for mark in earlier]
+    for site in (Mark(*mark) for mark in present):
+        match = next(filter(site.matches, unmatched), None)
+        if match is None:
+            return Change.NEW
+        unmatched.remove(match)
+    return Change.FEWER if unmatched else Change.NONE
+
+
+class ScoredSites:
+    """Looks after Lightning's own users of scores when the sites differ from those of the last validation.
+
+    `EarlyStopping` and `ReduceLROnPlateau` start anew, which can only cost time. A `ModelCheckpoint` is left alone, and
+    the user is warned: its score may be of data that all sites have, and a reset would then delete the best model.
+
+    Attributes:
+        have_changed: whether the sites have changed since the training began. Only runs that monitor a score look.
+    """
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._last: Marks | None = None
+        self.have_changed = False
+
+    def begin_training(self) -> None:
+        """Note the sites with which a new run begins."""
+        if self._last is None and not self._run.is_outside and not self._run.trainer.ckpt_path:
+            self._last = present_sites(self._run.trainer.strategy)
+
+    def save(self, checkpoint: dict[str, Any]) -> None:
+        """Add the sites of the last validation to a checkpoint. They are not sent to other sites."""
+        is_known = self._last not in (None, [[*_UNKNOWN]])
+        if self.have_changed or (is_known and self._is_needed):
+            checkpoint[_KEY] = {"sites": self._last, "have_changed": self.have_changed}
+            checkpoint.setdefault(FOR_OTHER_SITES, {})[_KEY] = {}
+
+    def load(self, checkpoint: Mapping[str, Any]) -> None:
+        """Take the sites of the last validation from a checkpoint that is resumed."""
+        state = checkpoint.get(_KEY, {"sites": [[*_UNKNOWN]]})
+        self._last, self.have_changed = state.get("sites"), state.get("have_changed", False)
+
+    def end_validation(self) -> None:
+        """React to a change of sites, before any callback sees the new scores. All workers must call this."""
+        run = self._run
+        if run.trainer.sanity_checking or run.is_outside or not self._is_needed:
+            return
+        change, _ = compare_sites(run.trainer.strategy, self._last)
+        self._last = present_sites(run.trainer.strategy)
+        if change is Change.NONE:
+            return
+        self.have_changed = True
+        consequences = [*self._start_anew(), *self._warn_of_savers()]
+        is_open = run.settings.mode.is_open
+        if current_launcher().is_first_of_command(run.peers) if is_open else run.is_first_of_machine:
+            what = "a site has joined" if change is Change.NEW else "a site is absent"
+            step = run.trainer.fit_loop.epoch_loop.batch_progress.total.processed
+            text = f"{what}, so the scores from step {step} on cannot be compared with those before"
+            _log.warning("%s", ". ".join([text, *consequences]))
+
+    @property
+    def _is_needed(self) -> bool:
+        """Whether anything in the Trainer compares scores."""
+        return bool(self._stoppers() or self._savers() or self._schedulers())
+
+    def _stoppers(self) -> list[EarlyStopping]:
+        return [callback for callback in self._run.trainer.callbacks if isinstance(callback, EarlyStopping)]
+
+    def _savers(self) -> list[ModelCheckpoint]:
+        savers = (callback for callback in self._run.trainer.callbacks if isinstance(callback, ModelCheckpoint))
+        return [saver for saver in savers if saver.monitor not in (None, *_COUNTERS) and saver.save_top_k]
+
+    def _schedulers(self) -> list[ReduceLROnPlateau]:
+        schedulers = (config.scheduler for config in self._run.trainer.lr_scheduler_configs)
+        return [scheduler for scheduler in schedulers if isinstance(scheduler, ReduceLROnPlateau)]
+
+    def _start_anew(self) -> Iterator[str]:
+        """Make the callbacks and schedulers that wait for a better score forget their best one, and name them."""
+        for stopper in self._stoppers():
+            stopper.best_score, stopper.wait_count = torch.tensor(worst_score(stopper.mode)), 0
+            yield f"EarlyStopping(monitor={stopper.monitor!r}) starts anew"
+        for scheduler in self._schedulers():
+            scheduler.best, scheduler.num_bad_epochs = worst_score(scheduler.mode), 0
+            yield "ReduceLROnPlateau starts anew"
+
+    def _warn_of_savers(self) -> Iterator[str]:
+        for saver in self._savers():
+            if saver.best_k_models and not getattr(saver, "follows_sites", False):
+                yield (
+                    f"ModelCheckpoint(monitor={saver.monitor!r}) still compares them, so its best checkpoint may lack"
+                    " a site. Unless all sites validate on the same data, use the last checkpoint, or keep all with"
+                    " save_top_k=-1"
+                )
+
+
+def worst_score(mode: str) -> float:
+    """Return the score that every finite one beats, for the mode `"min"` or `"max"`."""
+    return math.inf if mode == "min" else -math.inf
