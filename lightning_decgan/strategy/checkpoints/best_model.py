@@ -57,7 +57,9 @@ def bring_to_first(run: Run, catalog: Catalog) -> None:
     kept = sorted(named.union(*(saver.best_k_models for saver in savers)))
     speed = run.engine.roster.line_speed() if run.engine else None
     bytes_left = _FURTHER_FILES_SECONDS * speed.bytes_a_second if speed else math.inf
-    listed = [(catalog.id_of(catalog.file_for(path)), path in named) for path in kept]
+    # What the first worker has written itself is not fetched, although another site's copy of it may be newer.
+    missing = [path for path in kept if not catalog[catalog.file_for(path)].is_here]
+    listed = [(catalog.id_of(catalog.file_for(path)), path in named) for path in missing]
     of_first, *_ = run.gather_values(listed, _WHAT)
     for checkpoint_id, is_named in of_first:
         file = catalog.find(checkpoint_id)
