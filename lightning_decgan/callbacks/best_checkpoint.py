@@ -5,11 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import torch
+from torch import Tensor
 from typing_extensions import override
 
 from lightning_decgan.callbacks.batches import find_callback
 from lightning_decgan.callbacks.fidelity import FidelityCallback, is_mirrored
-from lightning_decgan.compat.lightning_api import LightningModule, ModelCheckpoint, Trainer
+from lightning_decgan.compat.lightning_api import LightningModule, ModelCheckpoint, Trainer, TrainerFn
+from lightning_decgan.strategy.evaluation.scored_sites import Change, Marks, compare_sites, present_sites, worst_score
 from lightning_decgan.utils.checks import check_choice
 
 MODES = {"frechet_distance": "min", "kernel_distance": "min", "inception_score": "max"}
@@ -21,11 +24,17 @@ class BestCheckpoint(ModelCheckpoint):
     It watches a score of the Trainer's `FidelityCallback`; without one it keeps nothing, so a run may leave the scores
     out and this callback in.
 
+    Where sites have data of their own, it compares only scores of the same sites. The first score with a new site
+    replaces the best checkpoint, and scores that lack one of that checkpoint's sites are ignored.
+
     Args:
         dirpath: folder of the checkpoint; default: as for `ModelCheckpoint`.
         score: `"frechet_distance"`, `"kernel_distance"` or `"inception_score"`.
         filename: without its ending.
         **settings: more of `ModelCheckpoint`.
+
+    Attributes:
+        lacks_site: whether the last score was ignored because a site was absent.
 
     Example:
         >>> best = BestCheckpoint("run/checkpoints")
@@ -36,7 +45,9 @@ class BestCheckpoint(ModelCheckpoint):
         ValueError: score must be one of frechet_distance, kernel_distance, inception_score, found 'fid'
     """
 
-    own_attributes = ("features",)  # they may be named after a folder of this machine
+    # The features may be named after a folder of this machine, and the marks of sites may hold hashes of samples.
+    own_attributes = ("features", "sites")
+    follows_sites = True  # so the strategy need not warn of this callback
 
     def __init__(
         self,
@@ -50,6 +61,8 @@ class BestCheckpoint(ModelCheckpoint):
         super().__init__(dirpath, filename, **{**usual, **settings})
         self._features: str | None = None  # of the score
         self._wanted = self.save_top_k  # where there is a score
+        self._sites: Marks | None = None  # of the best score; a worker that joins does not know them
+        self.lacks_site = False
 
     @override
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -61,8 +74,29 @@ class BestCheckpoint(ModelCheckpoint):
         self.save_top_k = 0 if scores is None else self.save_top_k or self._wanted
 
     @override
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self.save_top_k and trainer.state.fn == TrainerFn.FITTING and not trainer.sanity_checking:
+            self._follow_sites(trainer.strategy)
+        super().on_validation_end(trainer, pl_module)
+
+    @override
+    def check_monitor_top_k(self, trainer: Trainer, current: Tensor | None = None) -> bool:
+        return not self.lacks_site and super().check_monitor_top_k(trainer, current)
+
+    def _follow_sites(self, strategy: Any) -> None:
+        """Decide whether the new score can be compared with the best one. All workers must call this."""
+        change, earlier = compare_sites(strategy, self._sites)
+        self.lacks_site = change is Change.FEWER and bool(self.best_k_models)
+        self._sites = earlier if self.lacks_site else present_sites(strategy)
+        if change is Change.NEW and self.best_k_models:
+            # The files stay on the list, so that Lightning replaces them as it does any worse checkpoint.
+            worst = torch.full_like(next(iter(self.best_k_models.values())), worst_score(self.mode))
+            self.best_k_models = dict.fromkeys(self.best_k_models, worst)
+            self.best_model_score = self.kth_value = worst
+
+    @override
     def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "features": self._features}
+        return {**super().state_dict(), "features": self._features, "sites": self._sites, "lacks_site": self.lacks_site}
 
     @override
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -70,3 +104,5 @@ class BestCheckpoint(ModelCheckpoint):
         is_same = state_dict.get("features") == self._features
         # Lightning forgets the scores of another folder.
         super().load_state_dict({**state_dict, "dirpath": self.dirpath if is_same else None})
+        if is_same:
+            self._sites, self.lacks_site = state_dict.get("sites"), state_dict.get("lacks_site", False)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from lightning_decgan.callbacks.batches import find_callback, gather_rows, training_batches
+from lightning_decgan.callbacks.best_checkpoint import BestCheckpoint
 from lightning_decgan.callbacks.class_histogram import ClassHistogram
 from lightning_decgan.callbacks.fidelity import FidelityCallback, images_of
 from lightning_decgan.callbacks.sample_grid import SampleGrid
@@ -37,6 +38,8 @@ class RunSummary(Callback):
     `bytes_sent_per_worker`, `wait_seconds_per_worker`, `late_steps_per_worker`, `rejected_per_worker` (payloads not
     added), `lost_workers`, `events` (who noticed what at which step, see `gossip.GossipEvent`), `consensus_distance`,
     `relative_consensus_distance`, `features` (the feature network's name), `scores_before`, `scores`,
+    `sites_changed` (whether sites have joined or left, so that these two cannot be compared), `scores_lack_site`
+    (whether the last scores lack a site of the best checkpoint, and did not count for it),
     `last_sample_grid`, `file_suffix` (of checkpoints and logs, where they have other names than usual),
     `checkpoint_elsewhere` (MACHINE:FILE of the last one, if another worker has written it), `data` (what each worker
     trains on, see `ClassHistogram.facts`), `machines` (what each has trained, sent and waited since this `fit` began,
@@ -200,6 +203,8 @@ class RunSummary(Callback):
             "features": getattr(scores, "features_name", None),
             "scores_before": getattr(scores, "scores_before", None),
             "scores": getattr(scores, "scores", None),
+            "sites_changed": hasattr(strategy, "scored_sites") and strategy.scored_sites.have_changed,
+            "scores_lack_site": getattr(find_callback(trainer, BestCheckpoint), "lacks_site", False),
             "last_sample_grid": str(grid.last_path) if grid and grid.last_path else None,
             "file_suffix": getattr(getattr(strategy, "files", None), "suffix", "") or None,
             # Others than the first worker write this file only with `decgan run`.

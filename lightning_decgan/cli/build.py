@@ -27,6 +27,7 @@ from torch.nn import Module
 from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.callbacks.fidelity import is_mirrored
 from lightning_decgan.cli.arguments import UsageError, as_usage_error, one_line
+from lightning_decgan.cli.callbacks.absent_sites import AbsentSites
 from lightning_decgan.cli.callbacks.log_file import LogFile
 from lightning_decgan.cli.callbacks.own_curves import OwnCurves
 from lightning_decgan.cli.callbacks.sites import OwnResults, SharedClasses
@@ -93,6 +94,9 @@ def make_run(config: DictConfig, offer: joining.RunOffer | None = None) -> tuple
     last = Path(config.run_dir, "checkpoints", "last.ckpt")
     callbacks = [*for_sites, *named.values(), EmbedConfig(config), LogFile(), SaveAndStop(last)]
     callbacks += [OwnResults(last), OwnCurves(Path(config.run_dir, OWN_CURVES))] * is_open_run()
+    saves = any(isinstance(callback, Checkpoint) for callback in callbacks)
+    if saves and is_open_run():
+        callbacks.append(AbsentSites(last.parent))
     loggers = [make(config, f"logger.{name}") for name, entry in config.logger.items() if entry is not None]
     trainer = make(
         config,
@@ -104,7 +108,7 @@ def make_run(config: DictConfig, offer: joining.RunOffer | None = None) -> tuple
         # an empty list would let Lightning choose a logger and a folder of its own
         logger=loggers or False,
         enable_progress_bar=any(isinstance(callback, ProgressBar) for callback in callbacks),
-        enable_checkpointing=any(isinstance(callback, Checkpoint) for callback in callbacks),
+        enable_checkpointing=saves,
     )
     launcher = trainer.strategy.launcher
     starts_scripts = isinstance(launcher, _SubprocessScriptLauncher)

@@ -5,6 +5,7 @@ import re
 import shlex
 import signal
 
+import torch
 from lightning.pytorch import Callback
 
 from lightning_decgan.callbacks.batches import training_batches
@@ -38,8 +39,12 @@ def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab
     folder = lab.folder / "ben" / "run" / "checkpoints"
     kept = folder / "before-site-left-step-000030.ckpt"
     steps = {file: trained_steps(file) for file in folder.iterdir()}
-    assert steps.pop(folder / "best.ckpt") <= 90
-    assert steps == {kept: 30, folder / "last.ckpt": 90}
+    assert steps == {kept: 30, folder / "best.ckpt": 30, folder / "last.ckpt": 90}, "later scores lack Anna's site"
+    assert "(step 30); the last scores lack one of its sites" in lab.log(1).read_text()
+    annas, bens = (
+        load_trained(lab.folder / owner / "run/checkpoints/best.ckpt").model.generator for owner in ("anna", "ben")
+    )
+    assert all(map(torch.equal, annas.parameters(), bens.parameters()))
     assert lab.log(1).read_text().count(str(kept)) == 2, "when the site leaves, and at the end"
     assert load_trained(kept).config["data"]["root"] == str(photos)
     left = lab.folder / "anna" / "run" / "checkpoints" / "last.ckpt"

@@ -12,7 +12,6 @@ from typing import Any
 
 from lightning_decgan.callbacks.batches import find_callback
 from lightning_decgan.callbacks.sample_grid import SampleGrid
-from lightning_decgan.cli.callbacks.absent_sites import AbsentSites
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
@@ -189,8 +188,7 @@ def _digest(value: object) -> str:
 class OwnResults(Callback):
     """Gives each worker of `decgan run` the last checkpoint and samples; else only the first worker would have them.
 
-    Nothing is sent for this: at the end of training every worker holds the mean of all models. Each site also
-    keeps a checkpoint from before another site left.
+    Nothing is sent for this: at the end of training every worker holds the mean of all models.
 
     Args:
         path: of the checkpoint.
@@ -199,7 +197,6 @@ class OwnResults(Callback):
     def __init__(self, path: Path) -> None:
         super().__init__()
         self.path = path
-        self._absent_sites = AbsentSites(path.parent)
 
     def on_fit_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Draws this machine's real images."""
@@ -212,26 +209,11 @@ class OwnResults(Callback):
         if getattr(trainer.strategy, "is_open", False):
             trainer.strategy.steps.own_model.path = str(self.path)
 
-    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
-        """Keeps a checkpoint if a site has left."""
-        if _saves(trainer):
-            self._absent_sites.follow(trainer.strategy)
-
-    def on_validation_end(self, trainer: Any, pl_module: LightningModule) -> None:
-        """Saves the checkpoint that is kept if a site leaves before the next validation."""
-        if _saves(trainer) and not trainer.sanity_checking:
-            self._absent_sites.save_spare(trainer.strategy)
-
     def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
         """Draws samples as a worker that is alone would."""
-        self._absent_sites.remove_spare()
         if _is_follower(trainer) and (grid := find_callback(trainer, SampleGrid)):
             with trainer.strategy.peers.world.among(Participants.SOLO):
                 grid.on_validation_end(trainer, pl_module)
-
-
-def _saves(trainer: Trainer) -> bool:
-    return getattr(trainer.strategy, "is_open", False) and bool(trainer.checkpoint_callbacks)
 
 
 def _is_follower(trainer: Trainer) -> bool:

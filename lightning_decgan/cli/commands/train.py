@@ -307,6 +307,8 @@ def report(summary: dict[str, Any], run_dir: Path) -> list[str]:
         values = {when: scores[name] for when, scores in measured.items()}
         told = [f"{'not finite' if value is None else f'{value:.4g}'} {when}" for when, value in values.items()]
         lines.append(f"{name} (features: {summary['features']}): {', '.join(told)}")
+    if summary.get("sites_changed") and len(measured) > 1:
+        lines.append("sites have joined or left, so the scores before and after cannot be compared")
     files = {"summary": "summary.json"}
     if elsewhere := summary.get("checkpoint_elsewhere"):  # what is here is older
         lines.append(f"checkpoint: {elsewhere}")
@@ -321,6 +323,8 @@ def report(summary: dict[str, Any], run_dir: Path) -> list[str]:
             if name == "best":
                 with suppress(UsageError):  # it may hold only weights
                     lines[-1] += f" (step {trained_steps(str(path))})"
+                if summary.get("scores_lack_site"):
+                    lines[-1] += "; the last scores lack one of its sites, so last.ckpt may be better for the others"
     return lines + _name_kept(run_dir)
 
 
