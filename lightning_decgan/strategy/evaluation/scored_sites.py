@@ -193,7 +193,7 @@ class ScoredSites:
 
     def _warn_of_savers(self) -> Iterator[str]:
         for saver in self._savers():
-            if saver.best_k_models and not getattr(saver, "follows_sites", False):
+            if saver.best_k_models and not getattr(saver, "_follows_sites", False):
                 yield (
                     f"ModelCheckpoint(monitor={saver.monitor!r}) still compares them, so its best checkpoint may lack"
                     " a site. Unless all sites validate on the same data, use the last checkpoint, or keep all with"
