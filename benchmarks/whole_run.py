@@ -22,7 +22,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from harness import (
     Result,
@@ -46,7 +46,7 @@ BATCH, VALIDATION_BATCHES, EPOCH_SECONDS = 8, 16, 15.0
 class Setup(NamedTuple):
     """The seconds of each machine's step, their network, and whether each epoch ends in a validation and a file.
 
-    Without `is_open` the workers start together, as under torchrun, and each validation gets their mean.
+    Without `is_open` the workers start together, as under torchrun. `evaluate` is the strategy's argument.
     """
 
     steps: Sequence[float]
@@ -54,12 +54,14 @@ class Setup(NamedTuple):
     validates: bool
     width: int = 42
     is_open: bool = True
+    evaluate: Literal["consensus", "fast"] = "consensus"
 
 
 UNEQUAL, EQUAL = (0.1, 0.2, 0.4, 1.0), (0.1,) * 4
 SETUPS = {
     "unequal": Setup(UNEQUAL, {"mbit": 100, "delay_ms": 10}, validates=False),
     "thin": Setup(EQUAL, {"mbit": 10, "delay_ms": 50}, validates=True),
+    "thin-fast": Setup(EQUAL, {"mbit": 10, "delay_ms": 50}, validates=True, evaluate="fast"),
     "small": Setup(EQUAL, {"mbit": 100, "delay_ms": 50}, validates=True, width=8, is_open=False),
     "lossy": Setup(UNEQUAL, {"mbit": 100, "delay_ms": 10, "loss": 0.005}, validates=True),
 }
@@ -91,7 +93,10 @@ def train(setup: Setup, machines: int, seconds: float, slowly: float) -> Result:
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)  # each machine has a disk of its own
         trainer = make_trainer(
-            DecentralizedGossipStrategy(), max_epochs=-1, callbacks=[batches], enable_checkpointing=setup.validates
+            DecentralizedGossipStrategy(evaluate=setup.evaluate),
+            max_epochs=-1,
+            callbacks=[batches],
+            enable_checkpointing=setup.validates,
         )
         trainer.fit(module, DataLoader(images, BATCH), held_back)
     return {"times": [moment / slowly for moment in batches.times], "validations": batches.validations}
@@ -122,10 +127,11 @@ def table(results: Sequence[Result]) -> str:
     """A row for each setup."""
     rows = []
     for result in results:
-        steps, network, validates, _, is_open = SETUPS[result["setup"]]
+        steps, network, validates, _, is_open, evaluate = SETUPS[result["setup"]]
         line = f"{network['mbit']} Mbit/s, {network['delay_ms']} ms"
         line += f", {network['loss']:.1%} lost" if "loss" in network else ""
         line += "" if is_open else "; a small model, with torchrun"
+        line += "" if evaluate == "consensus" else f"; evaluate={evaluate!r}"
         rows.append(
             [", ".join(f"{step:g}" for step in steps), line, str(result["validations"]) if validates else "",
              f"{result['seconds']:.0f}", f"{sum(result['did']) / sum(result['could']):.2f}",

@@ -21,7 +21,7 @@ from lightning_decgan.utils.temporary import changed
 if TYPE_CHECKING:
     from lightning_decgan.compat.lightning_api import Trainer
 
-_NO_SCORES = (None, "step", "epoch")
+_NO_SCORES = (None, "step", "epoch")  # a ModelCheckpoint that monitors one of these keeps the latest checkpoints
 REST_KEY = "gossip_rest_of_epoch"
 """The checkpoint key for the samples that are left in the checkpoint's epoch."""
 

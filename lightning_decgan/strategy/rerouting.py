@@ -211,7 +211,12 @@ class FirstHooks(Callback):
 
     def on_validation_end(self, trainer: Any, pl_module: LightningModule) -> None:
         """Look whether the sites have changed, before callbacks compare the new scores with earlier ones."""
-        trainer.strategy.scored_sites.end_validation()
+        trainer.strategy.scored_sites.see_new_scores()
+
+    def on_train_epoch_end(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Do the same for a program without validation, whose scores are compared at the end of an epoch."""
+        if not trainer.enable_validation:
+            trainer.strategy.scored_sites.see_new_scores()
 
     def on_save_checkpoint(self, trainer: Any, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Save which samples of the epoch are still to be trained on, and which sites have measured the scores.

@@ -18,13 +18,13 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from lightning_decgan.compat.lightning_api import EarlyStopping, ModelCheckpoint
 from lightning_decgan.gossip.run.sites import data_of, do_digests_match
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 from lightning_decgan.strategy.fit_state import Run
 
 _log = logging.getLogger("lightning_decgan")
 
 _KEY = "scored_sites"  # in a checkpoint
-_COUNTERS = ("step", "epoch")  # a ModelCheckpoint that monitors one of these keeps the latest checkpoints
 
 Marks = list[list[Any]]
 """The marks of some sites, as plain values for a checkpoint."""
@@ -148,7 +148,7 @@ class ScoredSites:
         state = checkpoint.get(_KEY, {"sites": [[*_UNKNOWN]]})
         self._last, self.have_changed = state.get("sites"), state.get("have_changed", False)
 
-    def end_validation(self) -> None:
+    def see_new_scores(self) -> None:
         """React to a change of sites, before any callback sees the new scores. All workers must call this."""
         run = self._run
         if run.trainer.sanity_checking or run.is_outside or not self._is_needed:
@@ -175,8 +175,8 @@ class ScoredSites:
         return [callback for callback in self._run.trainer.callbacks if isinstance(callback, EarlyStopping)]
 
     def _savers(self) -> list[ModelCheckpoint]:
-        savers = (callback for callback in self._run.trainer.callbacks if isinstance(callback, ModelCheckpoint))
-        return [saver for saver in savers if saver.monitor not in (None, *_COUNTERS) and saver.save_top_k]
+        savers = internals.savers_by_score(self._run.trainer)
+        return [saver for saver in savers if isinstance(saver, ModelCheckpoint) and saver.save_top_k]
 
     def _schedulers(self) -> list[ReduceLROnPlateau]:
         schedulers = (config.scheduler for config in self._run.trainer.lr_scheduler_configs)
