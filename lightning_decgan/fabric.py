@@ -422,7 +422,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         write = partial(super().save_checkpoint, path, *args, **kwargs)
         write()
         if self._peers is not None:
-            save_on_each_machine(self._peers, str(path), self._loop.steps, write)
+            save_on_each_machine(self._peers, str(path), self._loop.steps, write, self.checkpoint_io)
 
     @override
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:

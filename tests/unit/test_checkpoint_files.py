@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import os
 import uuid
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +16,9 @@ import fsspec
 import pytest
 import torch
 from fsspec.implementations.memory import MemoryFileSystem
+from lightning.pytorch.plugins.io import AsyncCheckpointIO
 
+from lightning_decgan.peers.protocols.objects import pack
 from lightning_decgan.strategy.checkpoints import saving
 from lightning_decgan.strategy.checkpoints.format import (
     MANIFEST_KEY,
@@ -25,6 +29,7 @@ from lightning_decgan.strategy.checkpoints.format import (
     other_shards,
     read_shard,
     remove_shards,
+    save_and_wait,
     shard_entry,
     verify,
     write_shard,
@@ -45,7 +50,7 @@ def add_shard(path: Path | str, own: Any, worker: int = 0) -> dict[str, Any]:
     return entry
 
 
-def save_as_one_of_two(worker: int, path: Path, other: Callable[[], list[Any] | None], write: Any = None) -> None:
+def save_as_one_of_two(worker: int, path: Path, other: Callable[[], list[Any] | None], plugin: Any = None) -> None:
     """`other` is called at each meeting, and returns what the other worker brings to it; None: that one is lost."""
 
     def meet(own: list[Any], what: str) -> list[Any]:
@@ -53,15 +58,23 @@ def save_as_one_of_two(worker: int, path: Path, other: Callable[[], list[Any] | 
 
     run = MagicMock(worker=worker, connection=None, is_training=False, gather_values=meet)
     run.trainer.configure_mock(world_size=2, is_global_zero=False)
-    run.trainer.strategy.checkpoint_io.save_checkpoint = write or WholeFiles().save_checkpoint
+    run.trainer.strategy.checkpoint_io = plugin or WholeFiles()
     checkpoints: Any = Checkpoints(run, SimpleNamespace(place=str, on_this_machine=str), MagicMock())
     checkpoints._together = SimpleNamespace(name=path.name, mark="mark", writer=0, has_mean=True, average=None)
     with changed(saving, make_shard=lambda *_: {}):
         checkpoints.write({"state_dict": {}, "optimizer_states": []}, path, None)
 
 
-def full(*_: Any, **__: Any) -> None:
-    raise OSError(28, "No space left on device")
+class Full(WholeFiles):
+    """A disk that has no room for files with this ending."""
+
+    def __init__(self, ending: str) -> None:
+        self.ending = ending
+
+    def save_checkpoint(self, checkpoint: Any, path: Any, storage_options: Any = None) -> None:
+        if path.endswith(self.ending):
+            raise OSError(28, "No space left on device")
+        super().save_checkpoint(checkpoint, path)
 
 
 def save(path: Path, value: float) -> dict[str, Any]:
@@ -139,28 +152,64 @@ def test_the_file_lists_only_the_shards_of_those_who_outlive_the_saving(tmp_path
     assert [shard["worker"] for shard in torch.load(tmp_path / "x.ckpt")[MANIFEST_KEY]["shards"]] == [survivor]
 
 
-def test_a_write_that_fails_leaves_no_file_and_the_older_checkpoint_intact(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_write_that_fails_leaves_no_file_and_the_older_checkpoint_intact(tmp_path: Path) -> None:
     path = tmp_path / "x.ckpt"
     save(path, 1.0)
     before = os.listdir(tmp_path / ".x.ckpt.workers")
     with pytest.raises(OSError, match="No space left"):
-        save_as_one_of_two(0, path, lambda: [1, "", []], write=full)
-    monkeypatch.setattr(torch, "save", full)
-    with pytest.raises(CheckpointError, match=r"x\.ckpt was not written: worker 0: .*No space left"):
-        save_as_one_of_two(0, path, lambda: [1, "", []])
+        save_as_one_of_two(0, path, lambda: [1, "", []], Full(".ckpt"))
     assert os.listdir(tmp_path / ".x.ckpt.workers") == before
     assert load(path) == 1.0
 
 
 def test_nothing_is_left_of_a_checkpoint_for_which_there_was_no_room(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match="worker 1: No space left"):
-        save_as_one_of_two(0, tmp_path / "x.ckpt", lambda: [1, "No space left on device", []])
-    assert not os.listdir(tmp_path)
     with pytest.raises(OSError, match="No space left"):
-        save_as_one_of_two(0, tmp_path / "x.ckpt", lambda: [1, "", []], write=full)
+        save_as_one_of_two(0, tmp_path / "x.ckpt", lambda: [1, "", []], Full(".ckpt"))
     assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize("failing", [0, 1])
+def test_a_checkpoint_is_saved_without_shards_if_one_cannot_be_written(tmp_path: Path, failing: int) -> None:
+    path = tmp_path / "x.ckpt"
+    save(path, 1.0)
+    plugin = AsyncCheckpointIO(WholeFiles() if failing else Full(".pt"))
+    with pytest.warns(UserWarning, match=f"without the workers' own states.*worker {failing}: .*No space left"):
+        save_as_one_of_two(0, path, lambda: [1, "No space left" * failing, []], plugin)
+    plugin.teardown()
+    assert os.listdir(tmp_path) == ["x.ckpt"]
+    assert MANIFEST_KEY not in torch.load(path), "it resumes like a checkpoint of DDP"
+
+
+class Reversed(WholeFiles):
+    """Stands for a plugin that encrypts, and that gives its files an ending of its own."""
+
+    def save_checkpoint(self, checkpoint: Any, path: Any, storage_options: Any = None) -> None:
+        Path(f"{path}.enc").write_bytes(pack(checkpoint).tobytes()[::-1])
+
+    def load_checkpoint(self, path: Any, weights_only: Any = None) -> Any:
+        return torch.load(io.BytesIO(Path(f"{path}.enc").read_bytes()[::-1]), weights_only=weights_only)
+
+    def remove_checkpoint(self, path: Any) -> None:
+        os.remove(f"{path}.enc")
+
+
+def test_shards_are_written_read_and_removed_by_the_users_plugin(tmp_path: Path) -> None:
+    path, plugin = tmp_path / "x.ckpt", AsyncCheckpointIO(Reversed())
+    write_shard(path, shard_entry(0, "older"), {}, partial(save_and_wait, plugin))
+    save_as_one_of_two(0, path, lambda: [1, "", []], plugin)
+    assert os.listdir(tmp_path / ".x.ckpt.workers") == ["worker-0.mark.pt.enc"]
+    manifest = plugin.load_checkpoint(path)[MANIFEST_KEY]
+    assert read_shard(path, manifest, 0, alone, load=plugin.load_checkpoint) == {}
+    write_shard(path, manifest["shards"][1], {"own": path}, partial(save_and_wait, plugin))
+    with pytest.raises(CheckpointError, match="Weights only load failed"):
+        read_shard(path, manifest, 1, alone, load=plugin.load_checkpoint)
+    remove_shards(path, other_shards(path, ()), plugin)
+    assert os.listdir(tmp_path) == ["x.ckpt.enc"]
+
+
+def test_plain_shards_of_earlier_releases_open_beside_a_plugins_file(tmp_path: Path) -> None:
+    entry = {"worker": 0, "file": add_shard(tmp_path / "x.ckpt", 7)["file"]}
+    assert open_shard(tmp_path / "x.ckpt", entry, load=Reversed().load_checkpoint) == {"own": 7}
 
 
 def test_a_crash_before_the_file_is_written_leaves_the_older_checkpoint_resumable(tmp_path: Path) -> None:

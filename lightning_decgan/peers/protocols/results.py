@@ -1,10 +1,12 @@
 """Keeps the result of each finished training in a file, and lets a worker that joins a later training fetch it.
 
-The files lie in the private folder of `decgan run`, and go with it.
+The files lie in the private folder of `decgan run`, and go with it. A result that must not be on a disk as it is stays
+in a worker's memory instead.
 """
 
 from __future__ import annotations
 
+import io
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
@@ -23,10 +25,15 @@ _TRIES = 3  # a break may lose a request
 
 
 class Results:
-    """The results in `folder`, by the session of their training."""
+    """The results in `folder`, by the session of their training.
+
+    Attributes:
+        in_memory: the results that have no file, as `torch.save` writes them.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self.in_memory: dict[int, bytes] = {}
 
     def file(self, session: int) -> Path:
         """Return where a result is kept."""
@@ -35,14 +42,16 @@ class Results:
     @property
     def free_bytes(self) -> int:
         """How much of `MOST_BYTES` is left."""
-        return MOST_BYTES - sum(file.stat().st_size for file in self._folder.glob("result-*"))
+        on_disk_bytes = sum(file.stat().st_size for file in self._folder.glob("result-*"))
+        return MOST_BYTES - on_disk_bytes - sum(map(len, self.in_memory.values()))
 
     def serve(self, mesh: Mesh) -> None:
         """Answer the other workers' `fetch` from now on."""
 
         def answer(request: Message) -> Ticket | Literal[False]:
             try:
-                content = Content(self.file(request.head).open("rb"))
+                kept = self.in_memory.get(int(request.head))
+                content = Content(io.BytesIO(kept) if kept else self.file(request.head).open("rb"))
             except (OSError, ValueError):
                 return False
             return FileSender(mesh, content, _WHAT, [request.envelope["from"]]).ticket

@@ -44,6 +44,7 @@ class Record:
         mark: its token, if the workers have saved it together.
         writer: the worker that has written it for them.
         weights: the fingerprints of its weights; empty if they are unknown, as those of another worker's own model are.
+        shards: the names of its shards, which a plugin may keep where they cannot be listed.
         is_here: whether this worker has written it.
         own_copy_stamp: the file's stamp if each machine has written it itself.
         same_model_stamp: the file's stamp if each machine has a file with this model, perhaps with other counters.
@@ -54,6 +55,7 @@ class Record:
     mark: str = ""
     writer: int | None = None
     weights: dict[str, Any] = field(default_factory=dict)
+    shards: list[str] = field(default_factory=list)
     is_here: bool = False
     own_copy_stamp: list[int] | None = None
     same_model_stamp: list[int] | None = None

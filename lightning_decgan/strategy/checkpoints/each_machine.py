@@ -6,10 +6,12 @@ import logging
 import os
 from collections.abc import Callable
 
+from lightning_decgan.compat.lightning_api import CheckpointIO
 from lightning_decgan.gossip.sharing.policy import token_for
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.strategy import internals
 from lightning_decgan.utils.files import stamp_of
 
 _log = logging.getLogger("lightning_decgan")
@@ -17,11 +19,11 @@ _log = logging.getLogger("lightning_decgan")
 _saved: dict[str, list[int] | None] = {}  # the paths so far, each with its stamp if this worker has written a copy
 
 
-def save_on_each_machine(peers: Peers, path: str, step: int, write: Callable[[], None]) -> None:
+def save_on_each_machine(peers: Peers, path: str, step: int, write: Callable[[], None], plugin: CheckpointIO) -> None:
     """Call `write` once on each machine that does not see the first worker's file. All workers must call this.
 
     All workers must hold the same weights, so that nothing needs to be sent. Scripts remove their old files on the
-    first worker only, so the copies of those are removed here.
+    first worker only, so the copies of those are removed here, by the `plugin` that `write` uses.
     """
     launcher = current_launcher()
     if peers.collectives.is_alone:
@@ -37,9 +39,10 @@ def save_on_each_machine(peers: Peers, path: str, step: int, write: Callable[[],
             if "://" not in path and stamp_of(path) != first_stamp:
                 with peers.world.among(Participants.SOLO):
                     write()
+                internals.wait_until_written(plugin)
                 for old, stamp in _saved.items():
                     if _token(old) in removed and stamp_of(old) == stamp:
-                        os.remove(old)
+                        plugin.remove_checkpoint(old)
                 _saved[path] = stamp_of(path)
             # Only the script knows how to resume from this file.
             launcher.journal.note_checkpoint(path, step, can_resume=False)

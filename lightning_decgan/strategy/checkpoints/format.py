@@ -3,14 +3,16 @@
 `x.ckpt` loads anywhere. The shards in `.x.ckpt.workers/` hold what each worker needs to continue bit for bit. `x.ckpt`
 lists them in its manifest. Every shard gets a new name and `x.ckpt` is written last, so a checkpoint exists either
 completely or not at all, even if it replaces an older one of the same name. A checkpoint with a new name is flushed to
-disk a moment later, while training continues (`saving.py`). Nothing is unpickled unless the user passes
-`weights_only=False`. Earlier formats are read through `migration.py`.
+disk a moment later, while training continues (`saving.py`). Shards go through the Trainer's `CheckpointIO`, like the
+file. Nothing is unpickled unless the user passes `weights_only=False`. Earlier formats are read through `migration.py`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
+import re
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -26,14 +28,24 @@ from torch import Tensor
 from torch.utils._pytree import tree_map
 from typing_extensions import override
 
-from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, TorchCheckpointIO, Trainer, takes
+from lightning_decgan.compat.lightning_api import (
+    UNPICKLE_ALL,
+    AsyncCheckpointIO,
+    CheckpointIO,
+    TorchCheckpointIO,
+    Trainer,
+    takes,
+)
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import migration
 from lightning_decgan.strategy.introspection.access_tracking import WatchedRank
 from lightning_decgan.utils.files import flush_to_disk, remove_unfinished, replaced
 
 MANIFEST_KEY = "decentralized_gossip"
 _FORMAT = 4
+_ZIP = b"PK\x03\x04"  # how a file of `torch.save` begins
+_SHARD_NAME = re.compile(r"worker-\d+\.\w+")  # without the ending, which a plugin may change
 _WRITE_BYTES = 1 << 19  # bytes per write: in a virtual machine, writing 11 MB at once took up to eight times as long
 
 
@@ -76,8 +88,11 @@ class CheckpointError(RuntimeError):
 
 
 def shard_entry(worker: int, token: str) -> dict[str, Any]:
-    """Return the manifest's entry for a worker's shard. `token` is unique to the checkpoint."""
-    return {"worker": worker, "file": f"worker-{worker}.{token}.pt"}
+    """Return the manifest's entry for a worker's shard. `token` is unique to the checkpoint.
+
+    Entries of earlier releases lack `by_plugin`. Their shards are torch's own files, whatever wrote the checkpoint.
+    """
+    return {"worker": worker, "file": f"worker-{worker}.{token}.pt", "by_plugin": True}
 
 
 def make_manifest(
@@ -88,14 +103,19 @@ def make_manifest(
     return manifest if own is None else manifest | {"workers": 1, "own": dict(own)}
 
 
-def write_shard(path: str | os.PathLike, entry: Mapping[str, Any], shard: Mapping[str, Any]) -> None:
-    """Write a worker's shard beside a checkpoint."""
+def write_shard(
+    path: str | os.PathLike,
+    entry: Mapping[str, Any],
+    shard: Mapping[str, Any],
+    save: Callable[[dict[str, Any], str], None] | None = None,
+) -> None:
+    """Write a worker's shard beside a checkpoint. `save` writes a file through the user's plugin, and waits for it."""
     fs, directory = url_to_fs(_shard_directory(path))
     fs.makedirs(directory, exist_ok=True)
     prefix = f"worker-{entry['worker']}."
     has_older = any(os.path.basename(file).startswith(prefix) for file in other_shards(path, ()))
-    with fs.open(f"{directory}/{entry['file']}", "wb") as file:
-        _save(dict(shard), file)
+    save = save or WholeFiles().save_checkpoint
+    save(dict(shard), f"{_shard_directory(path)}/{entry['file']}")
     if has_older:  # the checkpoint is about to be replaced
         flush(path, [entry["file"]])
 
@@ -113,8 +133,18 @@ def flush(path: str | os.PathLike, names: Sequence[str] = (), with_file: bool = 
         files.append(os.path.expanduser(path))
     for file in files:
         # The user may have moved or protected the file meanwhile, and a plugin may write a folder instead.
-        with contextlib.suppress(FileNotFoundError, PermissionError, IsADirectoryError):
+        with _if_writable(), contextlib.suppress(IsADirectoryError, NotADirectoryError):
             flush_to_disk(file)
+
+
+@contextlib.contextmanager
+def _if_writable() -> Iterator[None]:
+    """Leave the block if its file is gone or read-only. Machines may share a folder that only one of them may write."""
+    try:
+        yield
+    except OSError as error:
+        if not isinstance(error, FileNotFoundError | PermissionError) and error.errno != errno.EROFS:
+            raise
 
 
 def read_shard(
@@ -123,8 +153,9 @@ def read_shard(
     rank: int,
     gather_values: Callable[[Any], list[Any]],
     weights_only: bool = True,
+    load: Callable[..., dict[str, Any]] | None = None,
 ) -> dict[str, Any]:
-    """Check and load this worker's shard. All workers must call this.
+    """Check and load this worker's shard, as `open_shard` does. All workers must call this.
 
     Raises:
         CheckpointError: on every worker, when a shard is missing, truncated or altered; the message says whose.
@@ -134,8 +165,8 @@ def read_shard(
     shard: dict[str, Any] = {}
     problem = ""
     try:
-        shard = open_shard(path, manifest["shards"][rank], weights_only)
-    except (CheckpointError, OSError, LookupError) as error:
+        shard = open_shard(path, manifest["shards"][rank], weights_only, load)
+    except Exception as error:  # a plugin may raise anything, and the others wait for this worker
         problem = str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
     problems = gather_values(problem)
     if any(problems):
@@ -147,29 +178,52 @@ def read_shard(
     return shard
 
 
-def open_shard(path: str | os.PathLike, entry: Mapping[str, Any], weights_only: bool = True) -> dict[str, Any]:
-    """Check and load one worker's shard.
+def open_shard(
+    path: str | os.PathLike,
+    entry: Mapping[str, Any],
+    weights_only: bool = True,
+    load: Callable[..., dict[str, Any]] | None = None,
+) -> dict[str, Any]:
+    """Check and load one worker's shard. `load` reads a file through the user's plugin, and takes `weights_only`.
 
     Raises:
         CheckpointError: the shard is missing, truncated or altered.
     """
-    fs, checkpoint = url_to_fs(os.fspath(path))
-    file = shard_path(checkpoint, entry)
-    if not fs.exists(file):
-        raise CheckpointError(f"its shard {file} is missing")
+    file = shard_path(path, entry)
+    if load is None or not entry.get("by_plugin"):
+        load = _load
+    # A plugin may have a format of its own, and may keep its files elsewhere.
+    if _is_damaged(file, may_be_other_format=load is not _load):
+        raise CheckpointError(f"its shard {file} is damaged or cut short")
+    try:
+        with explain_unpickling_error(file):
+            shard = dict(load(file, weights_only=weights_only))
+    except FileNotFoundError as error:
+        raise CheckpointError(f"its shard {file} is missing") from error
+    return migration.shard_4(shard) if migration.is_old(entry) else shard
+
+
+def _load(path: str, weights_only: bool) -> dict[str, Any]:
+    fs, file = url_to_fs(path)
     # Stream the file: it is several times the model's size, too much to hold in memory next to its tensors.
     with fs.open(file, "rb") as content:
+        return torch.load(content, map_location="cpu", weights_only=weights_only)
+
+
+def _is_damaged(path: str, may_be_other_format: bool) -> bool:
+    """Whether a file fails the checksums that `torch.save` writes for every tensor. `torch.load` ignores them."""
+    fs, file = url_to_fs(path)
+    if not fs.isfile(file):
+        return False
+    with fs.open(file, "rb") as content:
+        if may_be_other_format and content.read(len(_ZIP)) not in (_ZIP, b""):
+            return False
         try:
-            # torch.save writes a checksum for every tensor, but torch.load does not check it.
-            is_sound = zipfile.ZipFile(content).testzip() is None
+            return zipfile.ZipFile(content).testzip() is not None
         except zipfile.BadZipFile:
-            is_sound = False
-        if not is_sound:
-            raise CheckpointError(f"its shard {file} is damaged or cut short")
-        content.seek(0)
-        with explain_unpickling_error(file):
-            shard = dict(torch.load(content, map_location="cpu", weights_only=weights_only))
-    return migration.shard_4(shard) if migration.is_old(entry) else shard
+            return True
+        except RuntimeError:  # the archive needs a password, which a plugin may have
+            return not may_be_other_format
 
 
 def verify(path: str | os.PathLike, checkpoint: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -194,23 +248,48 @@ def verify(path: str | os.PathLike, checkpoint: Mapping[str, Any]) -> dict[str, 
 
 
 def other_shards(path: str | os.PathLike, shards: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return the files in a checkpoint's shard folder that are not in `shards`: leftovers of an older checkpoint."""
+    """Return the files in a checkpoint's shard folder that are not in `shards`: leftovers of an older checkpoint.
+
+    A shard has the name under which its plugin was told to save it.
+    """
     fs, directory = url_to_fs(_shard_directory(path))
-    listed = {entry["file"] for entry in shards}
-    with contextlib.suppress(FileNotFoundError):
-        return [file for file in fs.ls(directory, detail=False) if os.path.basename(file) not in listed]
-    return []
+    try:
+        names = [os.path.basename(file) for file in fs.ls(directory, detail=False)]
+    except OSError:  # there is no such folder, or this machine may not read it
+        return []
+    found = {f"{match[0]}.pt" if (match := _SHARD_NAME.match(name)) else name for name in names}
+    return sorted(found - {entry["file"] for entry in shards})
 
 
-def remove_shards(path: str | os.PathLike, files: Sequence[str]) -> None:
-    """Remove these shards of a checkpoint, and their folder if nothing else is in it."""
-    fs, directory = url_to_fs(_shard_directory(path))
+def remove_shards(path: str | os.PathLike, files: Sequence[str], plugin: CheckpointIO | None = None) -> None:
+    """Remove these shards of a checkpoint through the user's plugin, and their folder if nothing else is in it."""
+    plugin = plugin or WholeFiles()
     for name in files:
-        with contextlib.suppress(FileNotFoundError):  # machines may share the folder and remove at the same time
-            fs.rm(f"{directory}/{os.path.basename(name)}", recursive=True)
+        remove = plugin.remove_checkpoint if _SHARD_NAME.match(name) else WholeFiles().remove_checkpoint
+        with _if_writable():
+            remove(f"{_shard_directory(path)}/{name}")
     if files:
+        fs, directory = url_to_fs(_shard_directory(path))
         with contextlib.suppress(OSError):  # the folder still holds other shards
             fs.rmdir(directory)
+
+
+def is_plain(plugin: CheckpointIO) -> bool:
+    """Whether a plugin is known to write what `torch.save` does, to the path that it is given."""
+    if type(plugin) is AsyncCheckpointIO and plugin.checkpoint_io is not None:
+        return is_plain(plugin.checkpoint_io)
+    return type(plugin) in (WholeFiles, TorchCheckpointIO)
+
+
+def save_and_wait(plugin: CheckpointIO, content: dict[str, Any], path: str, storage_options: Any = None) -> None:
+    """Write a file through a plugin, also one that writes in the background, and raise the error of this write."""
+    internals.wait_until_written(plugin)  # an earlier file's error is not this one's, and stays with the plugin
+    try:
+        plugin.save_checkpoint(content, path, storage_options=storage_options)
+        internals.wait_until_written(plugin)
+    finally:
+        if isinstance(plugin, AsyncCheckpointIO):
+            plugin._error = None  # or it would raise the same error again at every later save
 
 
 def with_plain_settings(content: dict[str, Any]) -> dict[str, Any]:
@@ -293,7 +372,7 @@ def lacks_shards(path: str | os.PathLike, manifest: Mapping[str, Any]) -> bool:
 
 def _shard_directory(path: str | os.PathLike, entry: Mapping[str, Any] | None = None) -> str:
     """Return the folder of a checkpoint's shards. It is hidden, so that code that lists checkpoints skips it."""
-    folder, name = os.path.split(path)
+    folder, name = os.path.split(os.path.expanduser(path))
     if entry is not None and migration.is_old(entry):
         return os.path.join(folder, migration.SHARD_FOLDER.format(name=name))
     # In a SLURM job, Lightning tries to resume from anything that has "hpc_ckpt_" in its name.

@@ -64,7 +64,7 @@ class Loader:
         run = self._run
         if run.is_fitting and not run.settings.mode.has_rounds:
             will_compare = run.settings.data is None and not self._catalog.is_private
-            had_sites = will_compare and bool(path) and own_state.is_of_sites(own_state.find(str(path), run))
+            had_sites = will_compare and bool(path) and own_state.is_of_sites(own_state.find(str(path), run), run)
             run.settings.resumes_sites = any(run.gather_values(had_sites, "ckpt_path"))
         is_private = self._catalog.is_private
         report = [bool(path), None] if is_private else [path and str(path), self._files.own_folders()]
@@ -112,7 +112,7 @@ class Loader:
                 checkpoint.pop("optimizer_states", None)  # the shard has this worker's own
                 own_shard = stored.shard_path(path, manifest["shards"][run.trainer.global_rank])
                 weights_only = weights_only and not own_files.is_among(own_shard, trusted_digests)
-            shard = stored.read_shard(path, manifest, run.trainer.global_rank, run.gather_values, weights_only)
+            shard = stored.read_shard(path, manifest, run.trainer.global_rank, run.gather_values, weights_only, read)
             # Shards omit what is the same on all workers.
             common_tensors = {name: checkpoint["state_dict"][name] for name in shard.get("in_file", ())}
             shard["checkpoint"].get("state_dict", {}).update(common_tensors)

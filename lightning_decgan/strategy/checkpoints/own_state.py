@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint, call_loading
+from lightning_decgan.strategy.checkpoints.format import is_plain
 from lightning_decgan.strategy.fit_state import Run
 
 _log = logging.getLogger("lightning_decgan")
@@ -30,10 +31,13 @@ def find(path: str, run: Run) -> str:
     return max(files, key=os.path.getmtime, default=path)
 
 
-def is_of_sites(path: str) -> bool:
+def is_of_sites(path: str, run: Run) -> bool:
     """Whether this machine has a checkpoint at `path` that a run with sites has written."""
+    plugin = run.trainer.strategy.checkpoint_io
     with suppress(Exception):  # loading the file will report what is wrong with it
-        return SITES_KEY in torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+        if is_plain(plugin):
+            return SITES_KEY in torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+        return SITES_KEY in call_loading(plugin.load_checkpoint, path, weights_only=True)
     return False
 
 

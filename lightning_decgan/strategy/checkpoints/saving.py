@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -57,6 +57,7 @@ class Checkpoints:
         self._inquiry: Inquiry | None = None
         self._removed: set[str] = set()  # removed checkpoints whose shards other machines have yet to remove
         self._has_warned = False  # whether the user was warned of objects that torch does not load by default
+        self._has_warned_of_shards = False
 
     @property
     def elsewhere(self) -> str | None:
@@ -125,14 +126,15 @@ class Checkpoints:
         if self.catalog.is_private and run.settings.data is None:
             checkpoint[own_state.SITES_KEY] = True
         file = self.catalog.saved_as[str(path)] = self._files.place(renamed(path, together.name) if together else path)
-        self.catalog.records[file] = Record(file, self._step, together.mark if together else "")
+        mark = together.mark if together else ""
+        self.catalog.records[file] = Record(file, self._step, mark, shards=self.catalog[file].shards)
         self._removed.discard(renamed(path, file))  # the file exists again
         write = partial(self._plugin.save_checkpoint, checkpoint, file, storage_options=storage_options)
         with Activity(f"saving {os.path.basename(path)}"):
             if together is None:
                 self._write_alone(checkpoint, file, write)
             else:
-                self._write_together(checkpoint, file, write, together)
+                self._write_together(checkpoint, file, write, together, storage_options)
         if run.stage is not Stage.SETUP:  # a Tuner's checkpoints are temporary
             self.last_saved = str(path), self._step
 
@@ -146,20 +148,19 @@ class Checkpoints:
             self._note_on_disk(checkpoint, file)
             self._finish_own_file(checkpoint, file, [])
             # The checkpoint that this one replaced may have had shards.
-            self._tasks.add(partial(stored.remove_shards, file, stored.other_shards(file, ())))
+            self._remove_shards(file, self._replace_shards(file, []))
 
     def _write_together(
-        self, checkpoint: dict[str, Any], file: str, write: Callable[[], None], together: Agreement
+        self, checkpoint: dict[str, Any], file: str, write: Callable[[], None], together: Agreement, options: Any
     ) -> None:
-        """Write the shards and then the file. All workers must call this."""
+        """Write the shards and then the file, with the plugin's storage `options`. All workers must call this."""
         run, record = self._run, self.catalog[file]
         collectives, is_after_fit = run.peers.collectives, run.trainer.state.finished
         # All workers have met, so a worker that is lost from here on has died. The others save without it, even after
         # `fit`.
         with changed(collectives, outlive_losses=collectives.outlive_losses or is_after_fit):
-            shards, make_manifest = self._write_shards(checkpoint, file, together)
-            # List the old shards here: by the time the thread runs, the folder may hold shards of the next checkpoint.
-            outdated = stored.other_shards(file, shards) if run.is_first_of_machine else []
+            shards, make_manifest = self._write_shards(checkpoint, file, together, options)
+            outdated = self._replace_shards(file, shards) if run.is_first_of_machine else []
             names = [shard["file"] for shard in shards]
 
             def write_file() -> None:
@@ -173,14 +174,14 @@ class Checkpoints:
                         if make_manifest is not None or outdated:  # all workers are about to remove the older shards
                             internals.wait_until_written(self._plugin)
                 except Exception:  # the disk may be full
-                    stored.remove_shards(file, names)
+                    stored.remove_shards(file, names, self._plugin)
                     raise
 
             if self._let_one_write(file, shards[0]["worker"] if shards else together.writer, write_file):
                 self._note_on_disk(checkpoint, file)
             if run.settings.mode.is_open and is_after_fit:  # the script saves its final model
                 internals.wait_until_written(self._plugin)
-                save_on_each_machine(run.peers, file, self._step, write)
+                save_on_each_machine(run.peers, file, self._step, write, self._plugin)
                 own_files.remember(file)
                 record.own_copy_stamp = stamp_of(file)
         if self._is_in_charge_of(file):
@@ -189,8 +190,21 @@ class Checkpoints:
             self._tasks.add(partial(stored.flush, file, names, with_file=True))
         if together.has_mean and not record.is_here and run.settings.mode.is_open:
             record.see_weights(checkpoint)
-        if outdated:
-            self._tasks.add(partial(stored.remove_shards, file, outdated))
+        self._remove_shards(file, outdated)
+
+    def _replace_shards(self, file: str, shards: list[dict[str, Any]]) -> list[str]:
+        """Record that these are a checkpoint's shards from now on, and return the names of all others.
+
+        Call this before the next checkpoint of this name is saved, and not in the background.
+        """
+        record = self.catalog[file]
+        outdated = {*record.shards, *stored.other_shards(file, shards)}
+        record.shards = [shard["file"] for shard in shards]
+        return sorted(outdated - {*record.shards})
+
+    def _remove_shards(self, file: str, names: list[str]) -> None:
+        if names:
+            self._tasks.add(partial(stored.remove_shards, file, names, self._plugin))
 
     def _let_one_write(self, file: str, writer: int, write: Callable[[], None]) -> bool:
         """Call `write` on the writer, or if that is lost meanwhile, on the first remaining worker. All must call this.
@@ -245,15 +259,14 @@ class Checkpoints:
         return self._run.trainer.is_global_zero
 
     def _write_shards(
-        self, checkpoint: dict[str, Any], file: str, together: Agreement
+        self, checkpoint: dict[str, Any], file: str, together: Agreement, storage_options: Any
     ) -> tuple[list[dict[str, Any]], Callable[[], dict[str, Any]] | None]:
         """Write this worker's shard, if the checkpoint can resume bit for bit. All workers must call this.
 
+        Under DDP only the first worker needs to write. So if any worker cannot, the checkpoint gets no shards.
+
         Returns:
             The manifest's entries for all workers, and a function that makes the manifest, or None without shards.
-
-        Raises:
-            CheckpointError: on every worker, if any could not write its shard.
         """
         run, engine = self._run, self._run.engine
         if engine is None or "optimizer_states" not in checkpoint or not engine.settings.mode.has_rounds:
@@ -263,19 +276,31 @@ class Checkpoints:
             del only_shard["checkpoint"]  # the file already holds this
             return [], partial(stored.make_manifest, checkpoint["state_dict"], [], only_shard)
         entry = stored.shard_entry(run.worker, together.mark)
+        save = partial(stored.save_and_wait, self._plugin, storage_options=storage_options)
         problem = ""
         try:
             with engine.consensus.own_values():
-                stored.write_shard(file, entry, make_shard(run, self._evaluations, checkpoint, together.average))
+                stored.write_shard(file, entry, make_shard(run, self._evaluations, checkpoint, together.average), save)
             own_files.remember(stored.shard_path(file, entry))
         except Exception as error:  # the others wait for this worker and must learn of the error
             problem = f"{type(error).__name__}: {error}"
         problems = self.wait_for_all(problem)
         if failed := [f"worker {other}: {text}" for other, text in problems.items() if text]:
-            stored.remove_shards(file, [entry["file"]])
-            raise stored.CheckpointError(f"checkpoint {file} was not written: " + "; ".join(failed))
+            with suppress(Exception):  # what has stopped the writing may stop this too
+                stored.remove_shards(file, [entry["file"]], self._plugin)
+            self._warn_of_missing_shards(file, failed)
+            return [], None
         entries = [stored.shard_entry(worker, together.mark) for worker in problems]
         return entries, partial(stored.make_manifest, checkpoint["state_dict"], entries)
+
+    def _warn_of_missing_shards(self, file: str, problems: list[str]) -> None:
+        if not self._has_warned_of_shards:
+            self._has_warned_of_shards = True
+            rank_zero_warn(
+                f"checkpoint {file} is saved without the workers' own states, as not all could write theirs"
+                f" ({'; '.join(problems)}). Such a checkpoint resumes from the average model, and not bit for bit. For"
+                " that, let every machine write to its folder"
+            )
 
     def _warn_of_unsafe_objects(self, file: str) -> None:
         if not self._has_warned and (advice := stored.explain_unsafe(file)):
@@ -294,7 +319,7 @@ class Checkpoints:
         if has_shards and run.is_first_of_machine:
             _, _, removed_by_first = reports[0]
             for path in map(self._files.on_this_machine, removed_by_first):
-                self._tasks.add(partial(stored.remove_shards, path, stored.other_shards(path, ())))
+                self._remove_shards(path, self._replace_shards(path, []))
         return {worker: their_news for worker, their_news, _ in reports}
 
     def remove(self, path: str | Path) -> None:
@@ -304,8 +329,7 @@ class Checkpoints:
         file = self.catalog.saved_as.pop(str(path), self._files.place(path))
         if self._is_in_charge_of(file):  # With per-worker metrics, other workers may disagree about keeping the file.
             self._tasks.add(partial(self._plugin.remove_checkpoint, file))
-            # List the shards here: before the thread runs, other workers may save under this name again.
-            self._tasks.add(partial(stored.remove_shards, file, stored.other_shards(file, ())))
+            self._remove_shards(file, self._replace_shards(file, []))
             self._removed.add(renamed(path, file))
         self.catalog.records.pop(file, None)
 

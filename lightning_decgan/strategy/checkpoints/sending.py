@@ -22,11 +22,13 @@ from typing import Any, NamedTuple
 
 import torch
 
+from lightning_decgan.compat.lightning_api import call_loading
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.objects import unpack
 from lightning_decgan.peers.protocols.transfer import Content, FileSender, Ticket, download
 from lightning_decgan.peers.transport.limits import TooLarge
 from lightning_decgan.strategy.checkpoints import site_filter
+from lightning_decgan.strategy.checkpoints.format import is_plain, save_and_wait
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.files import replaced
 from lightning_decgan.utils.temporary import changed
@@ -83,8 +85,12 @@ def local_copy(path: str, run: Run, most_bytes: float = math.inf, completes: boo
         copy = os.path.join(folder, "copy.ckpt")
         is_of_other_site = bool(takers) and _transfer(path, copy, run, source, takers)
         if run.worker in takers:
-            if completes and (is_of_other_site or run.settings.data == "own"):
-                torch.save(site_filter.from_other(_read(copy), run), copy)
+            plugin = run.trainer.strategy.checkpoint_io
+            must_complete = completes and (is_of_other_site or run.settings.data == "own")
+            # Sites send torch's own format, as each may have another key for its files.
+            if must_complete or (is_of_other_site and not is_plain(plugin)):
+                checkpoint = _read_plain(copy) if is_of_other_site else _read(copy, run)
+                save_and_wait(plugin, site_filter.from_other(checkpoint, run) if must_complete else checkpoint, copy)
             yield copy
         elif most_bytes and own.checksum != source.checksum:
             row = run.peers.mesh.view.rows.get(source.worker)
@@ -126,6 +132,8 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
             )
         except OSError as error:  # the others wait for this worker's answer
             refusal = f"that machine could not read or copy it ({error.strerror})"
+        except Exception as error:
+            refusal = f"that machine's CheckpointIO could not read it ({type(error).__name__})"
     answers = run.gather_values(is_source and [offer and offer.ticket, refusal, is_private], "sending a checkpoint")
     ticket, refusal, is_of_other_site = next(filter(None, answers), (None, "that worker was lost", False))
     problem: Exception | None = None
@@ -152,14 +160,22 @@ def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> FileSen
     """Offer a checkpoint to some workers. With `is_private` they get only what may leave this site."""
     content = Content(None if is_private else open(path, "rb"))  # noqa: SIM115
     if is_private:
-        checkpoint = site_filter.for_others(_read(path), run)
+        checkpoint = site_filter.for_others(_read(path, run), run)
         with content.at(0) as file:
             torch.save(checkpoint, file)
     names = [row.name for worker, row in run.peers.mesh.view.rows.items() if worker in workers]
     return FileSender(run.peers.mesh, content, os.path.basename(path), names)
 
 
-def _read(path: str) -> Any:
+def _read(path: str, run: Run) -> Any:
+    """Read a checkpoint that the user's plugin has written, without unpickling."""
+    plugin = run.trainer.strategy.checkpoint_io
+    if is_plain(plugin):
+        return _read_plain(path)
+    return call_loading(plugin.load_checkpoint, path, weights_only=True)
+
+
+def _read_plain(path: str) -> Any:
     with open(path, "rb") as file:
         return unpack(file)
 

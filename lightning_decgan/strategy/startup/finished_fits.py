@@ -22,12 +22,14 @@ from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.gossip.run.sites import Data, data_of
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed, is_single_number
 from lightning_decgan.peers.protocols import results
+from lightning_decgan.peers.protocols.objects import pack
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse, report_refusal
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints.best_model import PATHS, redirect, savers_of
+from lightning_decgan.strategy.checkpoints.format import is_plain
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.files import replaced
 
@@ -67,18 +69,22 @@ def keep_result(run: Run) -> None:
                 if is_single_number(value) and sharing.allows("" if name in monitors else name, value)
             },
         }
-        _keep(result, mesh.session)
+        _keep(result, run)
     except Exception as error:  # the script has not asked for this, and must go on without it
         _log.warning("this machine cannot keep the model for machines that join a later fit: %r", error)
 
 
-def _keep(result: dict[str, Any], session: int) -> None:
+def _keep(result: dict[str, Any], run: Run) -> None:
     """Write a result, if it fits into the space that is left for results."""
-    kept = current_launcher().results
+    kept, session = current_launcher().results, run.peers.mesh.session
     tensors = {leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)}
-    if sum(tensor.numel() * tensor.element_size() for tensor in tensors) <= kept.free_bytes:
+    if sum(tensor.numel() * tensor.element_size() for tensor in tensors) > kept.free_bytes:
+        return
+    if is_plain(run.trainer.strategy.checkpoint_io):
         with replaced(kept.file(session), flush=False) as file:
             torch.save(result, file)
+    else:  # the user's plugin may be there to keep readable weights off the disk, and other sites may lack its key
+        kept.in_memory[session] = pack(result).tobytes()
 
 
 def _describe_saver(saver: ModelCheckpoint, final: Mapping[str, Any], sharing: SharingPolicy) -> dict[str, Any]:
@@ -131,7 +137,7 @@ def take_result(run: Run) -> bool:
     if result["work"] != mesh.members.own.status["work"] or has_later_data:
         _refuse(mesh, "it had another model, other settings or other data. All scripts must make the same calls of fit")
     with suppress(OSError, RuntimeError):  # the disk may be full
-        _keep(result, mesh.session)  # for later machines, and before this one's own buffers complete it
+        _keep(result, run)  # for later machines, and before this one's own buffers complete it
     _load(result, run, os.path.join(launcher.journal.folder, f"fit-{mesh.session}-of-worker-{mesh.worker}"))
     mesh.tell(data=[*Data(setting=run.settings.data)])  # beside a later fit's data, this one's looks like another site
     launcher.restart.note_begin()  # after a death, a checkpoint of the next fit must not be taken for this one's
