@@ -2,7 +2,7 @@
 
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
-`exits.py` also replaces Python's own `sys.exit`, which has no code to compare.
+Python's own code is not compared: `exits.py` replaces `sys.exit`, and `strategy/requeue.py` wraps `Process.start`.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ PATCHES = {
     f"{_LOOPS}.fetchers:_PrefetchDataFetcher.__next__": "is behind a proxy that yields this worker's share",
     f"{_SIGNALS}._sigterm_notifier_fn": "does not wait in a broadcast",
     f"{_SIGNALS}._slurm_sigusr_handler_fn": "waits for the end of the batch",
+    "torch.utils.data._utils.signal_handling:_set_SIGCHLD_handler": "lets loader processes die with a stopped job",
     "torch.multiprocessing.reductions:init_reductions": "sends parameters to a child by value",
     "torch.nn.utils.parametrize:_inject_new_class": "lets a parametrized layer be sent to a child",
     # ---- on the user's objects, by strategy/data/ and strategy/loop/adapter.py ----
