@@ -100,7 +100,7 @@ test-old-torch: $(OLD_VENV)/.ready  ## whole runs on the oldest torch; a part of
 
 test-seeds: $(READY)  ## look for faults with seeds that the tests do not run: make test-seeds SEEDS="50 100"
 	SEEDS="$(SEEDS)" $(PYTEST_PARALLEL) -n 2 --timeout 0 tests/peers/test_members.py tests/peers/test_routers.py \
-		tests/distributed/test_records.py
+		tests/distributed/test_records.py tests/distributed/test_stopped_jobs.py
 	$(BIN)/python -m tests.simulation.storm $(SEEDS)
 	$(BIN)/python -m tests.simulation.storm $(SEEDS) --devices 2 1 --groups
 	$(BIN)/python -m tests.simulation.composed $(SEEDS)

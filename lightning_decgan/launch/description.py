@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
 from lightning_decgan.launch.invitation import Invitation
 from lightning_decgan.launch.journal import Journal, Note
+
+ENDING_SIGNALS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGUSR1", "SIGHUP") if hasattr(signal, name)]
+"""The signals at which the workers of `decgan run` save their model and leave."""
 
 _TEXTS = "invitations", "address"  # the other fields are written as JSON
 

@@ -30,6 +30,8 @@ class Note(enum.Enum):
         CONTACTS: invitations to the run's workers, one on each line, once this machine has taken part.
         OFFER: what workers tell whoever calls with the key, such as the options of `decgan train`.
         RUN_FOLDER: where the worker of a local rank has last written the results of `decgan train`.
+        REQUEUE_SIGNAL: the signal at which the worker of a local rank has its SLURM job requeued, while it handles one.
+        LEAVING: when the worker of a local rank has last been asked to leave, in seconds since 1970.
     """
 
     STARTING = enum.auto()
@@ -45,6 +47,8 @@ class Note(enum.Enum):
     CONTACTS = enum.auto()
     OFFER = enum.auto()
     RUN_FOLDER = enum.auto()
+    REQUEUE_SIGNAL = enum.auto()
+    LEAVING = enum.auto()
 
 
 class Training(NamedTuple):
@@ -96,10 +100,10 @@ class Journal:
             return self.file(note, worker).read_text()
         return ""
 
-    def remove(self, note: Note) -> None:
+    def remove(self, note: Note, worker: int | str = "") -> None:
         """Remove a note if it is there."""
         with suppress(OSError):
-            self.file(note).unlink()
+            self.file(note, worker).unlink()
 
     def group(self, local_rank: int) -> list[int]:
         """Return the local ranks of the workers with which a worker has last trained as one, including itself."""

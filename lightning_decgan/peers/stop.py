@@ -7,14 +7,20 @@ that is itself waiting for its gossip.
 
 from __future__ import annotations
 
+from typing import Any, Literal
+
 from lightning_decgan.peers.protocols.world import Moment
 from lightning_decgan.peers.rendezvous.meeting import Peers
 
 
 class Stop:
-    """Agrees with the other workers on where one training stops. A learning rate search has its own instance."""
+    """Agrees with the other workers on where one training stops. A learning rate search has its own instance.
 
-    def __init__(self, peers: Peers) -> None:
+    Instances that exist at the same time need different values of `topic`, under which they publish their offers.
+    """
+
+    def __init__(self, peers: Peers, topic: Literal["stop", "requeue"] = "stop") -> None:
+        self._topic = topic
         self._mesh, self._world = peers.mesh, peers.world
         self._number = [self._mesh.session, 0]  # identifies the next stop: the session, and a counter
         self._offers: dict[int, Moment] = {}  # by worker; empty until some worker asks to stop
@@ -55,9 +61,10 @@ class Stop:
         """Collect the other workers' offers, and publish this worker's own once any worker asks to stop."""
         mesh = self._mesh
         for row in mesh.members.rows.values():
-            number, moment = row.status.get("stop", ([], []))
+            number, moment = row.status.get(self._topic, ([], []))
             if number == self._number:
                 self._offers[row.number] = tuple(moment)
         if (wants_to_stop or self._offers) and mesh.worker not in self._offers:
             self._offers[mesh.worker] = max(self._earliest, self._world.moment)
-            mesh.tell(stop=[self._number, self._offers[mesh.worker]])
+            status: dict[str, Any] = {self._topic: [self._number, self._offers[mesh.worker]]}
+            mesh.tell(**status)

@@ -57,10 +57,11 @@ class WorkerStrategy(DDPStrategy):
         self.run_name = ""
         self.launches = 0
         self._until_setup = ExitStack()  # holds what is undone when the data has been prepared
+        self._until_handled = ExitStack()  # holds what is undone when the hooks for an exception have run
         super().__init__(*plugins, **options)
 
     def __getstate__(self) -> dict[str, Any]:
-        return super().__getstate__() | {"_until_setup": ExitStack()}
+        return super().__getstate__() | {"_until_setup": ExitStack(), "_until_handled": ExitStack()}
 
     @override
     def connect(self, model: LightningModule) -> None:
@@ -330,7 +331,8 @@ class WorkerStrategy(DDPStrategy):
         """Handle an error on this worker. If it comes from the worker's own code, make the other workers fail too.
 
         A signal, or an error that another worker caused, is not passed on. Under `decgan run` this worker only
-        disconnects, and the others continue.
+        disconnects, and the others continue. The workers can no longer meet, so each runs the `on_exception` hooks by
+        itself, and a checkpoint that those save is the first worker's own.
         """
         self._until_setup.__exit__(type(error), error, error.__traceback__)
         if self._peers is None:
@@ -343,3 +345,12 @@ class WorkerStrategy(DDPStrategy):
             meeting.disconnect()
         elif is_own_error and self.world_size > 1:  # a single worker may still save a checkpoint
             self._peers.mesh.fail(describe_error(error, self.run.sites.is_private))
+        if self.engine is not None:
+            self.engine.optimizers.close()  # a step that has failed has left its learning rates scaled
+        self._until_handled.enter_context(self._peers.world.among(Participants.ECHO))
+
+    @override
+    def on_exception(self, exception: BaseException) -> None:
+        """Let collectives include the others again. Lightning calls this after the user's hooks of this name."""
+        self._until_handled.close()
+        super().on_exception(exception)

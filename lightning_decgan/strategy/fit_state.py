@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import os
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import SIGTERMException, TrainerFn, set_rank_zero
@@ -50,7 +51,9 @@ class Run:
         reported_length: the epoch length that is reported to the user's code on all sites; None until this `fit` has a
             training loader.
         read_own_checkpoint: returns the checkpoint that holds this site's own state, while that has yet to be resumed.
-        to_do: functions to call before the next batch.
+        before_batch: called before each batch.
+        may_requeue: whether SLURM's requeue signal is handled, which may save a checkpoint during a validation.
+        until_return: holds what is undone when the current call of the Trainer returns or raises.
         on_members: called during the training, when workers may have come or gone.
     """
 
@@ -67,12 +70,14 @@ class Run:
         self.accesses = AccessTracker()
         self.reported_length: int | None = None
         self.read_own_checkpoint: Callable[[], dict[str, Any]] = dict
-        self.to_do: list[Callable[[], None]] = []
+        self.before_batch: Callable[[], object] = bool
+        self.may_requeue = False
+        self.until_return = ExitStack()
         self.on_members: Callable[[], object] = bool  # does nothing, and can be pickled
 
     def __getstate__(self) -> dict[str, Any]:
-        left_out = {"connection": None, "engine": None, "stage": None}
-        return vars(self) | left_out | {"data_order": DataOrder(seen=int), "to_do": []}
+        left_out = {"connection": None, "engine": None, "stage": None, "before_batch": bool}
+        return vars(self) | left_out | {"data_order": DataOrder(seen=int), "until_return": ExitStack()}
 
     @property
     def trainer(self) -> Any:

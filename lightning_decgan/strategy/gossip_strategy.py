@@ -473,7 +473,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         elif name == "train_dataloader()":
             self.run.data_order.forget_loaders()
         elif name == "run-stage":
-            like_ddp.wrap_signal_handlers(self.run, self.cluster_environment)
+            like_ddp.wrap_signal_handlers(self.run)
             if self.steps:
                 self.run.stage = Stage.TRAINING
                 internals.complete_saved_batch(self.trainer)

@@ -98,7 +98,8 @@ class ScriptLauncher(_SubprocessScriptLauncher):
         self._strategy.launches = _launches
         _set_num_threads_if_needed(num_processes=self.num_processes)
         try:
-            result = function(*args, **kwargs)
+            with self._strategy.run.until_return:
+                result = function(*args, **kwargs)
             for end in (_end, _end_if_uncaught):  # all workers have caught any earlier error
                 atexit.unregister(end)
             return result
@@ -282,7 +283,8 @@ class SpawnLauncher(_MultiProcessingLauncher):
         os.environ["LOCAL_RANK"] = str(local_rank)
         self._strategy.set_world_ranks()  # otherwise every worker prints Lightning's early warnings
         try:
-            results = function(*args, **kwargs)
+            with self._strategy.run.until_return:
+                results = function(*args, **kwargs)
         except BaseException as error:
             if not isinstance(error, _TunerExitException):
                 self._strategy.fail(error)

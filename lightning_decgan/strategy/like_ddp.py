@@ -7,17 +7,18 @@ import signal
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
-from functools import partial
 from types import FrameType
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.data._utils.signal_handling import _set_SIGCHLD_handler
 
 from lightning_decgan.compat.lightning_api import SLURMEnvironment
 from lightning_decgan.compat.patches import Proxy, patch_signal
 from lightning_decgan.engine.no_sync import SyncSwitches
+from lightning_decgan.launch.description import ENDING_SIGNALS
 from lightning_decgan.peers.backend import reduction
 from lightning_decgan.peers.protocols.collectives import Share
 from lightning_decgan.peers.protocols.objects import Objects
@@ -25,6 +26,7 @@ from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.leaving import Leaving
+from lightning_decgan.strategy.requeue import Requeue
 
 
 class Unwrapped(Proxy):
@@ -118,15 +120,15 @@ def reduce(run: Run, tensor: Tensor, operation: Any) -> None:
     run.follow_members()
 
 
-def wrap_signal_handlers(run: Run, environment: Any) -> None:
+def wrap_signal_handlers(run: Run) -> None:
     """Wrap Lightning's signal handlers. Call this after Lightning has set them; it restores the old ones at the end.
 
     Lightning's SIGTERM handler broadcasts, which never returns once a worker has died, so the wrapper keeps that
-    broadcast local. SLURM's signal to save and requeue is handled between two batches, because within a batch two
-    workers may be training different networks of a GAN.
+    broadcast local. `leaving.py` and `requeue.py` describe the rest.
     """
-    world, collectives = run.peers.world, run.peers.collectives
-
+    if threading.current_thread() is not threading.main_thread():  # no other thread may set signal handlers
+        return
+    world = run.peers.world
     leaving = Leaving(run) if run.settings.mode.is_open else None
 
     def note_sigterm(handler: Callable[..., None], number: int, frame: FrameType | None) -> None:
@@ -136,16 +138,17 @@ def wrap_signal_handlers(run: Run, environment: Any) -> None:
         if leaving:
             leaving.see_signal(frame)
 
-    def requeue(handler: Callable[..., None], *arguments: Any) -> None:
-        if world.size > 1 and run.stage is not None:
-            run.to_do.append(partial(handler, *arguments))
-        elif not collectives.missing:
-            handler(*arguments)
-
-    wrappers: dict[Any, Callable[..., None]] = {signal.SIGTERM: note_sigterm}
-    if isinstance(environment, SLURMEnvironment) and environment.auto_requeue:
-        wrappers[environment.requeue_signal] = requeue
-    if threading.current_thread() is not threading.main_thread():  # no other thread may set signal handlers
-        return
-    for number, wrapper in wrappers.items():
-        patch_signal(number, wrapper)
+    patch_signal(signal.SIGTERM, note_sigterm)
+    # Under `decgan run` the strategy has another environment, but Lightning's handlers follow this one.
+    environment = run.trainer._accelerator_connector.cluster_environment
+    if isinstance(environment, SLURMEnvironment) and environment.auto_requeue and environment.requeue_signal:
+        number = environment.requeue_signal
+        if callable(handler := signal.getsignal(number)):
+            run.until_return.enter_context(Requeue(run, number, handler).listening())
+    if leaving and hasattr(signal, "SIGCHLD"):  # Windows signals no group of processes
+        _set_SIGCHLD_handler()  # torch would set it with the first loader process
+        patch_signal(signal.SIGCHLD, leaving.see_child_end)
+        run.until_return.push(leaving.see_error)
+        for other in ENDING_SIGNALS:
+            if signal.getsignal(other) in (signal.SIG_DFL, signal.default_int_handler):
+                signal.signal(other, leaving.see_other_signal)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.launch.rendezvous import NotFound, Ranks, Rendezvous, ask_for_ranks
-from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.description import ENDING_SIGNALS, Launch
 from lightning_decgan.launch.invitation import (
     BAD_INPUT,
     HOW_TO_CONNECT,
@@ -35,6 +35,7 @@ RETURN_SECONDS = 60
 
 _LOOK_SECONDS = 0.2
 _GRACE_SECONDS = 30
+_SAME_SIGNAL_SECONDS = 2.0  # a signal to all processes of a job has reached them all within this time
 _DAY_SECONDS = 86_400.0
 _NEVER_CONNECTED = (
     f"has ended without connecting to the others, so whatever it has trained is a model of its own. {HOW_TO_CONNECT}"
@@ -69,11 +70,14 @@ class Supervisor:
         self._failed: dict[int, tuple[int, float]] = {}  # the exit code and time of those that wait for their group
         self._journal = launch.journal
         self._signals: list[int] = []  # those that ask this command to end
+        self._first_signals = 0  # how many of them had come when the workers were asked to leave
+        self._requeue_signals: dict[int, int] = {}  # by local rank, for the workers that handle one
+        self._to_pass_on: list[int] = []
         self._kill_at = math.inf  # finite once the workers were asked to leave
         self.watch_address: Callable[[], None] = lambda: None
         self._rendezvous: Rendezvous | None = None
         self._ranks, self._is_run_starting = Ranks(0, workers), False
-        for each in filter(None, (signal.SIGINT, signal.SIGTERM, getattr(signal, "SIGUSR1", None), _HANGUP)):
+        for each in ENDING_SIGNALS:
             if each != _HANGUP or signal.getsignal(each) != signal.SIG_IGN:  # as `nohup` leaves it
                 signal.signal(each, self._note_signal)
 
@@ -121,6 +125,7 @@ class Supervisor:
         code, has_ended_well = 0, False
         while self._processes or self._failed:
             time.sleep(_LOOK_SECONDS)
+            self._follow_requeue_signals()
             self._follow_signals()
             self.watch_address()
             if self._rendezvous is not None and not self._journal.has(Note.STARTING):
@@ -131,6 +136,7 @@ class Supervisor:
                 if process.poll() is None:
                     continue
                 del self._processes[place]
+                self._journal.remove(Note.REQUEUE_SIGNAL, place)
                 for folder in self._journal.checkpoint_folders():
                     remove_unfinished(Path(folder))
                 if self._journal.has(Note.GIVEN_UP):  # a worker that has joined this one would train from the start
@@ -203,15 +209,34 @@ class Supervisor:
 
     def _note_signal(self, number: int, _: object) -> None:
         """Only record the signal: a handler may interrupt the start of a worker, a `print`, or another handler."""
-        self._signals.append(number)
+        if number in self._requeue_signals.values():
+            self._to_pass_on.append(number)
+        else:
+            self._signals.append(number)
+
+    def _follow_requeue_signals(self) -> None:
+        """Pass SLURM's requeue signal on to the workers that handle it. Only they know which signal that is."""
+        while self._to_pass_on:
+            number = self._to_pass_on.pop()
+            for place, process in self._processes.items():
+                if self._journal.text(Note.REQUEUE_SIGNAL, place) == str(number):
+                    process.send_signal(number)
+        texts = {place: self._journal.text(Note.REQUEUE_SIGNAL, place) for place in self._processes}
+        self._requeue_signals = {place: int(text) for place, text in texts.items() if text}
+        for number in self._requeue_signals.values():
+            signal.signal(number, self._note_signal)
 
     def _follow_signals(self) -> None:
-        """At the first signal, let the workers save and say goodbye. At the second, kill them."""
-        # A shell that ends sends SIGHUP twice, and closing the terminal after Ctrl-C does not ask for the end at once.
-        if any(number != _HANGUP for number in self._signals[1:]):
+        """At the first signal, let the workers save and say goodbye. At a Ctrl-C after that, kill them."""
+        # A signal may come twice: from a shell that ends, or from both SLURM and a wrapper that passes them on.
+        if self._first_signals and signal.SIGINT in self._signals[self._first_signals :]:
             self._kill_at = -math.inf
         elif self._signals and self._kill_at == math.inf:
             self._kill_at = time.perf_counter() + _GRACE_SECONDS
-            for process in self._processes.values():
-                process.send_signal(signal.SIGTERM)
+            self._first_signals = len(self._signals)
+            for place, process in self._processes.items():
+                # A worker that has got the signal too may have left `fit`. Another would end the script as it saves.
+                asked_at = float(self._journal.text(Note.LEAVING, place) or 0)
+                if time.time() - asked_at > _SAME_SIGNAL_SECONDS:
+                    process.send_signal(signal.SIGTERM)
             say("saving and leaving. A second Ctrl-C ends at once, without saving")

@@ -99,6 +99,10 @@ class Status(TypedDict, total=False):
     # ---- the end: stop.py, engine/core.py, mesh.py ----
     #: Which request to stop it answers, and the first moment of the program at which it can stop.
     stop: Sequence[Any]
+    #: The same for a request to save and to have a SLURM job requeued.
+    requeue: Sequence[Any]
+    #: A token for its SLURM job, if it can have that requeued.
+    job: str
     #: The last session whose training it has finished.
     over: int
     #: Whether it has finished, and only stays to relay the messages of other workers.

@@ -12,7 +12,6 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import torch
 from torch import Tensor
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
@@ -51,11 +50,22 @@ class OwnModel:
         trainer = self._run.trainer
         modules = internals.averaged_modules(trainer)
         may_swap = len(modules) > 1 or has_hook(trainer, "on_validation_start", "on_validation_epoch_start")
-        if self._is_needed and may_swap and (self.path or self._folder()):
+        may_save = self._run.may_requeue or (self._is_needed and (self.path or self._folder()))
+        if may_swap and may_save:
             trained = (weight for module in modules for weight in module.parameters() if weight.requires_grad)
             self._before_validation = {weight: weight.detach().to("cpu", copy=True) for weight in trained}
         yield
         self._before_validation = {}  # after an exception, `save_on_leaving` needs the copy
+
+    @contextmanager
+    def holding_trained_weights(self) -> Iterator[None]:
+        """Within the block, give the model the weights that it had before a validation whose hooks may swap them."""
+        swapped_in = {weight: weight.detach().to("cpu", copy=True) for weight in self._before_validation}
+        _assign(self._before_validation)
+        try:
+            yield
+        finally:
+            _assign(swapped_in)
 
     def save_at_end(self) -> None:
         """Save the final model, unless the run's last checkpoint is on this machine. All workers must call this."""
@@ -89,9 +99,7 @@ class OwnModel:
         if self._before_validation:
             engine.consensus.restore()
             engine.consensus.forget()
-            with torch.no_grad():
-                for weight, values in self._before_validation.items():
-                    weight.copy_(values)
+            _assign(self._before_validation)
         self._save_unless_there(engine.steps)
 
     def _save_unless_there(self, step: int) -> None:
@@ -131,3 +139,8 @@ class OwnModel:
         token = hashlib.sha256(repr((journal.folder, training and training.number)).encode()).hexdigest()[:6]
         saver = next(iter(self._savers()), ModelCheckpoint)
         return f"{'apart' if self._run.is_outside else saver.CHECKPOINT_NAME_LAST}-{token}{saver.FILE_EXTENSION}"
+
+
+def _assign(values_by_weight: dict[Tensor, Tensor]) -> None:
+    for weight, values in values_by_weight.items():
+        weight.data.copy_(values)

@@ -125,7 +125,10 @@ class Checkpoints:
         checkpoint = stored.with_plain_settings(checkpoint)
         if self.catalog.is_private and run.settings.data is None:
             checkpoint[own_state.SITES_KEY] = True
-        file = self.catalog.saved_as[str(path)] = self._files.place(renamed(path, together.name) if together else path)
+        named = renamed(path, together.name) if together else path
+        # Lightning finds the checkpoint of a requeued job by its exact name, so that one gets no suffix.
+        place = self._files.on_this_machine if os.path.basename(named).startswith("hpc_ckpt_") else self._files.place
+        file = self.catalog.saved_as[str(path)] = place(named)
         mark = together.mark if together else ""
         self.catalog.records[file] = Record(file, self._step, mark, shards=self.catalog[file].shards)
         self._removed.discard(renamed(path, file))  # the file exists again

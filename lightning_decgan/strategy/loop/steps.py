@@ -147,8 +147,7 @@ class Steps:
 
     def advance(self, original: Callable[[Any], None], _: Any) -> None:
         """Replace the epoch loop's `advance`: train the next batch, or skip it, or end the epoch."""
-        while self._run.to_do:
-            self._run.to_do.pop()()
+        self._run.before_batch()
         self._run.check_signal()
         is_training = self._run.stage is Stage.TRAINING
 

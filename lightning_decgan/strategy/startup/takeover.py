@@ -80,6 +80,9 @@ def take_over(arguments: dict[str, Any], make_strategy: Callable[..., Any]) -> N
         gossip.is_for_one_device = True
         allow_batch_size_search()
     vars(gossip).update({name: part for name in _PARTS if (part := getattr(strategy, name, None)) is not None})
+    environment = getattr(strategy, "cluster_environment", None)
+    if hasattr(environment, "auto_requeue"):  # it says whether and at which signal SLURM requeues the job
+        gossip.cluster_environment = environment
     if os.environ.get("LOCAL_RANK") == "0":
         show_log()
         _log.info("decgan run uses the strategy '%s' in the place of the script's %r", _NAME, names[0])
