@@ -63,7 +63,7 @@ from lightning_decgan.gossip.tensors.codebooks import start_together
 from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.group import NEXT_BATCH, Group
-from lightning_decgan.peers.membership.members import State
+from lightning_decgan.peers.membership.members import FAILED, State
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
@@ -73,6 +73,7 @@ from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
 
+_STEPS_AFTER_FAILURE = 2  # how far too few workers train on after another worker's error, before they pause
 _LOCKSTEP_BATCHES = 2  # after this many consecutive batches with a collective, workers count as running in lockstep
 _PAUSE_POLL_SECONDS = 0.25  # how often a paused worker checks whether it can continue
 
@@ -131,6 +132,7 @@ class Engine:
         self._batches_with_collectives = 0  # counts consecutive batches only
         self._steps_before_batch = 0
         self._collective_seconds_before_batch = 0.0
+        self._steps_at_failure: dict[int, int] = {}  # how far the run was when the script of each worker failed
 
         # The model, and what moves it.
         self.sharing = self.sites.sharing(module)
@@ -530,6 +532,12 @@ class Engine:
     def _must_pause(self) -> bool:
         mesh = self.peers.mesh
         if len({*mesh.view.workers, mesh.worker}) >= self.settings.min_workers or not self.settings.mode.is_open:
+            return False
+        # The error may be one that all workers raise. This one must get there too, or it would wait for good.
+        for worker, reason in mesh.view.gone.items():
+            if reason.startswith(FAILED):
+                self._steps_at_failure.setdefault(worker, max(self.steps, self.clock.furthest.steps))
+        if any(self.steps < steps + _STEPS_AFTER_FAILURE for steps in self._steps_at_failure.values()):
             return False
         # A worker that is waiting in a collective or has finished needs this one to get there.
         return not self.peers.collectives.awaited and not is_over(mesh)

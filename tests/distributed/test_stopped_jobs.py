@@ -136,7 +136,7 @@ def test_a_signal_to_all_processes_loses_no_model(job, seed):
 
 @pytest.mark.parametrize(
     ("flags", "number", "stalls"),
-    [(None, signal.SIGUSR1, ["validation", BATCHES]), ([], signal.SIGUSR2, ["epoch_end", BATCHES])],
+    [(None, signal.SIGUSR1, ["validation", BATCHES]), (["--pace", "equal"], signal.SIGUSR2, ["epoch_end", BATCHES])],
     ids=["srun, in a long validation", "decgan run, at the end of an epoch"],
 )
 def test_a_job_is_requeued_once_and_resumes(job, flags, number, stalls):
@@ -173,3 +173,12 @@ def test_an_error_ends_with_the_files_that_ddp_writes(job):
         assert "LookupError: the script's own error" in (home / "log").read_text().strip().splitlines()[-1]
     files = {file.name: step_and_weight(file) for file in job.folder.glob("*/checkpoints/*")}
     assert files == dict.fromkeys([f"epoch=0-step={step}.ckpt", "last.ckpt"], (step, step))
+
+
+def test_a_machine_does_not_pause_just_before_the_error_that_has_ended_the_other(job):
+    job.start([], stalls=["trained", 1], fails=["batch", 1])
+    job.wait_until(lambda: ("trained", 1) in job.places(1))
+    (job.homes[0] / "go").touch()
+    job.wait_until(lambda: job.tasks[0].poll() is not None)
+    (job.homes[1] / "go").touch()
+    assert job.wait() == [1, 1]
