@@ -63,8 +63,7 @@ class Job:
 
     def places(self, task):
         """Return the places and steps that a task's workers have reached."""
-        lines = (line for file in self.homes[task].glob("places-*") for line in file.read_text().split("\n")[:-1])
-        return [(place, int(step)) for place, step in map(str.split, lines)]
+        return [place for file in self.homes[task].glob("places-*") for place in places_in(file)]
 
     def wait_until(self, is_done):
         deadline = time.perf_counter() + SECONDS
@@ -85,6 +84,14 @@ class Job:
     def wait(self):
         self.wait_until(lambda: None not in [task.poll() for task in self.tasks])
         return [task.returncode for task in self.tasks]
+
+
+def places_in(file):
+    return [(place, int(step)) for place, step in map(str.split, file.read_text().split("\n")[:-1])]
+
+
+def last_trained(file):
+    return max((step for place, step in places_in(file) if place == "trained"), default=0)
 
 
 def send(number, processes, seconds_between=0.0):
@@ -127,7 +134,7 @@ def test_a_signal_to_all_processes_loses_no_model(job, seed):
     send(number, processes, chance.choice([0, 0.005]))
     job.wait()
     for task, home in enumerate(job.homes):
-        trained = max((step for place, step in job.places(task) if place == "trained"), default=0)
+        trained = min(map(last_trained, home.glob("places-*")))  # any of a machine's workers may save
         saved, weight = max(map(step_and_weight, home.glob("checkpoints/*.ckpt")), default=(0, 0))
         print(f"seed {seed}, {number.name}, machine {task} at {places[task]}: trained {trained}, saved {saved}")
         assert saved >= trained, job.logs()
