@@ -75,6 +75,7 @@ _num_cpus_available = fabric.utilities.data._num_cpus_available
 _set_num_threads_if_needed = fabric.utilities.distributed._set_num_threads_if_needed
 MisconfigurationException = fabric.utilities.exceptions.MisconfigurationException
 _optimizers_to_device = fabric.utilities.optimizer._optimizers_to_device
+pl_worker_init_function = fabric.utilities.seed.pl_worker_init_function
 reset_seed = fabric.utilities.seed.reset_seed
 _Stateful = fabric.utilities.types._Stateful
 

@@ -7,6 +7,7 @@ import os
 import unicodedata
 import warnings
 from abc import ABC, abstractmethod
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,7 @@ from lightning_decgan.data.partition import (
     dirichlet_shards,
     shards_by_label,
 )
+from lightning_decgan.data.processes import start_loader_process
 from lightning_decgan.data.split import hold_back
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.checks import check_integer, check_number
@@ -247,6 +249,7 @@ class ImageDataModule(LightningDataModule, ABC):
         return getattr(getattr(self.trainer, "lightning_module", None), "class_table", None) is not None
 
     def _loader(self, images: Any, *, train: bool = False, sampler: Sampler[int] | None = None) -> DataLoader:
+        rank = 0 if self.trainer is None else int(self.trainer.global_rank)
         return DataLoader(
             images,
             batch_size=self.batch_size,
@@ -256,6 +259,7 @@ class ImageDataModule(LightningDataModule, ABC):
             num_workers=self.num_workers,
             collate_fn=None if self._grouping is None else self._grouping.collate,
             persistent_workers=self.num_workers > 0,
+            worker_init_fn=partial(start_loader_process, rank=rank) if self.num_workers else None,
             # Pinned memory belongs to a GPU, which a run on the CPU must not touch.
             pin_memory=self.trainer is not None and self.trainer.strategy.root_device.type == "cuda",
         )

@@ -12,6 +12,7 @@ import warnings
 from pathlib import Path
 from unittest.mock import Mock
 
+import psutil
 import pytest
 import torch
 from lightning.pytorch import Callback
@@ -404,7 +405,8 @@ def ended_by(tmp_path, monkeypatch):
                 time.sleep(0.1)
             children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
             assert len(children) >= 2
-            os.kill(process.pid, number)
+            for each in [*psutil.Process(process.pid).children(recursive=True), process]:  # as SLURM and systemd do
+                os.kill(each.pid, number)
             process.join(60)
         finally:
             process.kill()
@@ -448,7 +450,7 @@ def test_a_run_in_one_process_is_ended_alike(decgan, tmp_path, number, code):
 @pytest.mark.parametrize(("number", "code", "reason"), ENDS)
 def test_a_run_that_is_ended_saves_a_checkpoint_to_go_on_from(ended_by, decgan, tmp_path, number, code, reason):
     words = ("callbacks.long._target_=tests.cli.test_train.LongTraining", "steps=100000", "validate_every_steps=100000")
-    assert ended_by(number, *words) == code
+    assert ended_by(number, *words, "data.num_workers=1") == code
     summary = summary_of(tmp_path / "run")
     assert (summary["status"], summary["error"]) == ("failed", reason)
     assert "to go on from its last checkpoint: decgan train resume=" in (tmp_path / "run" / "train.log").read_text()
