@@ -10,6 +10,8 @@ from typing import Any
 
 from lightning_decgan.compat.lightning_api import SIGTERMException, TrainerFn, set_rank_zero
 from lightning_decgan.engine.core import Engine
+from lightning_decgan.gossip.run.generators import drawing_from
+from lightning_decgan.gossip.run.seeds import RandomNumbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
@@ -17,7 +19,7 @@ from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.data import own_data
-from lightning_decgan.strategy.data.resume import DataOrder, drawing_from
+from lightning_decgan.strategy.data.resume import DataOrder
 from lightning_decgan.strategy.introspection.access_tracking import AccessTracker
 from lightning_decgan.strategy.introspection.program import named_callbacks
 from lightning_decgan.topology import Topology
@@ -42,6 +44,7 @@ class Run:
         connection: the connections to the other workers; None until this worker has connected.
         topology: the topology for all workers that the launcher starts, once the Trainer knows their number.
         engine: the `Engine` of the current or last `fit`.
+        draws: decides on the random numbers of the current or last `fit`.
         stage: the stage of the current `fit`; None outside of a `fit`.
         is_training: true from `on_train_start` until the `fit` is torn down.
         is_split_in_setup: whether the user's `setup` has read the rank and the world size.
@@ -63,6 +66,7 @@ class Run:
         self.connection: Peers | None = None
         self.topology: Topology | None = None
         self.engine: Engine | None = None
+        self.draws: RandomNumbers | None = None
         self.stage: Stage | None = None
         self.is_training = self.is_split_in_setup = False
         self.data_order = DataOrder(seen=int)  # `int()` is 0: no batch is done. Unlike a lambda, it can be pickled.
@@ -76,7 +80,7 @@ class Run:
         self.on_members: Callable[[], object] = bool  # does nothing, and can be pickled
 
     def __getstate__(self) -> dict[str, Any]:
-        left_out = {"connection": None, "engine": None, "stage": None, "before_batch": bool}
+        left_out = {"connection": None, "engine": None, "draws": None, "stage": None, "before_batch": bool}
         return vars(self) | left_out | {"data_order": DataOrder(seen=int), "until_return": ExitStack()}
 
     @property

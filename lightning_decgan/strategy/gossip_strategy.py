@@ -354,7 +354,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
                 rerouting.watch_length(trainer)
         super().setup_environment()
         if self.is_fitting:
-            self.evaluations.draws = RandomNumbers(self.peers, self.root_device)
+            self.run.draws = RandomNumbers(self.peers, self.root_device)
         self._until_setup.enter_context(rerouting.no_group_for_preparing())
         prepares = self._until_setup.enter_context(current_launcher().preparing(self.peers))
         if prepares is not None:

@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import json
 import time
 from unittest import mock
 
@@ -136,20 +137,20 @@ class Wanders(LightningModule):
 class Home:
     """A machine with 0.3 Mbit/s, on which the exact weights and their average would take over a minute."""
 
-    def __init__(self, lab, seconds, first=None, saver=(), workers=2, evaluate="consensus", **settings):
+    def __init__(self, lab, seconds, first=None, saver=(), workers=2, flags=(), **settings):
         self.times = {"batch": [], "validation": []}
         self.module = Wanders(seconds, lambda kind: self.times[kind].append(lab.kernel.now))
         self.saver = ModelCheckpoint(disk := lab.folder / f"disk {len(lab.workers)}", **dict(saver))
 
         def train():
             usual = {"max_steps": 30, "callbacks": [self.saver], "enable_checkpointing": True}
-            strategy = DecentralizedGossipStrategy(min_workers=workers, evaluate=evaluate)
+            strategy = DecentralizedGossipStrategy(min_workers=workers)
             trainer = make_trainer(strategy, 1, default_root_dir=disk, **usual | settings)
             trainer.fit(self.module, DataLoader(torch.zeros(1000)), DataLoader(torch.zeros(20)))
             return lab.kernel.now
 
         self.machine = lab.network.add(mbit=0.3, is_behind_router=bool(first))
-        self.worker = lab.run(train, self.machine, first and first.machine)
+        self.worker = lab.run(train, self.machine, first and first.machine, {"DECGAN_OPTIONS": json.dumps(dict(flags))})
 
 
 def longest_gap(times):
@@ -188,8 +189,8 @@ def test_validations_that_wait_long_say_how_to_win_the_time_back(lab):
 
 @simulated
 def test_a_slower_friend_with_a_moving_average_does_not_hold_up_a_fast_validation(lab):
-    settings = {"evaluate": "fast", "max_steps": 50, "val_check_interval": 20}
-    fast = Home(lab, 0.5, **settings)
+    settings = {"max_steps": 50, "val_check_interval": 20}
+    fast = Home(lab, 0.5, flags={"evaluate": "fast"}, **settings)  # the other machine takes the flag from the run
     slow = Home(lab, 1.0, fast, **settings)
     lab.finish()
     assert longest_gap(fast.times["batch"][10:]) < 4
@@ -200,7 +201,7 @@ def test_a_slower_friend_with_a_moving_average_does_not_hold_up_a_fast_validatio
 @simulated
 def test_a_slow_first_machine_fetches_only_the_best_checkpoint_and_only_after_the_training(lab):
     saver = {"monitor": "step", "mode": "max", "save_top_k": 2, "filename": "{step:.0f}"}
-    settings = {"saver": saver, "evaluate": "fast", "max_steps": 50, "val_check_interval": 20}
+    settings = {"saver": saver, "flags": {"evaluate": "fast"}, "max_steps": 50, "val_check_interval": 20}
     slow = Home(lab, 1.0, **settings)
     lab.wait(0.5)
     fast = Home(lab, 0.5, slow, **settings)

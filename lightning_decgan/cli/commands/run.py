@@ -61,6 +61,12 @@ def main(argv: Sequence[str]) -> int:
         "--pace", choices=["own", "equal"], help="own: a slower worker skips batches; equal: all train every step"
     )
     parser.add_argument(
+        "--evaluate",
+        choices=["consensus", "fast"],
+        help="consensus: validate as under DDP (default); fast: slower workers validate fewer samples, and each may"
+        " validate its own model",
+    )
+    parser.add_argument(
         "--max-mbit",
         type=number(positive=True),
         metavar="MBIT",
@@ -95,8 +101,8 @@ def main(argv: Sequence[str]) -> int:
             help=f"a buffer or attribute {text}; may be repeated",
         )
     parser.epilog = (
-        "--pace, --max-mbit, --min-workers, --data, --lr-scale, --site-weight and --group-devices override the script."
-        " A machine that joins takes all but the last two from the run, and never gives up --data own."
+        "--pace, --evaluate, --max-mbit, --min-workers, --data, --lr-scale, --site-weight and --group-devices override"
+        " the script. A machine that joins takes all but the last two from the run, and never gives up --data own."
     )
     parser.add_argument("-m", "--module", action="store_true", help="SCRIPT is a module, as for python -m")
     parser.add_argument("script", metavar="SCRIPT", help="a Python file, a command, or train: what decgan train does")

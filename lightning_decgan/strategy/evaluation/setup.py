@@ -9,7 +9,6 @@ from typing import Any
 
 from lightning_decgan.compat.lightning_api import MisconfigurationException
 from lightning_decgan.gossip.run.generators import get_random_state, go_on_from
-from lightning_decgan.gossip.run.seeds import RandomNumbers
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.evaluation.means import Means
@@ -31,7 +30,6 @@ class Evaluations:
         has_mean: whether the workers average their models for the current validation.
         has_collectives: whether the user's code calls collectives in validation steps; None until that is known.
         validates_as: the rank and the world size for which the validation loaders were made.
-        draws: decides on the random numbers of the current or last `fit`.
         scripts_state: the random state from before `fit`. The script continues from it when that call returns.
     """
 
@@ -44,12 +42,11 @@ class Evaluations:
         self.validates_as: tuple[int, int] | None = None
         self.scripts_state: dict[str, Any] = {}
         self._last_state: dict[str, Any] = {}
-        self.draws: RandomNumbers | None = None
         self._calls_before_batches = 0
         self._until_predicted = ExitStack()
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_until_predicted": ExitStack(), "draws": None}
+        return vars(self) | {"_until_predicted": ExitStack()}
 
     @property
     def model(self) -> str:
@@ -87,15 +84,15 @@ class Evaluations:
     @property
     def state_of_training(self) -> dict[str, Any]:
         """The random state and the seeds from which a resumed run should continue."""
-        if self._run.stage is None or self.draws is None:
+        if self._run.stage is None or self._run.draws is None:
             return self._last_state
-        return (self.draws.saved_state or get_random_state()) | {"draws": self.draws.state_dict()}
+        return (self._run.draws.saved_state or get_random_state()) | {"draws": self._run.draws.state_dict()}
 
     def prepare_validation(self) -> None:
         """Save the random state and update the loaders, when a validation is due after this batch."""
         assert self._run.engine is not None
-        assert self.draws is not None
-        self.draws.save()  # a validation does not change what the training draws
+        assert self._run.draws is not None
+        self._run.draws.save()  # a validation does not change what the training draws
         if self.setting == "consensus" or (self.is_fast and internals.savers_by_score(self._run.trainer)):
             self.means.require()
         if self._run.settings.mode.has_rounds:
@@ -176,8 +173,8 @@ class Evaluations:
                 go_on_from(before)  # all workers must agree on the script's next draws, such as a data split
             return
         run.engine.consensus.restore()
-        if self.draws is not None:
-            self.draws.restore(keeps_new_seed=False)
+        if self._run.draws is not None:
+            self._run.draws.restore(keeps_new_seed=False)
 
     def apply_mean(self) -> None:
         """Give the model the average of all workers, unless evaluation is local. All workers must call this."""

@@ -73,8 +73,8 @@ class Steps:
         self._may_end_early = has_hook(self._trainer, "on_train_batch_start")
         self._group_may_end_early: bool | None = None  # a script may give a callback to one rank alone
         self.own_model = OwnModel(run, checkpoints)
-        assert evaluations.draws is not None
-        self.draws = evaluations.draws
+        assert run.draws is not None
+        self.draws = run.draws
         self.edits = Edits(run.module)
         self._notices = Notices(engine, self.edits, self._trainer)
         self.edits.open()
