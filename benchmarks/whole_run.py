@@ -22,7 +22,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from harness import (
     Result,
@@ -35,6 +35,7 @@ from harness import (
     write_report,
 )
 from lightning.pytorch import Callback, Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 from workload import Images, make_module
 
@@ -46,7 +47,8 @@ BATCH, VALIDATION_BATCHES, EPOCH_SECONDS = 8, 16, 15.0
 class Setup(NamedTuple):
     """The seconds of each machine's step, their network, and whether each epoch ends in a validation and a file.
 
-    Without `is_open` the workers start together, as under torchrun. `evaluate` is the strategy's argument.
+    Without `is_open` the workers start together, as under torchrun. With a `monitor`, that score chooses the
+    checkpoint, so each validation waits for the mean of all workers.
     """
 
     steps: Sequence[float]
@@ -54,14 +56,14 @@ class Setup(NamedTuple):
     validates: bool
     width: int = 42
     is_open: bool = True
-    evaluate: Literal["consensus", "fast"] = "consensus"
+    monitor: str | None = None
 
 
 UNEQUAL, EQUAL = (0.1, 0.2, 0.4, 1.0), (0.1,) * 4
 SETUPS = {
     "unequal": Setup(UNEQUAL, {"mbit": 100, "delay_ms": 10}, validates=False),
     "thin": Setup(EQUAL, {"mbit": 10, "delay_ms": 50}, validates=True),
-    "thin-fast": Setup(EQUAL, {"mbit": 10, "delay_ms": 50}, validates=True, evaluate="fast"),
+    "scored": Setup(EQUAL, {"mbit": 10, "delay_ms": 50}, validates=True, monitor="loss"),
     "small": Setup(EQUAL, {"mbit": 100, "delay_ms": 50}, validates=True, width=8, is_open=False),
     "lossy": Setup(UNEQUAL, {"mbit": 100, "delay_ms": 10, "loss": 0.005}, validates=True),
 }
@@ -92,10 +94,11 @@ def train(setup: Setup, machines: int, seconds: float, slowly: float) -> Result:
     held_back = DataLoader(Images(BATCH * VALIDATION_BATCHES), BATCH) if setup.validates else None
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)  # each machine has a disk of its own
+        savers = [ModelCheckpoint(monitor=setup.monitor)] * setup.validates
         trainer = make_trainer(
-            DecentralizedGossipStrategy(evaluate=setup.evaluate),
+            DecentralizedGossipStrategy(),
             max_epochs=-1,
-            callbacks=[batches],
+            callbacks=[batches, *savers],
             enable_checkpointing=setup.validates,
         )
         trainer.fit(module, DataLoader(images, BATCH), held_back)
@@ -127,11 +130,11 @@ def table(results: Sequence[Result]) -> str:
     """A row for each setup."""
     rows = []
     for result in results:
-        steps, network, validates, _, is_open, evaluate = SETUPS[result["setup"]]
+        steps, network, validates, _, is_open, monitor = SETUPS[result["setup"]]
         line = f"{network['mbit']} Mbit/s, {network['delay_ms']} ms"
         line += f", {network['loss']:.1%} lost" if "loss" in network else ""
         line += "" if is_open else "; a small model, with torchrun"
-        line += "" if evaluate == "consensus" else f"; evaluate={evaluate!r}"
+        line += "; a score chooses the checkpoint" if monitor else ""
         rows.append(
             [", ".join(f"{step:g}" for step in steps), line, str(result["validations"]) if validates else "",
              f"{result['seconds']:.0f}", f"{sum(result['did']) / sum(result['could']):.2f}",

@@ -119,9 +119,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             statistics), which `"auto"` sends exactly. It cannot be combined with `outer`, or with other compressions
             but `"exact"` and `"bfloat16"`.
         evaluate: `"consensus"` validates as DDP does: all workers have their average model, and equal shares of the
-            data. `"local"` validates each worker's own model. `"fast"` saves time with `pace="own"`: slower workers get
-            smaller shares, and each validates its own model if the average would take over 5 percent of the time,
-            unless a checkpoint callback monitors a score.
+            data. With `pace="own"` they do without a costly average if no score can choose a checkpoint. `"fast"` also
+            gives slower workers smaller shares, and declares that your own code chooses no checkpoint by a score.
+            `"local"` validates each worker's own model.
         seed: the seed for random topologies and for compression.
         timeout: how long a worker may stay silent before the others go on without it; `None`: 30 seconds, 10 with
             `decgan run`.

@@ -36,7 +36,8 @@ def stop_and_save_callbacks(trainer: Any) -> list[Any]:
 
 def savers_by_score(trainer: Any) -> list[Any]:
     """Return the callbacks that choose checkpoints by a logged value."""
-    return [each for each in trainer.checkpoint_callbacks if getattr(each, "monitor", None) not in _NO_SCORES]
+    savers = (each for each in trainer.checkpoint_callbacks if getattr(each, "save_top_k", 1))
+    return [saver for saver in savers if getattr(saver, "monitor", None) not in _NO_SCORES]
 
 
 def saves_at_end_of_this_epoch(trainer: Any, saver: Any) -> bool:

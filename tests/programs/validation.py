@@ -111,15 +111,25 @@ def checkpoints_on_a_slow_line_hold_the_weights_that_were_scored(folder):
 
 @program(Setting.FIRST_IS_SLOWER)
 def program_saves_the_validated_model_itself_on_a_slow_line(folder):
-    class Model(ScoresInValidation):
+    def keep(module):
+        module.found.append(module.trainer.strategy.broadcast(module.w.sum().item()))
+        module.trainer.save_checkpoint(folder / f"{type(module).__name__} {module.current_epoch}.ckpt")
+
+    class InHook(ScoresOnFirst):
+        def on_train_epoch_end(self):
+            self.found.append(self.trainer.strategy.broadcast(self.w.sum().item()))
+            self.trainer.save_checkpoint(folder / f"InHook {self.current_epoch}.ckpt")
+
+    class Unseen(ScoresOnFirst, Validates):  # only its first checkpoint shows that this program saves
         def on_validation_end(self):
-            self.trainer.save_checkpoint(folder / f"{self.current_epoch}.ckpt")
-            self.found.append(self.trainer.callback_metrics["score"].item())
+            keep(self)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(AVERAGE_SECONDS, lambda *_: 60.0)
-        scores = Model().fit(max_epochs=3).found
-    expect([torch.load(folder / f"{epoch}.ckpt")["state_dict"]["w"].sum().item() for epoch in range(3)], scores)
+        for kind, first in ((InHook, 0), (Unseen, 1)):
+            scores = kind().fit(max_epochs=3).found
+            files = [folder / f"{kind.__name__} {epoch}.ckpt" for epoch in range(3)]
+            expect([torch.load(file)["state_dict"]["w"].sum().item() for file in files][first:], scores[first:])
 
 
 class SwapsWeights(Classifier):

@@ -32,11 +32,9 @@ class Validated(Notes):
         self.log_dict({"loss": 1.0, "accuracy": 0.5}, sync_dist=True)
 
 
-@pytest.mark.parametrize(
-    ("pace", "evaluate", "latencies"), [("equal", "consensus", 8), ("own", "consensus", 8), ("own", "fast", 5)]
-)
+@pytest.mark.parametrize(("pace", "latencies"), [("equal", 8), ("own", 5)])
 @simulated
-def test_a_validation_with_a_checkpoint_costs_four_workers_few_latencies(lab, pace, evaluate, latencies):
+def test_a_validation_with_a_checkpoint_costs_four_workers_few_latencies(lab, pace, latencies):
     times = []
 
     def in_batch(module, worker, batch):
@@ -45,14 +43,14 @@ def test_a_validation_with_a_checkpoint_costs_four_workers_few_latencies(lab, pa
 
     def script():
         settings = {"max_epochs": 3, "enable_checkpointing": True, "default_root_dir": os.environ["RANK"]}
-        trainer = make_trainer(DecentralizedGossipStrategy(pace=pace, evaluate=evaluate), 1, num_nodes=4, **settings)
+        trainer = make_trainer(DecentralizedGossipStrategy(pace=pace), 1, num_nodes=4, **settings)
         trainer.fit(Validated(in_batch), DataLoader(range(4 * 10)), DataLoader(range(4)))
 
     workers = lab.torchrun(script, [lab.network.add(mbit=1000, latency_seconds=LATENCY_SECONDS / 2) for _ in range(4)])
     lab.finish()
     assert all(worker.has_succeeded for worker in workers)
     lost_seconds = sum(later - earlier - STEP_SECONDS for earlier, later in itertools.pairwise(times[12:23]))
-    assert lost_seconds < (latencies + 0.8) * LATENCY_SECONDS, lost_seconds / LATENCY_SECONDS
+    assert lost_seconds < (latencies + 0.8) * LATENCY_SECONDS
 
 
 @pytest.mark.parametrize("batch_of_fault", [12, 16, 18])

@@ -178,19 +178,21 @@ def test_the_last_mean_is_sent_once_in_plain_sight_and_survives_a_break(lab, out
         assert longest_gap([last_batch, *lines, returned]) < 5
 
 
+@pytest.mark.parametrize("flags", [{}, {"evaluate": "fast"}])
 @simulated
-def test_validations_that_wait_long_say_how_to_win_the_time_back(lab):
-    settings = {"max_steps": 50, "val_check_interval": 10}
-    fast = Home(lab, 0.5, **settings)
+def test_validations_that_wait_long_say_how_to_win_the_time_back(lab, flags):
+    settings = {"saver": {"save_top_k": -1}, "max_steps": 50, "val_check_interval": 10}
+    fast = Home(lab, 0.5, flags=flags, **settings)  # the other machine takes the flags from the run
     Home(lab, 1.0, fast, **settings)
     lab.finish()
-    assert len(fast.worker.said("--evaluate fast")) == 1
+    told = fast.worker.said("as several checkpoints are kept. Validate less often")
+    assert (len(told), longest_gap(fast.times["batch"][10:]) < 4) == ((0, True) if flags else (1, False))
 
 
 @simulated
-def test_a_slower_friend_with_a_moving_average_does_not_hold_up_a_fast_validation(lab):
+def test_a_slower_friend_with_a_moving_average_does_not_hold_up_a_validation(lab):
     settings = {"max_steps": 50, "val_check_interval": 20}
-    fast = Home(lab, 0.5, flags={"evaluate": "fast"}, **settings)  # the other machine takes the flag from the run
+    fast = Home(lab, 0.5, **settings)
     slow = Home(lab, 1.0, fast, **settings)
     lab.finish()
     assert longest_gap(fast.times["batch"][10:]) < 4

@@ -34,7 +34,7 @@ def patch_torchmetrics() -> None:
 
     @wraps(original)
     def sync_states(metric: Any, dist_sync_fn: Any = gather_all_tensors, process_group: Any = None) -> None:
-        group = process_group or metric.process_group or dist.group.WORLD
+        group: Any = process_group or metric.process_group or dist.group.WORLD
         if dist_sync_fn is gather_all_tensors and hasattr(group, "gather_lists"):
             original(metric, _gather_ahead(metric, group, gather_all_tensors), process_group)
             _warn_of_other_real_samples(metric, group.size())

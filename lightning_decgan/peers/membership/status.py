@@ -41,7 +41,7 @@ class Status(TypedDict, total=False):
     #: A hash of the worker's first batch, which shows if workers do not split their data.
     first_batch: str
     #: A short checksum of each random generator's seed, which shows if workers draw alike (`gossip/run/seeds.py`).
-    seeds: dict[str, Sequence[Any]]
+    seeds: dict[str, list[Any]]
     #: With `decgan train`, the name of its site in the table of classes.
     site_name: str
     #: The names of the workers that average their gradients with this one, itself included and their leader first.

@@ -22,13 +22,15 @@ def gather_lists(
     collectives: Collectives, what: str, own: TensorLists, group: Sequence[int] | str = "all"
 ) -> list[TensorLists]:
     """Return the lists of all workers in rank order: this worker's as they are, and the others' in main memory."""
-    outline = {
-        name: tensors and [[str(tensor.dtype), [*tensor.shape]] for tensor in tensors] for name, tensors in own.items()
-    }
+    outline = {name: None if tensors is None else [*map(_describe, tensors)] for name, tensors in own.items()}
     flat = [tensor.detach().cpu().contiguous().view(-1) for tensors in own.values() for tensor in tensors or ()]
     body = torch.cat([torch.empty(0, dtype=torch.uint8), *(each.view(torch.uint8) for each in flat if len(each))])
     shares = collectives.gather(what, Share(outline, body), group)
     return [own if worker == collectives.mesh.worker else _unpack(worker, *share) for worker, share in shares.items()]
+
+
+def _describe(tensor: Tensor) -> list[Any]:
+    return [str(tensor.dtype), [*tensor.shape]]
 
 
 def _unpack(worker: int, outline: Mapping[str, Any], body: Tensor) -> TensorLists:

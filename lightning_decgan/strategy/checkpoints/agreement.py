@@ -83,6 +83,8 @@ def agree(
         world.participants = Participants.ECHO
     if run.peers.collectives.is_alone:
         return None
+    if is_users_call:
+        evaluations.see_users_checkpoint()
     try:
         if inquiry and not is_users_call and (inquiry.path, inquiry.when) == (str(path), _now(run)):
             offers = inquiry.offers

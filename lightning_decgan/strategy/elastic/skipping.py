@@ -222,7 +222,7 @@ class Skipping:
         if name := self._means.moving_average():
             detail = (
                 f"{name} changes without an optimizer, like a moving average, so it falls behind when this worker skips"
-                " batches. Validations, checkpoints and the final model get it from a faster worker. If your"
-                f" steps need its current value, {_ONE_PACE}"
+                " batches. Checkpoints and the final model get it from a faster worker, and so do validations that"
+                f" average the models. If your steps need its current value, {_ONE_PACE}"
             )
             events.add("average", steps, None, detail)

@@ -176,7 +176,7 @@ class ScoredSites:
 
     def _savers(self) -> list[ModelCheckpoint]:
         savers = internals.savers_by_score(self._run.trainer)
-        return [saver for saver in savers if isinstance(saver, ModelCheckpoint) and saver.save_top_k]
+        return [saver for saver in savers if isinstance(saver, ModelCheckpoint)]
 
     def _schedulers(self) -> list[ReduceLROnPlateau]:
         schedulers = (config.scheduler for config in self._run.trainer.lr_scheduler_configs)

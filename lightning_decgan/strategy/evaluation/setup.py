@@ -11,8 +11,9 @@ from lightning_decgan.compat.lightning_api import MisconfigurationException
 from lightning_decgan.gossip.run.generators import get_random_state, go_on_from
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
+from lightning_decgan.strategy.evaluation import choice
 from lightning_decgan.strategy.evaluation.means import Means
-from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
@@ -43,6 +44,8 @@ class Evaluations:
         self.scripts_state: dict[str, Any] = {}
         self._last_state: dict[str, Any] = {}
         self._calls_before_batches = 0
+        self._has_saved_itself = False
+        self._lacked_mean_at: int | None = None  # the batch of the last validation without the mean
         self._until_predicted = ExitStack()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -57,6 +60,30 @@ class Evaluations:
     def is_fast(self) -> bool:
         """Whether the user lets a validation differ from DDP's to save time. `shares.py` says how."""
         return self.setting == "fast"
+
+    def why_mean(self) -> str:
+        """Return why a validation needs the average of all workers whatever it costs, or "" if it does not."""
+        trainer = self._run.trainer
+        if self.setting == "local":
+            return ""
+        if (reason := choice.why_callbacks_choose(trainer)) or self.is_fast:
+            return reason
+        return (
+            "the program has saved a checkpoint itself"
+            if self._has_saved_itself
+            else choice.why_program_may_choose(trainer)
+        )
+
+    def see_users_checkpoint(self) -> None:
+        """Take the mean in all later validations, as the user's code saves checkpoints and may choose among them."""
+        run = self._run
+        is_unforeseen = self.setting == "consensus" and run.stage is Stage.TRAINING and not self.why_mean()
+        self._has_saved_itself = True
+        if is_unforeseen and self._lacked_mean_at == run.trainer.fit_loop.total_batch_idx and run.peers.world.is_first:
+            _log.warning(
+                "each worker has just validated its own model, so the scores are not exactly those of this checkpoint."
+                " Later validations wait for the average of all models, which their checkpoints then hold"
+            )
 
     def begin_training(self) -> None:
         """Start the timer for means, and warn if checkpoints will not hold the model that is scored."""
@@ -93,7 +120,7 @@ class Evaluations:
         assert self._run.engine is not None
         assert self._run.draws is not None
         self._run.draws.save()  # a validation does not change what the training draws
-        if self.setting == "consensus" or (self.is_fast and internals.savers_by_score(self._run.trainer)):
+        if self.why_mean():
             self.means.require()
         if self._run.settings.mode.has_rounds:
             # An exchange from an earlier step may still be in flight. Apply it now, before hooks swap in other weights.
@@ -105,6 +132,8 @@ class Evaluations:
         run = self._run
         if run.stage is None:
             return
+        if not self.has_mean:
+            self._lacked_mean_at = run.trainer.fit_loop.total_batch_idx
         # In the sanity check all workers still have the same model.
         if self.has_mean and not (run.trainer.sanity_checking and self.model == "consensus"):
             self.apply_mean()
@@ -113,7 +142,7 @@ class Evaluations:
 
     @contextmanager
     def ending_epoch(self, logged_before: Collection[str]) -> Iterator[None]:
-        """Give the model the average within the block, if `on_train_epoch_end` logs the score of a checkpoint.
+        """Give the model the average within the block, if `on_train_epoch_end` may compute the score of a checkpoint.
 
         All workers must call this. `logged_before` has the names that this worker has logged in other hooks.
         """
@@ -121,8 +150,8 @@ class Evaluations:
         savers = [
             each for each in internals.savers_by_score(trainer) if internals.saves_at_end_of_this_epoch(trainer, each)
         ]
-        is_scored = False
-        if savers and self.model == "consensus":
+        is_scored = self.setting == "consensus" and choice.saves_itself_at_end_of_epoch(trainer)
+        if savers and self.model == "consensus" and not is_scored:
             # A worker that has just joined may not have logged anything yet.
             reports = run.gather_values([saver.monitor in logged_before for saver in savers], "a look for scores")
             is_scored = not all(map(any, zip(*reports, strict=False)))

@@ -1,8 +1,7 @@
 """Lets workers at their own pace agree on the model and on the shares of the data for a validation.
 
-By default a validation is DDP's: all workers have the same model and equal shares. That is right for every score, but
-the workers wait for the mean and for the slowest. With `evaluate="fast"` each gets a share that fits its pace, and they
-may do without the mean (`means.py`).
+By default the workers have equal shares as under DDP, which is right for every score, but all wait for the slowest.
+With `evaluate="fast"` each gets a share that fits its pace. `choice.py` and `means.py` decide on the model.
 """
 
 from __future__ import annotations
@@ -78,13 +77,15 @@ class Validations:
         """Return the pace and the batch sizes of each worker of this site; nothing if they take equal shares."""
         # With collectives in its steps, a validation needs equally many batches on all workers.
         have_collectives = {report.has_collectives for report in reports.values()} - {None}
-        if not self._evaluations.is_fast or have_collectives != {False}:
+        if have_collectives != {False}:
             return {}
         votes, site = [report.vote for report in reports.values()], self._run.sites.own.workers
         paces = {}
         for (worker, report), is_behind in zip(reports.items(), means.are_behind(votes), strict=True):
-            if worker in site:  # a worker with outdated moving averages should count as little as it can
-                paces[worker] = report.pace * (_ONE_BATCH if is_behind and not means.is_taken(votes) else 1.0)
+            if worker in site:
+                paces[worker] = report.pace if self._evaluations.is_fast else 1.0
+                if is_behind and not means.is_taken(votes):  # its outdated moving averages should count little
+                    paces[worker] *= _ONE_BATCH
         if len({*paces.values()}) == 1:
             return {}
         return {worker: (pace / max(paces.values()), reports[worker].batch_sizes) for worker, pace in paces.items()}
@@ -98,9 +99,11 @@ class Validations:
         if self._has_told_cost or not (is_much and could_be_fast) or internals.is_ending(self._run.trainer):
             return
         self._has_told_cost = True
+        reason = self._evaluations.why_mean()
+        causes = f"slower workers, and for the average of all models, as {reason}" if reason else "slower workers"
         detail = (
-            f"this worker has spent {part:.0%} of its time waiting in validations, for the average of all models and"
-            " for slower workers. Validate less often. Or, if each score is a mean over samples or a torchmetrics"
-            " metric that all workers compute, say --evaluate fast (evaluate='fast' in the strategy)"
+            f"this worker has spent {part:.0%} of its time in validations waiting for {causes}. Validate less often."
+            " Or, if each score is a mean over samples or a torchmetrics metric that all workers compute, and your own"
+            " code chooses no checkpoint by it, say --evaluate fast (evaluate='fast' in the strategy)"
         )
         engine.events.add("waits", engine.steps, None, detail)
