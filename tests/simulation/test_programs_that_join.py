@@ -90,3 +90,29 @@ def test_a_counter_outside_the_module_forbids_skipping_and_is_named(lab, name):
     assert [batch.step for batch in slow.batches] == [*range(slow.batches[0].step, 50)]
     assert fast.worker.said(f"they change {name}")
     assert slow.worker.said(f"the training has changed {name}")
+
+
+class Scores(Decays):
+    def __init__(self):
+        super().__init__(200)
+        self.layer = torch.nn.Linear(2, 500)  # so that a swap arrives later than the news of its batch
+
+    def validation_step(self, batch):
+        pass
+
+    def on_validation_epoch_end(self):  # so the validation takes the mean of all workers
+        pass
+
+
+@simulated
+def test_a_worker_that_joins_after_a_validation_does_not_hold_up_its_mean(lab):
+    def fit():
+        trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_steps=24, val_check_interval=1)
+        trainer.fit(Scores(), DataLoader(torch.ones(200, 2)), DataLoader(torch.ones(2, 2)))
+
+    first = lab.run(fit)
+    lab.wait(0.3)
+    second = lab.run(fit, join=first.machine)
+    lab.finish(60)
+    assert first.has_succeeded
+    assert second.has_succeeded

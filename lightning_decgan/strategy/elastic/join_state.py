@@ -69,7 +69,7 @@ class JoinStates:
         Raises:
             RunEnded: the training has ended before this worker's first batch.
         """
-        mesh, group = self._mesh, self._engine.group
+        mesh, group, swaps = self._mesh, self._engine.group, self._engine.peers.swaps
         inbox = mesh.inbox["join state"]
         asked = time.perf_counter()
 
@@ -94,12 +94,18 @@ class JoinStates:
             mesh.send_all("join state again", None)
             return any(worker in self._engine.peers.collectives.awaited for worker in earlier_workers())
 
+        def should_wake() -> bool:
+            # The others may take a mean before they come here, and for that they wait for the answers to their swaps.
+            swaps.close()
+            return is_done_waiting() or is_in_vain()
+
         self._engine.between_batches()  # this pauses while there are too few workers
         while not group.decide(_WHAT, is_done_waiting):
             purpose = "to come to this worker's first batch"
-            self._engine.wait(lambda: is_done_waiting() or is_in_vain(), earlier_workers, purpose)
+            self._engine.wait(should_wake, earlier_workers, purpose)
             if not group.decide(_WHAT, is_done_waiting):
                 self._engine.joiner.announce_first_batch()
+        swaps.open(has_rounds=False)
         if group.decide(_WHAT, lambda: not inbox and is_over(mesh)):
             self._engine.end()
             raise RunEnded("the training has ended before this worker could take part")
