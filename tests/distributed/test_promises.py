@@ -110,7 +110,7 @@ def fit(settings: dict[str, Any], validations: int = 0) -> dict[str, Any]:
         "parameters": {name: p.detach().clone() for name, p in now.items()},
         "buffers": {name: b.clone() for name, b in model.named_buffers()},
         "swaps": strategy.totals.swaps,
-        "noise": strategy.evaluations.last_state["torch"],
+        "noise": strategy.evaluations.state_of_training["torch"],
     }
 
 

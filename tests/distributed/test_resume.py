@@ -113,7 +113,7 @@ def train_form(folder: str, form: str, resume: bool = False) -> dict[str, Any]:
         ],
         "batches": trainer.fit_loop.epoch_loop.total_batch_idx + 1,
         "epoch": trainer.current_epoch,
-        "random": trainer.strategy.evaluations.last_state["torch"],
+        "random": trainer.strategy.evaluations.state_of_training["torch"],
     }
 
 

@@ -78,8 +78,9 @@ def test_its_generator_is_exported_and_one_that_it_has_exported_loads(
     command, stored, release, expected, monkeypatch, tmp_path
 ):
     command("export", f"{release}/run", "-o", tmp_path / "generator.ckpt")
+    rounding = torch.finfo(torch.half).eps * expected["images"].abs().max().item()  # the file holds 16-bit weights
     for file in (tmp_path / "generator.ckpt", *(stored / release).glob("generator.ckpt")):  # 830b7e6 could not export
-        torch.testing.assert_close(images_of(load_generator(file)), expected["images"], rtol=1e-2, atol=1e-5)
+        torch.testing.assert_close(images_of(load_generator(file)), expected["images"], rtol=0, atol=rounding)
         assert_is_scored_on(expected["validation"], command, stored, file, monkeypatch, tmp_path)
 
 

@@ -95,6 +95,8 @@ class Lab:
         self.network, self.random, self.folder = Network(self.kernel), random.Random(f"faults {seed}"), Path(folder)
         self.workers, self.story, self.initial_values = [], [], []
         torch.manual_seed(seed)
+        random.seed(seed)
+        np.random.seed(seed)
         self._replace_system()
         self._separate_processes()
         warnings.showwarning = lambda warning, *_: self.note(f"{getattr(self.kernel.process, 'name', '')}: {warning}")

@@ -266,6 +266,7 @@ def as_run(node):
     """Return what sending a checkpoint needs of a Trainer's `Run`."""
     engine = node.engine
     run = SimpleNamespace(worker=node.rank, peers=engine.peers, sites=engine.sites, settings=engine.settings)
+    run.trainer = SimpleNamespace(strategy=DecentralizedGossipStrategy())
     run.gather_values = lambda value, what: [*engine.peers.collectives.gather_values(what, value).values()]
     return run
 

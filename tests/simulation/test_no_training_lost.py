@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 import torch
+from lightning.pytorch.plugins import TorchCheckpointIO
 
 from lightning_decgan.peers import GivenUp, RunEnded
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
@@ -160,7 +161,7 @@ def test_a_machine_removes_its_copies_of_the_files_that_the_script_has_removed(l
             if peers.world.is_first:
                 (folder / "old").unlink(missing_ok=True)
                 write()
-            save_on_each_machine(peers, str(folder / name), 10, write)
+            save_on_each_machine(peers, str(folder / name), 10, write, TorchCheckpointIO())
 
     first = lab.run(partial(train_and_save, Climber(lab, 10)))
     lab.run(partial(train_and_save, Climber(lab, 10)), join=first.machine)
