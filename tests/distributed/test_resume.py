@@ -215,7 +215,8 @@ def test_a_damaged_checkpoint_is_refused_by_all_workers_with_the_reason(
         elif damage == "truncated":
             shard.write_bytes(content[:-10])
         elif damage == "altered":
-            content[len(content) // 2] ^= 1
+            weight = next(iter(torch.load(shard)["checkpoint"]["state_dict"].values()))
+            content[content.index(weight.numpy().tobytes())] ^= 1  # any other byte might be the archive's padding
             shard.write_bytes(content)
         else:
             stored = torch.load(checkpoint, weights_only=True)
