@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
 import random
 from abc import ABC, abstractmethod
@@ -158,8 +159,11 @@ class _NumPy(_Twister):
         return short_hash(np.asarray(words).tobytes(), position)
 
     def _words(self) -> bytes:
-        _, words, *_ = np.random.get_state(legacy=True)
-        return np.asarray(words).tobytes()
+        # This is read six times in a batch, and `get_state` takes a hundred times as long as a look at the memory.
+        generator = np.random.get_bit_generator()
+        if not isinstance(generator, np.random.MT19937):  # `set_bit_generator` has replaced it, so no seeds are noticed
+            return b""
+        return ctypes.string_at(generator.ctypes.state_address, 4 * _WORDS)
 
 
 def short_hash(*values: object) -> int:
