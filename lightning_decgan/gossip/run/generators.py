@@ -160,7 +160,7 @@ class _NumPy(_Twister):
 
     def _words(self) -> bytes:
         # This is read six times in a batch, and `get_state` takes a hundred times as long as a look at the memory.
-        generator = np.random.get_bit_generator()
+        generator = np.random.get_bit_generator()  # type: ignore[attr-defined]
         if not isinstance(generator, np.random.MT19937):  # `set_bit_generator` has replaced it, so no seeds are noticed
             return b""
         return ctypes.string_at(generator.ctypes.state_address, 4 * _WORDS)
