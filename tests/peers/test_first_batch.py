@@ -3,6 +3,7 @@
 import threading
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -97,7 +98,7 @@ def test_a_newcomer_that_is_awaited_without_a_join_state_announces_a_later_batch
         mesh.inbox["join state"].append(Message(0, [1, 7, 40], pack({"batch": 39}), {}))
 
     node = SimpleNamespace(
-        peers=SimpleNamespace(mesh=mesh, world=SimpleNamespace(workers=()), collectives=newcomer),
+        peers=SimpleNamespace(mesh=mesh, world=SimpleNamespace(workers=()), collectives=newcomer, swaps=Mock()),
         group=newcomer.group,
         between_batches=bool,
         wait=lambda *arguments: mesh.wait(*arguments, timeout=20),
