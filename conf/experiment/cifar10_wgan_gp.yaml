@@ -13,6 +13,7 @@ defaults:
   - override /trainer: gpu
   - override /lr_schedule: linear
 
+image_size: 32
 batch_size: 16
 steps: 500000
 validate_every_steps: 10000

@@ -21,8 +21,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
+from lightning_decgan.data import cifar
 from lightning_decgan.data.base import ImageDataModule, check_channels, check_partition_labels
-from lightning_decgan.data.images import image_to_tensor
+from lightning_decgan.data.images import InMemoryImages, image_to_tensor
 from lightning_decgan.utils.temporary import changed
 
 
@@ -51,6 +52,9 @@ class TorchvisionDataModule(ImageDataModule):
     """A data set of ``torchvision.datasets``: CIFAR10, SVHN, STL10, CelebA, LSUN, Flowers102, ...
 
     Its part for training is split into training and validation images; its part for testing is the test set.
+
+    CIFAR-10 needs no torchvision. Its ``root`` has the Python batches, their archive, or folders ``train/`` and
+    ``test/`` with a folder for each class.
 
     Args:
         name: The class in ``torchvision.datasets``.
@@ -126,18 +130,24 @@ class TorchvisionDataModule(ImageDataModule):
             self.num_classes = len(self.class_names)
         check_partition_labels(self)
 
-    def load(self) -> TorchvisionImages:
+    def load(self) -> TorchvisionImages | InMemoryImages:
         """Return the images of the part for training."""
         assert self._labels is not None
-        return TorchvisionImages(self._class_name, self._arguments, self._labels, self.image_size, self.channels)
+        return self._images_of(self._arguments, self._labels)
 
-    def load_test(self) -> TorchvisionImages | None:
+    def load_test(self) -> TorchvisionImages | InMemoryImages | None:
         """Return the images of the part for testing, if there is one."""
         if self._test_arguments is None:
             return None
         found = read_labels(open_dataset(self._class_name, self._test_arguments), self._label_choice)
         labels = torch.searchsorted(self._classes, found)
-        return TorchvisionImages(self._class_name, self._test_arguments, labels, self.image_size, self.channels)
+        return self._images_of(self._test_arguments, labels)
+
+    def _images_of(self, arguments: dict[str, Any], labels: Tensor) -> TorchvisionImages | InMemoryImages:
+        dataset = open_dataset(self._class_name, arguments)
+        if isinstance(dataset, cifar.CIFAR10) and (self.channels, self.image_size, self.image_size) == cifar.SHAPE:
+            return InMemoryImages(torch.from_numpy(dataset.pixels), labels)  # no step has to wait for Pillow
+        return TorchvisionImages(self._class_name, arguments, labels, self.image_size, self.channels)
 
 
 @contextmanager
@@ -170,7 +180,9 @@ def _turn_in(folder: Path) -> Iterator[None]:
 
 
 def dataset_class(name: str) -> Any:
-    """A class of ``torchvision.datasets``."""
+    """A class of ``torchvision.datasets``, or for CIFAR-10 this package's own."""
+    if name == "CIFAR10":
+        return cifar.CIFAR10
     try:
         datasets = importlib.import_module("torchvision.datasets")
     except (ImportError, RuntimeError) as error:  # the latter beside a torch that it was not built for
@@ -209,7 +221,8 @@ def _open(name: str, arguments: str) -> Any:
     except ImportError:  # some need another package
         raise
     except Exception as error:  # each has errors of its own for missing and damaged files
-        raise ValueError(f"torchvision's {name} cannot be opened with {arguments}: {error}") from error
+        whose = "" if cls is cifar.CIFAR10 else "torchvision's "
+        raise ValueError(f"{whose}{name} cannot be opened with {arguments}: {error}") from error
 
 
 def read_labels(dataset: Any, choice: bool | str) -> Tensor:

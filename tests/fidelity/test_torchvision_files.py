@@ -6,7 +6,6 @@ See tests/torchvision_shim.py for how it can be imported beside any torch.
 import hashlib
 import pickle
 
-import numpy as np
 import pytest
 import torch
 from PIL import Image
@@ -19,31 +18,6 @@ datasets = pytest.importorskip("torchvision", reason="torchvision is not install
 
 def md5(path):
     return hashlib.md5(path.read_bytes(), usedforsecurity=False).hexdigest()
-
-
-def test_cifar_10_is_read_from_its_batches(tmp_path, monkeypatch):
-    cls, pixels = datasets.CIFAR10, np.random.default_rng(0)
-    folder = tmp_path / cls.base_folder
-    folder.mkdir()
-    for number, (file, _) in enumerate([*cls.train_list, *cls.test_list]):
-        labels = [(3 * number + index) % 10 for index in range(4)]
-        batch = {"data": pixels.integers(0, 256, (4, 3072), dtype=np.uint8), "labels": labels}
-        (folder / file).write_bytes(pickle.dumps(batch))
-    (folder / cls.meta["filename"]).write_bytes(pickle.dumps({"label_names": [*"abcdefghij"]}))
-    for table in ("train_list", "test_list"):
-        monkeypatch.setattr(cls, table, [[file, md5(folder / file)] for file, _ in getattr(cls, table)])
-    monkeypatch.setattr(cls, "meta", {**cls.meta, "md5": md5(folder / cls.meta["filename"])})
-    data = TorchvisionDataModule("CIFAR10", tmp_path, image_size=32)
-    assert data.class_names == (*"abcdefghij",)
-    batches = [pickle.loads((folder / f"data_batch_{n}").read_bytes()) for n in range(1, 6)]
-    expected = np.concatenate([batch["data"] for batch in batches]).reshape(20, 3, 32, 32) / 127.5 - 1
-    images = data.load()
-    np.testing.assert_allclose(torch.stack([image for image, _ in images]), expected, atol=1e-6)
-    assert images.labels.tolist() == [label for batch in batches for label in batch["labels"]]
-    assert len(data.load_test()) == 4
-    (folder / "data_batch_3").write_bytes(b"rubbish")
-    with pytest.raises(ValueError, match=r"CIFAR10 cannot be opened with .*corrupted"):
-        TorchvisionDataModule("CIFAR10", tmp_path, arguments={"train": True})
 
 
 def test_celeba_has_faces_without_classes_or_two_classes_of_an_attribute(tmp_path, monkeypatch):

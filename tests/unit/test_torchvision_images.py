@@ -194,5 +194,5 @@ def test_what_cannot_be_used_is_said_when_it_is_made(root, name, settings, messa
 
 def test_without_torchvision_the_error_says_what_to_install(root, monkeypatch):
     monkeypatch.setitem(sys.modules, "torchvision.datasets", None)  # for `import` as if it were not there
-    with pytest.raises(ImportError, match=r"CIFAR10 needs torchvision.*pip install 'lightning-decgan\[torchvision\]'"):
-        TorchvisionDataModule("CIFAR10", root)
+    with pytest.raises(ImportError, match=r"SVHN needs torchvision.*pip install 'lightning-decgan\[torchvision\]'"):
+        TorchvisionDataModule("SVHN", root)
