@@ -158,7 +158,7 @@ class ImageDataModule(LightningDataModule, ABC):
                     own.copy_(tensor)  # in place, where loader processes see it
 
     def part(self, name: str) -> Any:
-        """Return the images of a part, "train", "validation" or "test", after :meth:`setup`.
+        """Return the images of a part, "train", "validation", "all" for both, or "test", after :meth:`setup`.
 
         Raises:
             ValueError: If the data has no such part.
@@ -166,14 +166,14 @@ class ImageDataModule(LightningDataModule, ABC):
         if name == "test":
             images = self.load_test()
             if images is None:
-                raise ValueError(f"part must be train or validation: {self.name} has no test images")
+                raise ValueError(f"part must be train, validation or all: {self.name} has no test images")
             return images
-        return {"train": self.train_dataset, "validation": self.val_dataset}[name]
+        return {"train": self.train_dataset, "validation": self.val_dataset, "all": self._images}[name]
 
     def labels(self, name: str) -> Tensor:
         """The labels of the images of a part in order, ``(n,)``, after :meth:`setup`."""
         images = self.part(name)
-        if name == "test":
+        if name in ("all", "test"):
             return torch.as_tensor(images.labels)
         return torch.as_tensor(self._images.labels)[images.indices]
 

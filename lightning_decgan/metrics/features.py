@@ -210,7 +210,7 @@ def real_features(
     Args:
         datamodule: The data; it is set up here.
         network: The feature network.
-        part: "train", "validation" or "test".
+        part: "train", "validation", "all" for both, or "test".
         cache_dir: See :func:`train_classifier_features`.
         mirror: Append the features of the same images flipped from left to right, for a GAN with ``mirror=True``.
 

@@ -64,6 +64,8 @@ def score(
     network: nn.Module,
     settings: ScoreSettings | None = None,
     scorer: str = "torchmetrics",
+    *,
+    precision_recall: bool = True,
 ) -> dict[str, float]:
     r"""Compare the features of generated images with those of real ones.
 
@@ -83,6 +85,7 @@ def score(
         network: The network they come from; its ``head``, if any, gives the class probabilities.
         settings: None: ``ScoreSettings()``.
         scorer: "torchmetrics", or "torch-fidelity", which adds ``precision`` and ``recall``.
+        precision_recall: False leaves those two out. They compare all pairs of images, which can take long.
 
     Returns:
         The scores by name. All are NaN if a generated image was not finite.
@@ -105,10 +108,10 @@ def score(
     check_choice("scorer", scorer, ("torchmetrics", "torch-fidelity"))
     settings = settings or ScoreSettings()
     settings.check_counts(len(real), len(fake))
-    has_head = hasattr(network, "head")
+    has_head, has_precision = hasattr(network, "head"), precision_recall and scorer == "torch-fidelity"
     if not (real.isfinite().all() and fake.isfinite().all()):  # NaN can crash the library that finds eigenvalues
         names = ["frechet_distance", "kernel_distance"]
-        names += ["inception_score"] * has_head + ["precision", "recall"] * (scorer == "torch-fidelity")
+        names += ["inception_score"] * has_head + ["precision", "recall"] * has_precision
         return dict.fromkeys(names, float("nan"))
     logits = None
     if has_head:
@@ -121,7 +124,10 @@ def score(
     with torch.random.fork_rng(devices=[]):
         torch.random.default_generator.manual_seed(settings.seed)
         # In double precision, on the CPU: a distance is a small difference of large sums.
-        scores = compute(real.cpu().double(), fake.cpu().double(), logits, settings)
+        real, fake = real.cpu().double(), fake.cpu().double()
+        scores = compute(real, fake, logits, settings)
+    if has_precision:
+        scores |= _precision_and_recall(real, fake, settings)
     return scores | {"frechet_distance": max(scores["frechet_distance"], 0.0)}  # by rounding below 0; NaN stays
 
 
@@ -150,24 +156,27 @@ def _by_torchmetrics(real: Tensor, fake: Tensor, logits: Tensor | None, settings
 
 
 def _by_torch_fidelity(real: Tensor, fake: Tensor, logits: Tensor | None, settings: ScoreSettings) -> dict[str, float]:
-    fid, kid, isc, prc = (
-        import_torch_fidelity(f"torch_fidelity.metric_{name}") for name in ("fid", "kid", "isc", "prc")
-    )
+    fid, kid, isc = (import_torch_fidelity(f"torch_fidelity.metric_{name}") for name in ("fid", "kid", "isc"))
     seed = settings.seed % 2**32
     subsets = {"kid_subsets": settings.kernel_subsets, "kid_subset_size": settings.kernel_subset_size}
     statistics = [fid.fid_features_to_statistics(features) for features in (fake, real)]
     found = {
         **fid.fid_statistics_to_metric(*statistics, verbose=False),
         **kid.kid_features_to_metric(fake, real, **subsets, rng_seed=seed, verbose=False),
-        **prc.prc_features_to_metric(
-            fake, real, prc_neighborhood=settings.neighborhood, save_cpu_ram=True, prc_batch_size=2048, verbose=False
-        ),
     }
     scores = {"frechet_distance": found[fid.KEY_METRIC_FID], "kernel_distance": found[kid.KEY_METRIC_KID_MEAN]}
     if logits is not None:
         parts = isc.isc_features_to_metric(logits, settings.inception_splits, rng_seed=seed)
         scores["inception_score"] = parts[isc.KEY_METRIC_ISC_MEAN]
-    return scores | {"precision": found[prc.KEY_METRIC_PRECISION], "recall": found[prc.KEY_METRIC_RECALL]}
+    return scores
+
+
+def _precision_and_recall(real: Tensor, fake: Tensor, settings: ScoreSettings) -> dict[str, float]:
+    prc = import_torch_fidelity("torch_fidelity.metric_prc")
+    found = prc.prc_features_to_metric(
+        fake, real, prc_neighborhood=settings.neighborhood, save_cpu_ram=True, prc_batch_size=2048, verbose=False
+    )
+    return {"precision": found[prc.KEY_METRIC_PRECISION], "recall": found[prc.KEY_METRIC_RECALL]}
 
 
 def published_names(scores: dict[str, float], network: nn.Module) -> dict[str, float]:

@@ -57,6 +57,15 @@ def scored(decgan, tmp_path):
     return run
 
 
+def test_the_papers_protocol_takes_all_training_images_and_any_other_says_so(checkpoint, scored, monkeypatch):
+    averaged, _ = scored(checkpoint, *FAST, "--part", "all")
+    monkeypatch.setattr(ClassifierFeatures, "is_inception", True, raising=False)
+    last, printed = scored(checkpoint, *FAST, "--part", "all", "--no-ema")
+    assert "against 1797 images of digits" in printed
+    assert "this FID cannot be compared with published ones, which need --samples 50000 classes" in printed
+    assert last["scores"]["fid"] != averaged["scores"]["frechet_distance"]
+
+
 def test_a_run_and_each_of_its_workers_are_scored(run, scored):
     result, printed = scored(run, *FAST, "--per-worker", "--kernel-subset-size", 50)
     own = {entry["worker"]: entry["scores"]["frechet_distance"] for entry in result["workers"]}

@@ -8,9 +8,10 @@ import pytest
 import torch
 from PIL import Image
 
-from lightning_decgan.cli.checkpoint import load_trained
+from lightning_decgan.cli.checkpoint import draw, load_trained
 from lightning_decgan.cli.commands.interpolate import slerp, walk
 from lightning_decgan.cli.drawing.pictures import save_animation
+from lightning_decgan.gan.sampling import in_proportion
 from tests.checkpoints import tiny_checkpoint
 
 
@@ -44,6 +45,17 @@ def test_a_checkpoint_can_be_sampled_alone_wherever_it_is(checkpoint, decgan, tm
     shutil.copy(checkpoint, tmp_path / "moved.ckpt")
     assert decgan("sample", "moved.ckpt", cwd=tmp_path).out == f"{tmp_path / 'samples.png'}\n", "beside the checkpoint"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["moved.ckpt", "samples.png"]
+
+
+def test_samples_for_another_scorer_are_those_that_evaluate_scores(checkpoint, decgan, refused, tmp_path):
+    for output in ("many/", "many.npz"):
+        assert decgan("sample", checkpoint, "-n", 300, "-o", output, cwd=tmp_path).code == 0
+    files = np.stack([np.asarray(Image.open(path)) for path in sorted((tmp_path / "many").iterdir())])
+    scored = draw(load_trained(checkpoint).model, 300, labels=in_proportion(torch.arange(10), 300))
+    np.testing.assert_array_equal(files, scored[:, 0].add(1).mul(127.5).round())
+    np.testing.assert_array_equal(np.load(tmp_path / "many.npz")["arr_0"], files[..., None])
+    assert refused("sample", checkpoint, "-o", "many").startswith("--output must be a new or empty folder")
+    assert "-o FOLDER/" in refused("sample", checkpoint, "-n", 50_000)
 
 
 def test_a_seed_stands_for_its_images(checkpoint, decgan, tmp_path):
@@ -166,9 +178,12 @@ def test_the_timeline_of_a_run(run, decgan, tmp_path):
     [
         ("sample RUN --by-class", "--by-class needs a conditional GAN, found one without classes"),
         ("sample CKPT --per-worker", "--per-worker needs a checkpoint of several decentralized workers"),
-        ("sample RUN -n 0", "argument -n/--samples: must be an integer from 1 to 10000, found 0"),
+        ("sample RUN -n 0", "argument -n/--samples: must be an integer from 1 to 100000000, found 0"),
         ("sample RUN --seed -1", "argument --seed: must be an integer from 0"),
-        ("sample RUN -o x.jpg", "argument -o/--output: must end in .png, found x.jpg"),
+        (
+            "sample RUN -o x.jpg",
+            "argument -o/--output: must end in .png, in .npz, or for a folder in a slash, found x.jpg",
+        ),
         ("sample RUN -o /proc/x.png", "/proc/x.png: No such file or directory"),
         ("sample nowhere", "argument RUN: must be a run's folder or a checkpoint, found no nowhere"),
         ("sample .", ". must be a run's folder or a checkpoint, found no checkpoints/last.ckpt"),

@@ -219,6 +219,6 @@ def test_the_command_uses_torch_fidelity_where_it_is_installed(
     pairs = [(one["scores"], other["scores"])]
     pairs += [(a["scores"], b["scores"]) for a, b in zip(one["workers"], other["workers"], strict=True)]
     for own, theirs in pairs:
-        assert 0 <= own["recall"] <= 1
+        assert own.keys() == theirs.keys(), "precision and recall take long, and were not asked for"
         for name, value in theirs.items():
             assert own[name] == pytest.approx(value, rel=AGREEMENT), name

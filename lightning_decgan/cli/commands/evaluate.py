@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import copy
 import os
+import sys
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from importlib import metadata
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
     from lightning_decgan.gan import DecentralizedGANModule
 
 LOWER_IS_BETTER = ("frechet_distance", "kernel_distance", "fid", "kid")
+PUBLISHED_SAMPLES = 50_000
+_MANY_PAIRS = 10**9
 
 
 def main(argv: Sequence[str]) -> int:
@@ -64,16 +67,23 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument(
         "--part",
-        choices=("validation", "test", "train"),
+        choices=("validation", "test", "train", "all"),
         default="validation",
-        help="the real images: test where best.ckpt was chosen by its validation score, train as in many papers"
-        " (default: validation)",
+        help="the real images: test where best.ckpt was chosen by its validation score; all for the training and"
+        " validation images together, as in papers (default: validation)",
+    )
+    parser.add_argument(
+        "--no-ema", action="store_true", help="score the generator of the last step, not its moving average"
+    )
+    parser.add_argument(
+        "--no-mirror", action="store_true", help="compare with the real images alone, also for a GAN with mirror=true"
     )
     parser.add_argument("--per-worker", action="store_true", help="score each worker's own generator as well")
     parser.add_argument(
         "--scorer",
         choices=("torchmetrics", "torch-fidelity"),
-        help="who computes; torch-fidelity adds precision and recall (default: torch-fidelity where it is installed)",
+        help="who computes (default: torch-fidelity where it is installed); naming torch-fidelity adds precision and"
+        " recall",
     )
     parser.add_argument(
         "--features",
@@ -104,8 +114,10 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         parser.error(f"--features must be cnn, OWNER/MODEL, inception or MODULE:NAME, found {arguments.features!r}")
     if arguments.weights is not None and arguments.features != "inception":
         parser.error("--weights needs --features inception")
-    if arguments.memorization and arguments.part == "train":
+    if arguments.memorization and arguments.part in ("train", "all"):
         parser.error("--memorization compares with images that were not trained on: use --part validation or test")
+    if arguments.memorization and arguments.no_ema:
+        parser.error("--memorization looks at the moving average, so it cannot be combined with --no-ema")
     if arguments.picture is not None and not arguments.memorization:
         parser.error("--picture needs --memorization")
     if arguments.samples is None:
@@ -133,16 +145,20 @@ def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, 
     elif arguments.features != "inception":
         settings = replace(settings, kernel_subset_size=min(settings.kernel_subset_size, count, arguments.samples))
     settings.check_counts(count, arguments.samples)
-    mirror = trained.model.mirror
+    mirror = trained.model.mirror and not arguments.no_mirror
     network = _load_features(arguments, data, mirror)
     trained.model.to(arguments.device)
     real = metrics.real_features(data, network, arguments.part, mirror=mirror)
-    drawn = {"samples": arguments.samples, "seed": arguments.seed}
+    drawn = {"samples": arguments.samples, "seed": arguments.seed, "ema": not arguments.no_ema}
     labels = trained.labels_like(data, arguments.part, arguments.samples)
 
     def score(model: DecentralizedGANModule) -> tuple[dict[str, float], Tensor]:
         fake = features_of_samples(model, network, **drawn, labels=labels)
-        return metrics.published_names(metrics.score(real, fake, network, settings, scorer), network), fake
+        wants_precision = arguments.scorer == "torch-fidelity"
+        if wants_precision and (pairs := (len(real) + len(fake)) ** 2) > _MANY_PAIRS:
+            print(f"precision and recall compare {pairs:.0e} pairs of images, which takes long", file=sys.stderr)
+        scores = metrics.score(real, fake, network, settings, scorer, precision_recall=wants_precision)
+        return metrics.published_names(scores, network), fake
 
     scores, fake = score(trained.model)
     result: dict[str, Any] = {
@@ -230,7 +246,12 @@ def _load_features(arguments: argparse.Namespace, data: ImageDataModule, mirror:
 
 
 def features_of_samples(
-    model: DecentralizedGANModule, network: nn.Module, samples: int, seed: int, labels: Tensor | None = None
+    model: DecentralizedGANModule,
+    network: nn.Module,
+    samples: int,
+    seed: int,
+    labels: Tensor | None = None,
+    ema: bool = True,
 ) -> Tensor:
     """Features of generated images, (samples, num_features), on the CPU; never all images are in memory."""
     import torch
@@ -240,7 +261,9 @@ def features_of_samples(
     from lightning_decgan.metrics import extract
 
     batches = with_progress(
-        drawn_batches(model, samples, seed, labels=labels), -(-samples // BATCH_SIZE), "features of the samples"
+        drawn_batches(model, samples, seed, ema=ema, labels=labels),
+        -(-samples // BATCH_SIZE),
+        "features of the samples",
     )
     return torch.cat([extract(network, images, real=False).cpu() for images in batches])
 
@@ -277,6 +300,21 @@ def class_shares(fake: Tensor, network: nn.Module, class_names: Sequence[str]) -
     return dict(zip(class_names, (counts / len(fake)).tolist(), strict=True))
 
 
+def missing_for_published(result: dict[str, Any]) -> list[str]:
+    """Return the flags that would make a result follow the papers: 50,000 samples against all training images.
+
+    Example:
+        >>> missing_for_published({"samples": 10_000, "part": "all", "mirror": True})
+        ['--samples 50000', '--no-mirror']
+    """
+    differences = {
+        f"--samples {PUBLISHED_SAMPLES}": result["samples"] != PUBLISHED_SAMPLES,
+        "--part all": result["part"] != "all",
+        "--no-mirror": result["mirror"],
+    }
+    return [flag for flag, differs in differences.items() if differs]
+
+
 def _print_result(result: dict[str, Any]) -> None:
     from rich.console import Console
     from rich.table import Table
@@ -288,11 +326,14 @@ def _print_result(result: dict[str, Any]) -> None:
     workers = {f"worker {entry['worker']}": entry["scores"] for entry in result.get("workers", ())}
     for model, scores in ({"consensus": result["scores"]} | workers).items():
         table.add_row(model, *(f"{value:.5g}" for value in scores.values()))
+    part = "" if result["part"] == "all" else f"{result['part']} "
     mirrored = " and their mirror images" if result["mirror"] else ""
     lines = [
-        f"features: {result['features']}; against {result['real_images']} {result['part']} images of "
+        f"features: {result['features']}; against {result['real_images']} {part}images of "
         f"{result['data']}{mirrored}; computed by {result['scorer']} {result['scorer_version']}"
     ]
+    if "fid" in result["scores"] and (flags := missing_for_published(result)):
+        lines.append(f"this FID cannot be compared with published ones, which need {' '.join(flags)}")
     if shares := result["classes"]:
         least, most = min(shares, key=shares.__getitem__), max(shares, key=shares.__getitem__)
         lines.append(

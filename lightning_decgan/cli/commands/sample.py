@@ -1,16 +1,23 @@
-"""`decgan sample`: images from a run, as a grid, class by class, or worker by worker."""
+"""`decgan sample`: images from a run, as a grid, class by class, worker by worker, or as files for a scorer."""
 
 from __future__ import annotations
 
+import argparse
 import math
+import os
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-from lightning_decgan.cli.arguments import Parser, UsageError, announce_torch, integer
+from lightning_decgan.cli.arguments import Parser, UsageError, announce_torch, file, integer
 from lightning_decgan.cli.run_folder.runs import run_folder
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+    from lightning_decgan.cli.checkpoint import TrainedModel
+
+_MOST_SAMPLES, _MOST_IN_GRID = 100_000_000, 10_000
 
 
 def main(argv: Sequence[str]) -> int:
@@ -18,7 +25,9 @@ def main(argv: Sequence[str]) -> int:
     parser = Parser("sample", "Draw images from the averaged generator of a run, into its folder.")
     parser.add_model()
     what = parser.add_mutually_exclusive_group()
-    what.add_argument("-n", "--samples", type=integer(1, 10_000), default=64, metavar="N", help="images (default: 64)")
+    what.add_argument(
+        "-n", "--samples", type=integer(1, _MOST_SAMPLES), default=64, metavar="N", help="images (default: 64)"
+    )
     what.add_argument("--by-class", action="store_true", help="a row for each class of a conditional GAN")
     what.add_argument("--by-site", action="store_true", help="a row for each site that had pictures of its own")
     what.add_argument(
@@ -32,8 +41,23 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument(
         "--no-ema", action="store_true", help="draw from the generator of the last step, not from its moving average"
     )
-    parser.add_output("samples.png, classes.png, sites.png or workers.png", ".png")
+    parser.add_argument(
+        "-o",
+        "--output",
+        type=_output,
+        metavar="FILE",
+        help="a .png for a grid (default: samples.png, classes.png, sites.png or workers.png in the run's folder);"
+        " FOLDER/ for single PNG files; or a .npz for one array",
+    )
     arguments = parser.parse_args(argv)
+    is_grid = arguments.output is None or arguments.output.suffix.lower() == ".png"
+    if not is_grid and (arguments.by_class or arguments.by_site or arguments.per_worker):
+        parser.error("--by-class, --by-site and --per-worker draw a grid, so --output must end in .png")
+    if is_grid and arguments.samples > _MOST_IN_GRID:
+        parser.error(
+            f"--samples must be at most {_MOST_IN_GRID} for a grid, found {arguments.samples}; write more with"
+            " -o FOLDER/ or -o FILE.npz"
+        )
     if arguments.by_class and arguments.label is not None:
         parser.error("--by-class draws all classes, --class one: use one of them")
     if (arguments.site is not None) + arguments.by_site + (arguments.label is not None) > 1:
@@ -50,7 +74,10 @@ def main(argv: Sequence[str]) -> int:
     how = {"seed": arguments.seed, "ema": not arguments.no_ema, "labels": trained.label(arguments.label)}
     if arguments.site is not None:
         how["labels"] = trained.labels_of_site(arguments.site, arguments.samples)
-    if arguments.by_site:
+    if not is_grid:
+        path = arguments.output
+        _write_files(trained, arguments.samples, path, how)
+    elif arguments.by_site:
         path, sites = arguments.output or folder / "sites.png", trained.table("--by-site").trained()
         rows = [trained.labels_of_site(site.name, arguments.columns) for site in sites]
         images = torch.stack([draw(trained.model, arguments.columns, **{**how, "labels": row}) for row in rows])
@@ -84,6 +111,30 @@ def main(argv: Sequence[str]) -> int:
         save_png(image_grid(draw(trained.model, arguments.samples, **how), arguments.columns), path)
     print(path)
     return 0
+
+
+def _output(text: str) -> Path:
+    """The type of `--output`. A folder has no ending, and a slash tells it from a picture whose ending is missing."""
+    path = file(text)
+    is_folder = text.endswith(("/", os.sep)) or path.is_dir()
+    if is_folder == (path.suffix.lower() in (".png", ".npz")):
+        raise argparse.ArgumentTypeError(f"must end in .png, in .npz, or for a folder in a slash, found {text}")
+    return path
+
+
+def _write_files(trained: TrainedModel, samples: int, path: Path, how: dict[str, Any]) -> None:
+    """Write the samples that `decgan evaluate` scores with the same seed, if the classes are equally frequent."""
+    from lightning_decgan.cli.checkpoint import BATCH_SIZE, drawn_batches
+    from lightning_decgan.cli.commands.sample_files import write_folder, write_npz
+    from lightning_decgan.data.images import with_progress
+
+    model = trained.model
+    has_named_classes = model.class_table is None and not trained.config["data"].get("groups")
+    if how["labels"] is None and has_named_classes and (labels := model.classes_in_turn(samples)) is not None:
+        how = how | {"labels": labels.sort().values}
+    batches = with_progress(drawn_batches(model, samples, **how), math.ceil(samples / BATCH_SIZE), "batches of samples")
+    write = write_npz if path.suffix.lower() == ".npz" else write_folder
+    write(batches, samples, path)
 
 
 def distance_from(consensus: Tensor, own: Tensor) -> float:

@@ -1,0 +1,65 @@
+"""Writes generated images for other programs to score: as single PNG files, or as one .npz. Memory stays flat."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import shutil
+import zipfile
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+from torch import Tensor
+
+from lightning_decgan.cli.arguments import UsageError
+from lightning_decgan.utils.files import replaced
+
+
+def write_folder(batches: Iterable[Tensor], count: int, folder: Path) -> None:
+    """Write `count` images as numbered PNG files. The folder must be empty, as a scorer reads all its files."""
+    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+        raise UsageError(f"--output must be a new or empty folder, found files in {folder}")
+    folder.mkdir(parents=True, exist_ok=True)
+    digits = len(str(count - 1))
+    for number, pixels in enumerate(itertools.chain.from_iterable(_as_pixels(batches, count, folder))):
+        Image.fromarray(pixels.squeeze(2) if pixels.shape[2] == 1 else pixels).save(folder / f"{number:0{digits}}.png")
+
+
+def write_npz(batches: Iterable[Tensor], count: int, path: Path) -> None:
+    """Write `count` images as the uint8 array `arr_0` of shape (n, height, width, channels), whole or not at all."""
+    with (
+        replaced(path) as unfinished,
+        zipfile.ZipFile(unfinished, "w") as archive,
+        archive.open("arr_0.npy", "w", force_zip64=True) as file,
+    ):
+        for number, pixels in enumerate(_as_pixels(batches, count, path.parent)):
+            if number == 0:
+                file.write(_header((count, *pixels.shape[1:])))
+            file.write(pixels.tobytes())
+
+
+def _header(shape: tuple[int, ...]) -> bytes:
+    header = io.BytesIO()
+    np.lib.format.write_array_header_1_0(header, {"descr": "|u1", "fortran_order": False, "shape": shape})
+    return header.getvalue()
+
+
+def _as_pixels(batches: Iterable[Tensor], count: int, folder: Path) -> Iterator[np.ndarray]:
+    """Yield batches as uint8 (n, height, width, channels), rounded as for torch-fidelity's extractors."""
+    for number, images in enumerate(batches):
+        if images.ndim != 4 or images.shape[1] not in (1, 3):
+            raise UsageError(f"the generator must draw images (n, 1 or 3, height, width), found {tuple(images.shape)}")
+        if not images.isfinite().all():
+            raise UsageError("the generator must draw finite values, found NaN or infinity: its training has diverged")
+        if number == 0:
+            _check_room(count * images[0].numel(), folder)
+        yield images.float().cpu().clamp(-1, 1).add(1).mul(127.5).round().byte().permute(0, 2, 3, 1).numpy()
+
+
+def _check_room(size_bytes: int, folder: Path) -> None:
+    if size_bytes > (free_bytes := shutil.disk_usage(folder).free):
+        raise UsageError(
+            f"--samples needs up to {size_bytes / 1e9:.1f} GB, found {free_bytes / 1e9:.1f} GB free in {folder}"
+        )
