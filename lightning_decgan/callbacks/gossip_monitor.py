@@ -6,7 +6,7 @@ import warnings
 from typing import Any
 
 from lightning_decgan.callbacks.batches import Every, training_batches
-from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer
+from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer, show_in_progress_bar
 from lightning_decgan.strategy.internals import logging_step
 from lightning_decgan.utils.checks import check_integer
 
@@ -72,7 +72,8 @@ class GossipMonitor(Callback):
         shown = {"gossip/wait_ms": 1e3 * waited_seconds / max(steps, 1)}
         if self._neighbor_distance is not None:
             shown["gossip/neighbor_distance"] = self._neighbor_distance
-        pl_module.log_dict(shown, prog_bar=True, logger=False, on_step=True, on_epoch=False, batch_size=1)
+        pl_module.log_dict(shown, logger=False, on_step=True, on_epoch=False, batch_size=1)
+        show_in_progress_bar(trainer, shown)
         # straight to the loggers, as a value logged through the module would show only in the batches in which
         # log_every_n_steps falls due; the step is Lightning's: the index of the batch, without those that only
         # accumulate gradients

@@ -145,3 +145,8 @@ def set_rank_zero(rank: int) -> None:
     """Tell Lightning's rank-zero decorators, and those of the utilities that it builds on, this worker's rank."""
     for decorator in (rank_zero_only, sys.modules["lightning_utilities.core.rank_zero"].rank_zero_only):
         vars(decorator)["rank"] = rank
+
+
+def show_in_progress_bar(trainer: Any, values: dict[str, float]) -> None:
+    """Show numbers in the progress bar. With `prog_bar=True`, Lightning would wait for the device in every step."""
+    trainer._logger_connector._progress_bar_metrics.update(values)

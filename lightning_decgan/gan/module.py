@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from typing_extensions import override
 
-from lightning_decgan.compat.lightning_api import LightningModule, OptimizerLRScheduler
+from lightning_decgan.compat.lightning_api import LightningModule, OptimizerLRScheduler, show_in_progress_bar
 from lightning_decgan.data.base import ImageDataModule
 from lightning_decgan.gan.augment import DiffAugment, mirror_half
 from lightning_decgan.gan.checks import check_networks, check_range, each_of, treats_samples_independently
@@ -454,8 +454,10 @@ class DecentralizedGANModule(LightningModule, Objective):
         self.batches_seen += 1
         if real.device.type == "cpu" or self.batches_seen % LOOK_EVERY == 0:
             self._check_losses()
+            shown = {name: float(loss) for name, loss in self._losses.items() if name in ("d_loss", "g_loss")}
+            show_in_progress_bar(self.trainer, shown)
         for name, loss in self._losses.items():
-            self.log(name, loss, prog_bar=name in ("d_loss", "g_loss"), batch_size=len(real))
+            self.log(name, loss, batch_size=len(real))
 
     def _update_ema_generator(self, latent: Tensor, labels: Tensor | None) -> None:
         """Let the averaged generator follow a step that was taken with these latents and labels."""

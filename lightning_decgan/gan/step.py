@@ -445,11 +445,13 @@ def _penalized_objective(
     The last term has no gradient in the discriminator.
     """
     points = real.detach().requires_grad_(), fake.detach().to(real.dtype).requires_grad_()
+    in_bfloat16 = _autocast_dtype(real) == torch.bfloat16  # it has the range of float32, so slopes do not underflow
     with twice_differentiable(real):
-        if game.joint:
-            logits = _discriminate_together(game, *points, labels).split(len(real))
-        else:
-            logits = tuple(game.discriminate(each, labels) for each in points)
+        with torch.autocast(real.device.type, torch.bfloat16) if in_bfloat16 else nullcontext():
+            if game.joint:
+                logits = _discriminate_together(game, *points, labels).split(len(real))
+            else:
+                logits = tuple(game.discriminate(each, labels) for each in points)
         slopes = torch.autograd.grad([each.sum() for each in logits], points, create_graph=True)
         d_loss = adversarial_loss(game, "discriminator_loss", *logits)
         penalty = sum(weight * mean_square(slope) for weight, slope in zip(weights, slopes, strict=True) if weight)

@@ -11,7 +11,9 @@ from lightning.pytorch import Callback, LightningModule
 from torch import nn
 from torch.utils.data import DataLoader
 
-from lightning_decgan import DecentralizedGossipStrategy, Node
+from lightning_decgan import DecentralizedGANModule, DecentralizedGossipStrategy, Node
+from lightning_decgan.callbacks import GossipMonitor
+from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.events import EventLog
@@ -258,3 +260,20 @@ def test_a_model_that_does_not_fit_is_refused_at_the_start_with_the_sum():
         "this worker needs at least 0.02 GB of memory on standin:0 (0.004 GB for weights + 0.004 GB for gradients"
         " + 0.008 GB for Adam's moments + 0.004 GB for gossip), and has 0.018 GB."
     )
+
+
+def count_waits_of_a_gan():
+    standin.load()
+    waits, monitor = Waits(), GossipMonitor(every_n_steps=4)
+    gan = DecentralizedGANModule(DCGANGenerator(width=4), DCGANDiscriminator(width=4))
+    gan.on_train_batch_end = lambda *_: standin.compute(0.01)  # the device is at work when Lightning looks at the logs
+    gan.transfer_batch_to_device = lambda batch, device, _: batch.to(device, non_blocking=True)
+    strategy = DecentralizedGossipStrategy()
+    trainer = make_trainer(strategy, 1, max_epochs=1, accelerator="standin", callbacks=[waits, monitor])
+    trainer.fit(gan, DataLoader(torch.rand(8 * 4, 1, 8, 8) * 2 - 1, 4))
+    return [count for count, _ in waits.counts]
+
+
+def test_a_gan_does_not_wait_for_its_losses_in_every_step():
+    (counts,) = run_workers(1, count_waits_of_a_gan)
+    assert counts[2] == counts[0]  # batches 6 and 7, in which the monitor logs nothing

@@ -426,8 +426,8 @@ def test_misfits_are_named():
         play(game, real, latent)
 
 
-@pytest.mark.parametrize("own", [False, True])
-def test_autocast_does_not_coarsen_the_gradient_of_a_penalty(own):
+@pytest.mark.parametrize(("own", "dtype"), [(False, torch.float16), (True, torch.float16), (True, torch.bfloat16)])
+def test_autocast_does_not_coarsen_the_gradient_of_a_penalty(own, dtype):
     class Flat(Game):
         def __init__(self):
             self.generator, self.discriminator = nn.Linear(2, 4), nn.Linear(4, 1)
@@ -447,7 +447,7 @@ def test_autocast_does_not_coarsen_the_gradient_of_a_penalty(own):
             return 0.5 * slopes.square().sum(1).mean()
 
     game = Flat()
-    with torch.autocast("cpu", dtype=torch.bfloat16):
+    with torch.autocast("cpu", dtype=dtype):
         optimizer = torch.optim.SGD(game.discriminator.parameters(), 0.0)
         simultaneous_step(game, torch.ones(4, 4), torch.ones(4, 2), optimizer, None)
     torch.testing.assert_close(game.discriminator.weight.grad, torch.full((1, 4), 1 / 3), rtol=1e-6, atol=0)

@@ -117,7 +117,7 @@ class R3GANDiscriminator(ImageDiscriminator):
             if after != before:
                 layers.append(nn.Conv2d(before, after, 1, bias=False))
             layers += _blocks(after, blocks)
-        last = nn.Conv2d(widths[-1], widths[-1], sizes[-1], groups=widths[-1], bias=False)
+        last = WeightedSum(widths[-1], sizes[-1])
         self.layers = nn.Sequential(*layers, last, nn.Flatten())
         self.head = ProjectionHead(widths[-1], num_classes)
         initialize(self)
@@ -160,8 +160,20 @@ class Halve(nn.Module):
 
     @override
     def forward(self, maps: Tensor) -> Tensor:
-        features = maps.shape[1]
-        return F.conv2d(maps, self.kernel.repeat(features, 1, 1, 1), stride=2, padding=1, groups=features)
+        # The channels count as samples, because torch differentiates a grouped convolution twice group by group.
+        halved = F.conv2d(maps.flatten(0, 1).unsqueeze(1), self.kernel[None, None], stride=2, padding=1)
+        return halved.view(*maps.shape[:2], *halved.shape[2:])
+
+
+class WeightedSum(nn.Conv2d):
+    """Each channel's weighted sum over a whole map: a depthwise convolution, computed without groups as in `Halve`."""
+
+    def __init__(self, features: int, size: int) -> None:
+        super().__init__(features, features, size, groups=features, bias=False)
+
+    @override
+    def forward(self, input: Tensor) -> Tensor:
+        return (input * self.weight[:, 0]).sum((2, 3), keepdim=True)
 
 
 class ResidualBlock(nn.Module):
