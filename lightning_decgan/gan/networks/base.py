@@ -50,7 +50,7 @@ class ImageGenerator(_ImageNetwork):
     @override
     def forward(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
         self._check_labels(labels)
-        return self.layers(latent, labels)
+        return self.layers(latent, labels).contiguous()
 
 
 class ImageDiscriminator(_ImageNetwork):

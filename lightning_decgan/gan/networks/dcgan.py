@@ -15,7 +15,8 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+from typing_extensions import override
 
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator, draw_weights, halved_sizes
 from lightning_decgan.gan.networks.layers import (
@@ -67,7 +68,7 @@ class DCGANGenerator(ImageGenerator):
         widths = _widths(width, len(sizes))[::-1]
         layers = [
             nn.Linear(latent_dim, widths[0] * sizes[0] ** 2, bias=not norm),
-            nn.Unflatten(1, (widths[0], sizes[0], sizes[0])),
+            _ToMaps(1, (widths[0], sizes[0], sizes[0])),
             *activation(widths[0]),
         ]
         for size, (before, after) in zip(sizes[1:], itertools.pairwise(widths), strict=True):
@@ -113,6 +114,25 @@ class DCGANDiscriminator(ImageDiscriminator):
         self.apply(_initialize)
         if spectral_norm:
             normalize_spectra(self)
+
+    @override
+    def forward(self, images: Tensor, labels: Tensor | None = None) -> Tensor:
+        return super().forward(_laid_out(images, self.training), labels)
+
+
+class _ToMaps(nn.Unflatten):
+    @override
+    def forward(self, input: Tensor) -> Tensor:
+        return _laid_out(super().forward(input), self.training)
+
+
+def _laid_out(maps: Tensor, is_training: bool) -> Tensor:
+    """Put the channels last in memory, which makes a step on a CPU about a tenth faster. Later layers keep that layout.
+
+    Evaluation keeps the usual layout, so that a checkpoint always draws the same bits and exports need no special care.
+    """
+    is_worth_it = is_training and maps.is_cpu and maps.ndim == 4
+    return maps.contiguous(memory_format=torch.channels_last) if is_worth_it else maps
 
 
 def _widths(width: int, stages: int) -> list[int]:
