@@ -6,3 +6,4 @@ generator:
   resize: true
 discriminator:
   _target_: lightning_decgan.gan.ProjectedDiscriminator
+  patches: true

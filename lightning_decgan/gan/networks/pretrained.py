@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from functools import cache
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
 WIDTHS = (64, 128, 256)
+MIXED_WIDTH = 64
 _ON_THE_HUB = "timm/resnet18.a1_in1k", "model.safetensors"
 _MEAN, _DEVIATION = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)  # of ImageNet, in [0, 1]
 _BLOCKS = [f"layer{stage}.{block}" for stage in (1, 2, 3) for block in (0, 1)]
@@ -35,6 +37,26 @@ def feature_maps(images: Tensor, file: str | None) -> list[Tensor]:
         inner = convolve(f"{block}.conv2", F.relu(convolve(f"{block}.conv1", maps, 1 + halves)))
         outputs.append(F.relu(inner + (convolve(f"{block}.downsample.0", maps, 2) if halves else maps)))
     return outputs[2::2]
+
+
+def mix(maps: list[Tensor]) -> list[Tensor]:
+    """Mix the channels of each stage at random, and add the deeper stages to it (arXiv:2111.01007, section 3.2).
+
+    A discriminator would otherwise look at a few of the features and ignore the rest.
+    """
+    mixed = [F.conv2d(each, _mixer(each.shape[1], each.device, each.dtype)) for each in maps]
+    for stage in reversed(range(len(mixed) - 1)):
+        mixed[stage] = mixed[stage] + F.interpolate(mixed[stage + 1], scale_factor=2, mode="bilinear")
+    return mixed
+
+
+@torch.compiler.disable
+@cache
+@torch.inference_mode(False)
+def _mixer(features: int, device: torch.device, dtype: torch.dtype) -> Tensor:
+    # These weights are neither sent nor saved, so they come from the one generator whose numbers NumPy never changes.
+    weight = np.random.RandomState(features).normal(0, (2 / features) ** 0.5, (MIXED_WIDTH, features, 1, 1))
+    return torch.from_numpy(weight).to(device, dtype)
 
 
 @torch.compiler.disable

@@ -1,8 +1,8 @@
 """A discriminator that judges the features of a frozen, pretrained ResNet, and the pixels as well.
 
 Source: Sauer, Chitta, Müller & Geiger 2021, "Projected GANs Converge Faster" (arXiv:2111.01007), section 3. The paper
-enlarges images for an EfficientNet and mixes its features at random. Here a ResNet-18 sees them at their own size,
-which a processor can afford.
+enlarges images for an EfficientNet, and has no judge of the pixels. Here a ResNet-18 sees them at their own size, which
+a processor can afford.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from lightning_decgan.gan.networks.dcgan import DCGANDiscriminator
 from lightning_decgan.gan.networks.layers import LabelledSequential, ProjectionHead, normalize_spectra
-from lightning_decgan.gan.networks.pretrained import WIDTHS, feature_maps
+from lightning_decgan.gan.networks.pretrained import MIXED_WIDTH, WIDTHS, feature_maps, mix
 from lightning_decgan.utils.checks import check_choice, check_integer
 
 _LEAST_SIZE = 64  # smaller images are enlarged: the last maps are a 16th of it
@@ -33,6 +33,8 @@ class ProjectedDiscriminator(nn.Module):
         num_classes: Classes of the projections; None: called without classes.
         weights: A ``.safetensors`` file with a ResNet-18 in timm's or torchvision's names. None downloads
             ``timm/resnet18.a1_in1k`` (47 MB) once from the Hugging Face hub. Both need the extra ``[hub]``.
+        patches: Judge as the paper does, which learns much sooner: the features are mixed at random, and each judge
+            gives a logit for each of at least 4 x 4 places. The result is then ``(n, 4, places)``.
 
     Example:
         >>> ProjectedDiscriminator(channels=3, image_size=64)(torch.randn(2, 3, 64, 64)).shape  # doctest: +SKIP
@@ -46,14 +48,18 @@ class ProjectedDiscriminator(nn.Module):
         width: int = 16,
         num_classes: int | None = None,
         weights: str | None = None,
+        patches: bool = False,
     ) -> None:
         super().__init__()
         check_choice("channels", check_integer("channels", channels, 1), (1, 3))
         self.pixels = DCGANDiscriminator(channels, image_size, width, spectral_norm=True, num_classes=num_classes)
         self.channels, self.image_size, self.num_classes, self.weights = channels, image_size, num_classes, weights
+        self.patches = patches
         self._size = max(_LEAST_SIZE, image_size - image_size % 16)
         self.judges = nn.ModuleList(
-            _judge(features, self._size // 2 ** (stage + 2), 2 * width, num_classes)
+            _judge(
+                MIXED_WIDTH if patches else features, self._size // 2 ** (stage + 2), 2 * width, num_classes, patches
+            )
             for stage, features in enumerate(WIDTHS)
         )
         normalize_spectra(self.judges)
@@ -64,16 +70,30 @@ class ProjectedDiscriminator(nn.Module):
         if self._size != self.image_size:
             images = F.interpolate(images, self._size, mode="bilinear")
         maps = feature_maps(images.expand(-1, 3, -1, -1), self.weights)
-        return torch.stack(
-            [of_pixels, *(judge(each, labels) for judge, each in zip(self.judges, maps, strict=True))], 1
-        )
+        maps = mix(maps) if self.patches else maps
+        of_features = [judge(each, labels) for judge, each in zip(self.judges, maps, strict=True)]
+        if self.patches:  # in a mean of all logits, the pixels count as much as each stage
+            of_pixels = of_pixels.unsqueeze(1).expand_as(of_features[0])
+        return torch.stack([of_pixels, *of_features], 1)
 
 
-def _judge(features: int, size: int, width: int, num_classes: int | None) -> nn.Module:
-    """Feature maps to a logit: at least one convolution, and as many as halve them to 4 to 7 places a side."""
+class _PatchHead(ProjectionHead):
+    """Feature maps ``(n, C, H, W)`` to a logit for each place, ``(n, H W)``."""
+
+    @override
+    def forward(self, features: Tensor, labels: Tensor | None = None) -> Tensor:
+        places = features.flatten(2).mT
+        labels = None if labels is None else labels.unsqueeze(1).expand(places.shape[:2]).flatten()
+        return super().forward(places.flatten(0, 1), labels).view(places.shape[:2])
+
+
+def _judge(features: int, size: int, width: int, num_classes: int | None, patches: bool) -> nn.Module:
+    """Feature maps to logits: at least one convolution, and as many as halve them to 4 to 7 places a side."""
     layers: list[nn.Module] = []
     while size >= 8 or not layers:
         halves = size >= 8
         layers += [nn.Conv2d(features, width, 3 + halves, 1 + halves, 1), nn.BatchNorm2d(width), nn.LeakyReLU(0.2)]
         features, size = width, size // (1 + halves)
+    if patches:
+        return LabelledSequential(*layers, _PatchHead(width, num_classes))
     return LabelledSequential(*layers, nn.Flatten(), ProjectionHead(width * size**2, num_classes))
