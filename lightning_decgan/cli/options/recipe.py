@@ -9,10 +9,10 @@ from typing import Any
 from lightning_decgan.launch.invitation import is_open_run
 
 MOST_GROUPS, LEAST_IMAGES_A_GROUP = 32, 100
-AUGMENTED_PASSES = 250
+AUGMENTED_PASSES = 40
 """A run that sees each image at least so often is augmented. In a shorter one that would only slow the learning."""
 
-_SMALL_PIXELS = 64
+_TINY_PIXELS, _SMALL_PIXELS = 32, 64
 _IMAGES_SEEN_ON_GPUS = 2_000_000  # by all workers together, if the images are large
 
 
@@ -81,7 +81,7 @@ def choose(
     images_a_step = max(options["batch_size"] * all_workers, 1)
     options["steps"] = steps or options["steps"] or _IMAGES_SEEN_ON_GPUS // images_a_step
     passes = options["steps"] * images_a_step / folder.images
-    options["model.augment"] = "translation" if passes >= AUGMENTED_PASSES else None
+    options.setdefault("model.augment", "translation" if passes >= AUGMENTED_PASSES else None)
     return options
 
 
@@ -111,6 +111,12 @@ def _training(model: str, image_size: int, workers: int, has_gpus: bool) -> dict
         options |= {"loss": "hinge", "lr": 1e-3}
         if not has_gpus:
             options |= {"batch_size": 8, "steps": 10_000}
+        if not has_gpus and _TINY_PIXELS < image_size <= _SMALL_PIXELS:
+            width, options["lr"] = 8, 2e-3
+        if model == "projected":  # it learns from far fewer images, which cost more and need a wider generator
+            options["model.augment"] = ["color", "translation", "cutout"]
+            if not has_gpus:
+                options |= {"steps": 2500, "validate_every_steps": 250, "model.generator.width": 16}
     elif model.startswith("r3gan") and is_large:
         options |= {
             "loss": "relativistic_pairing",
