@@ -181,6 +181,7 @@ def train(
     from lightning_decgan.cli.callbacks.stopping import SaveAndStop, stops_on_signals
     from lightning_decgan.cli.contradictions import without_effect
     from lightning_decgan.cli.options.pretrained import Pretrained
+    from lightning_decgan.cli.yardstick import judge_run
     from lightning_decgan.compat.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
     from lightning_decgan.data import ImageDataModule
     from lightning_decgan.strategy.launchers import let_parametrized_layers_travel
@@ -248,7 +249,7 @@ def train(
                 raise KeyboardInterrupt from error
             raise
     summary = json.loads(summary_path.read_text()) if summary_path is not None and summary_path.is_file() else None
-    lines = report(summary, run_dir) if summary else [f"results:    {run_dir}"]
+    lines = report(summary, run_dir, judge_run(summary, trainer, datamodule)) if summary else [f"results:    {run_dir}"]
     for line in lines:
         log_detail(line)
     print("\n".join(lines), flush=True)
@@ -285,7 +286,7 @@ def _remove_unused(folder: Path) -> None:
             folder.rmdir()
 
 
-def report(summary: dict[str, Any], run_dir: Path) -> list[str]:
+def report(summary: dict[str, Any], run_dir: Path, verdict: str | None = None) -> list[str]:
     """What is printed at the end of a run that has a summary.
 
     Example:
@@ -309,6 +310,8 @@ def report(summary: dict[str, Any], run_dir: Path) -> list[str]:
         lines.append(f"{name} (features: {summary['features']}): {', '.join(told)}")
     if summary.get("sites_changed") and len(measured) > 1:
         lines.append("sites have joined or left, so the scores before and after cannot be compared")
+    if verdict:
+        lines.append(verdict)
     files = {"summary": "summary.json"}
     if elsewhere := summary.get("checkpoint_elsewhere"):  # what is here is older
         lines.append(f"checkpoint: {elsewhere}")

@@ -1,0 +1,63 @@
+"""Puts a run's score beside that of blurred real images. A fall from 800 to 6 alone makes blots look finished."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, Subset
+
+from lightning_decgan.callbacks import FidelityCallback
+from lightning_decgan.callbacks.batches import find_callback
+from lightning_decgan.compat.lightning_api import Trainer
+from lightning_decgan.data import ImageDataModule, ImageFolderDataModule
+from lightning_decgan.data.images import with_progress
+from lightning_decgan.metrics import ScoreSettings, extract, score
+
+SHRINK = 4
+"""By this factor the real images are shrunk before they are enlarged again."""
+
+
+def judge_run(summary: dict[str, Any], trainer: Trainer, data: Any) -> str | None:
+    """Return the verdict on a run of a folder that has scores; None where sites score their own images."""
+    scores, distance = find_callback(trainer, FidelityCallback), (summary["scores"] or {}).get("frechet_distance")
+    if scores is None or scores._scores_apart or distance is None or not isinstance(data, ImageFolderDataModule):
+        return None
+    return verdict(distance, blurred_distance(data, scores.fidelity.network.cpu(), scores.samples), data.image_size)
+
+
+def blurred_distance(data: ImageDataModule, network: nn.Module, count: int) -> float:
+    """Return the Frechet distance between up to `count` real images and their blurred copies."""
+    data.setup("fit")
+    images = data.part("all")
+    count = min(count, len(images))
+    spread = Subset(images, [row * len(images) // count for row in range(count)])
+    sharp, blurred = [], []
+    batches = DataLoader(spread, 64, generator=torch.Generator())
+    for batch, *_ in with_progress(batches, len(batches), "scoring blurred real images"):
+        sharp.append(extract(network, batch, real=True))
+        blurred.append(extract(network, _blur(batch), real=False))
+    settings = ScoreSettings(kernel_subsets=1, kernel_subset_size=2)  # the kernel distance is not used
+    return score(torch.cat(sharp), torch.cat(blurred), network, settings)["frechet_distance"]
+
+
+def _blur(images: Tensor) -> Tensor:
+    small = functional.interpolate(images, images.shape[-1] // SHRINK, mode="bicubic", antialias=True)
+    return functional.interpolate(small, images.shape[-1], mode="bicubic")
+
+
+def verdict(distance: float, blurred: float, image_size: int) -> str:
+    """Return a line for the user about a run's last distance.
+
+    Example:
+        >>> verdict(5.8, 3.0, 64)
+        'the samples score worse than real images that are blurred to 16 pixels (3): train for more steps'
+        >>> verdict(2.0, 3.0, 64)
+        'the samples score better than real images that are blurred to 16 pixels (3), but judge them by eye'
+    """
+    yardstick = f"than real images that are blurred to {image_size // SHRINK} pixels ({blurred:.3g})"
+    if distance >= blurred:
+        return f"the samples score worse {yardstick}: train for more steps"
+    return f"the samples score better {yardstick}, but judge them by eye"
