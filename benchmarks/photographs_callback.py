@@ -1,0 +1,20 @@
+"""The callback through which a run of `decgan train` takes part in `photographs.py`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from lightning.pytorch import Callback, Trainer
+from photographs_snapshots import BATCH_SIZE, Snapshots
+
+
+class TakeSnapshots(Callback):
+    """Stores samples of the averaged generator after each validation, with the run's own score."""
+
+    def on_train_start(self, trainer: Trainer, gan: Any) -> None:
+        self._snapshots = Snapshots()
+
+    def on_validation_end(self, trainer: Trainer, gan: Any) -> None:
+        if not trainer.sanity_checking:
+            own_score = float(trainer.callback_metrics["frechet_distance"])
+            self._snapshots.take(gan.sample, gan.batches_seen * BATCH_SIZE, own_score)

@@ -1,0 +1,63 @@
+"""The table and the chart of `photographs.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+from harness import Result, group, markdown_table
+
+FORMS = {
+    "projected": ("#2e8b57", "model=projected"),
+    "default": ("#d9722e", "the default"),
+    "wide": ("#444444", "a wider DCGAN with clusters as classes"),
+    "tutorial": ("#3b6ea5", "the DCGAN of PyTorch's tutorial"),
+    "lightweight": ("#8fb0d4", "lightweight-gan"),
+}
+SHOWN = 14
+
+
+def table(results: Sequence[Result]) -> str:
+    """Return a row for each run."""
+    heading = ["form", "seed", "images seen", "processor minutes", "last score", "lowest score"]
+    heading += ["score where the run's own is lowest", "rank correlation with the run's own", "trained at commit"]
+    rows = []
+    for run in results:
+        images, seconds, scores, own = np.array(run["curve"], float).T
+        row = [FORMS[run["form"]][1], str(run["seed"]), f"{images[-1]:,.0f}", f"{seconds[-1] / 60:.0f}"]
+        row += [f"{scores[-1]:.0f}", f"{scores.min():.0f}"]
+        if np.isnan(own).any():
+            row += ["", ""]
+        else:
+            correlation = np.corrcoef(scores.argsort().argsort(), own.argsort().argsort())[0, 1]
+            row += [f"{scores[own.argmin()]:.0f}", f"{correlation:.2f}"]
+        rows.append([*row, run["commit"]])
+    return markdown_table(heading, rows)
+
+
+def draw(results: Sequence[Result], runs: Path, path: Path) -> None:
+    """Draw the scores against time and against images, and each form's first samples at the end of its first run."""
+    from matplotlib.figure import Figure
+
+    runs_of = group(results, "form")
+    forms = [form for form in FORMS if form in runs_of]
+    figure = Figure(figsize=(9, 3.4 + 0.9 * len(forms)), layout="constrained")
+    layout = [["time", "images"], *([form, form] for form in forms)]
+    axes = figure.subplot_mosaic(layout, height_ratios=[4.4, *[1] * len(forms)])
+    for form in forms:
+        color, label = FORMS[form]
+        for run in runs_of[form]:
+            images, seconds, scores, _ = np.array(run["curve"], float).T
+            axes["time"].plot(seconds / 60, scores, ".-", color=color, label=None if run["seed"] else label)
+            axes["images"].plot(images / 1000, scores, ".-", color=color)
+        last = np.load(max((runs / f"{form}-0").glob("*.npz")))
+        axes[form].imshow(np.hstack(last["pixels"][:SHOWN].transpose(0, 2, 3, 1)))
+        axes[form].set_title(f"After {last['seconds'] / 60:.0f} minutes: {label}", fontsize=9, loc="left", pad=2)
+        axes[form].set_axis_off()
+    axes["time"].set(xlabel="processor minutes", ylabel="DINOv2 distance (lower is better)", xlim=0, ylim=0)
+    axes["images"].set(xlabel="thousands of images seen", xlim=0, ylim=0)
+    axes["time"].legend(frameon=False, fontsize=8)
+    for name in ("time", "images"):
+        axes[name].spines[["top", "right"]].set_visible(False)
+    figure.savefig(path, dpi=110)
