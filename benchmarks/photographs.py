@@ -6,8 +6,7 @@ The photographs are the 1,360 flowers of Nilsback and Zisserman ("A Visual Vocab
 at 64 pixels. PYTHON is that of an environment with `pip install lightweight-gan`. The judge needs the extra `[hub]`.
 
 Every run has one core. This package's runs are `decgan train FOLDER strategy=single`, with one worker in the place of
-the two that share a batch on two cores. Their time is that of training and validating. A rival trains as long as the
-default has. The score is the Frechet distance between 500 samples and all real images, on the features of DINOv2-small
+the two that share a batch on two cores. Their time is that of training and validating. The score is the Frechet distance between 500 samples and all real images, on the features of DINOv2-small
 at 70 pixels; lower is better. No contestant trains with that network.
 """
 
@@ -54,9 +53,15 @@ def train(case: Result, folder: Path, options: argparse.Namespace) -> None:
         command += ["hydra.run.dir=run", "callbacks.snapshots._target_=photographs_callback.TakeSnapshots"]
     else:
         python = options.lightweight_python if case["form"] == "lightweight" else sys.executable
-        seconds = np.load(max((options.runs / "default-0").glob("*.npz")))["seconds"]
-        small = write_small_images(options.flowers, options.runs / "images")
-        command = [python, FOLDER / "photographs_rivals.py", case["form"], small, seconds, case["seed"]]
+        small = options.runs / "images"
+        command = [
+            python,
+            FOLDER / "photographs_rivals.py",
+            case["form"],
+            small,
+            60 * options.rival_minutes,
+            case["seed"],
+        ]
     shutil.rmtree(folder, ignore_errors=True)  # of a run that was ended early
     folder.mkdir(parents=True)
     paths = os.pathsep.join([str(FOLDER), str(FOLDER.parent)])
@@ -73,13 +78,12 @@ def real_pixels(root: Path) -> Tensor:
     return torch.stack([images[row][0] for row in range(len(images))]).add(1).mul(127.5).round().byte()
 
 
-def write_small_images(root: Path, folder: Path) -> Path:
+def write_small_images(root: Path, folder: Path) -> None:
     """Write the real images as PNG files for the rivals, unless they are there."""
-    folder.mkdir(exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     for number, pixels in enumerate(real_pixels(root)):
         if not (file := folder / f"{number:05}.png").exists():
             Image.fromarray(pixels.permute(1, 2, 0).numpy()).save(file)
-    return folder
 
 
 class Judge:
@@ -120,23 +124,25 @@ def main() -> None:
     parser.add_argument("--lightweight-python", help="without it, that rival is left out")
     parser.add_argument("--forms", nargs="+", choices=[*OURS, *RIVALS], default=[*OURS, *RIVALS])
     parser.add_argument("--seeds", type=int, default=1)
-    parser.add_argument("--together", type=int, default=1, help="runs at a time; rivals must follow the default")
+    parser.add_argument("--together", type=int, default=1, help="runs at a time")
+    parser.add_argument("--rival-minutes", type=float, default=30, help="of processor time")
     parser.add_argument("--runs", type=lambda text: Path(text).resolve(), default="outputs/photographs")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    judge = functools.cache(lambda: Judge(real_pixels(options.flowers)))
+    judge = Judge(real_pixels(options.flowers))
+    write_small_images(options.flowers, options.runs / "images")
 
     def measure(case: Result) -> Result:
         folder = options.runs / f"{case['form']}-{case['seed']}"
         if not (done := folder / "done.json").exists():
             train(case, folder, options)
             done.write_text(json.dumps({"commit": current_commit()}))
-        return json.loads(done.read_text()) | {"curve": curve(folder, judge())}
+        return json.loads(done.read_text()) | {"curve": curve(folder, judge)}
 
     forms = [form for form in options.forms if form != "lightweight" or options.lightweight_python]
     cases = [{"form": form, "seed": seed} for seed in range(options.seeds) for form in forms]
     results = measure_all(cases, measure, options, together=options.together)
-    write_report(table(results), options)
+    write_report(table(results, options.rival_minutes), options)
     draw(results, options.runs, options.output / f"{options.name}.png")
 
 

@@ -11,22 +11,22 @@ from harness import Result, group, markdown_table
 FORMS = {
     "projected": ("#2e8b57", "model=projected"),
     "default": ("#d9722e", "the default"),
-    "wide": ("#444444", "a wider DCGAN with clusters as classes"),
+    "wide": ("#444444", "twice as wide, not augmented"),
     "tutorial": ("#3b6ea5", "the DCGAN of PyTorch's tutorial"),
     "lightweight": ("#8fb0d4", "lightweight-gan"),
 }
 SHOWN = 14
 
 
-def table(results: Sequence[Result]) -> str:
-    """Return a row for each run."""
-    heading = ["form", "seed", "images seen", "processor minutes", "last score", "lowest score"]
-    heading += ["score where the run's own is lowest", "rank correlation with the run's own", "trained at commit"]
+def table(results: Sequence[Result], minutes: float) -> str:
+    """Return a row for each run. The score after `minutes` is interpolated."""
+    heading = ["form", "seed", "images seen", "processor minutes", f"after {minutes:g} minutes", "last", "lowest"]
+    heading += ["where the run's own score is lowest", "rank correlation with the run's own", "trained at commit"]
     rows = []
     for run in results:
         images, seconds, scores, own = np.array(run["curve"], float).T
         row = [FORMS[run["form"]][1], str(run["seed"]), f"{images[-1]:,.0f}", f"{seconds[-1] / 60:.0f}"]
-        row += [f"{scores[-1]:.0f}", f"{scores.min():.0f}"]
+        row += [f"{np.interp(60 * minutes, seconds, scores):.0f}", f"{scores[-1]:.0f}", f"{scores.min():.0f}"]
         if np.isnan(own).any():
             row += ["", ""]
         else:

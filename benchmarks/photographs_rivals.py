@@ -12,7 +12,6 @@ import functools
 import itertools
 import sys
 from pathlib import Path
-from unittest import mock
 
 import numpy as np
 import torch
@@ -66,8 +65,10 @@ class Lightweight:
 
     def __init__(self, images: Path) -> None:
         # It insists on CUDA, so everything that it sends there stays where it is.
-        with mock.patch("torch.cuda.is_available", return_value=True):
-            from lightweight_gan import Trainer
+        is_available, torch.cuda.is_available = torch.cuda.is_available, lambda: True
+        from lightweight_gan import Trainer
+
+        torch.cuda.is_available = is_available
         torch.Tensor.cuda = nn.Module.cuda = lambda self, *_: self
         torch.zeros = functools.partial(lambda zeros, *shape, device=None, **more: zeros(*shape, **more), torch.zeros)
         Trainer.save = Trainer.evaluate = lambda *_, **__: None  # it is not charged for its own files
