@@ -6,4 +6,3 @@ generator:
   resize: true
 discriminator:
   _target_: lightning_decgan.gan.ProjectedDiscriminator
-  patches: true

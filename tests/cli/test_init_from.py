@@ -43,6 +43,7 @@ def test_a_run_takes_the_networks_and_weights_and_begins_all_else_anew(home, dec
     assert ended.code == 0, ended.err
     assert "took the generator (DCGANGenerator) and the discriminator (DCGANDiscriminator) from" in ended.out
     assert re.search(r"best.ckpt \(step [12]\)", ended.out)
+    assert "the samples score worse than real images that are blurred to 3 pixels" in ended.out
     assert contents(old) == before
 
     stored, new = last(old)["state_dict"], last(home / "second")
@@ -97,3 +98,15 @@ def test_a_checkpoint_goes_on_with_its_own_betas(home, decgan):
     ended = decgan(*words, "steps=2", "ckpt_path=slow/checkpoints/last.ckpt", "hydra.run.dir=on", cwd=home)
     assert OmegaConf.load(home / "on" / "config.yaml").optim.betas == [0.5, 0.9]
     assert "the schedule goes on at step 1, with lr=0.0005" in ended.out
+
+
+def test_a_checkpoint_goes_on_with_the_recipe_that_it_was_begun_with(home, tmp_path):
+    content = last(home / "first")
+    stored = OmegaConf.create(content["decgan"])
+    stored.lr, stored.num_classes, stored.model.augment = 0.0007, None, {"_target_": "builtins.print"}
+    torch.save(content | {"decgan": OmegaConf.to_yaml(stored)}, tmp_path / "old.ckpt")
+    words = [f"data={home / 'plain'}", "model=projected", f"ckpt_path={tmp_path / 'old.ckpt'}"]
+    config = compose(words)
+    assert (config.lr, config.model.generator.width, config.model.discriminator.patches) == (0.0007, 3, False)
+    assert config.model.augment == ["color", "translation", "cutout"], "a checkpoint cannot name code to run"
+    assert compose([*words, "lr=0.1"]).lr == 0.1

@@ -60,7 +60,7 @@ def test_a_sweep_is_scored_on_the_same_groups_whatever_classes_its_runs_have(tmp
     assert network_digest(first) == network_digest(second)
 
 
-@pytest.mark.parametrize(("size", "gpus"), [(16, 0), (128, 0), (128, 2)])
+@pytest.mark.parametrize(("size", "gpus"), [(16, 0), (64, 0), (128, 0), (128, 2)])
 def test_typing_the_options_that_are_shown_changes_nothing(classes, monkeypatch, size, gpus):
     monkeypatch.setattr("torch.cuda.device_count", lambda: gpus)
     words = [f"data={classes}", f"image_size={size}"]
@@ -75,7 +75,8 @@ def test_augmentation_goes_by_how_often_each_image_is_seen():
         return choose(Folder(images, 64, False, None), 2, gpus, **typed)["model.augment"] is not None
 
     assert (is_augmented(5000, gpus=0), is_augmented(5000, gpus=1)) == (False, True)
-    assert (is_augmented(500, gpus=0, steps=1000), is_augmented(500, gpus=0)) == (False, True)
+    assert (is_augmented(1360, gpus=0, steps=1000), is_augmented(1360, gpus=0)) == (False, True)
+    assert is_augmented(50_000, gpus=0, model="projected")
 
 
 def test_on_a_gpu_larger_images_get_no_smaller_generator(classes, monkeypatch):
@@ -125,6 +126,16 @@ def test_small_images_are_drawn_by_resizing_with_any_optimizer(classes, words):
     gan = make(compose([f"data={classes}", *words]), "model")
     assert any(isinstance(layer, ResizeConv2d) for layer in gan.generator.layers)
     assert gan.configure_optimizers()[0][0].defaults.get("betas") == (None if "optim=osgd" in words else [0.0, 0.99])
+
+
+def test_the_projected_discriminator_judges_patches_only_without_classes(classes, tmp_path):
+    def chosen(*words):
+        config = compose([*words, "model=projected"])
+        return config.num_classes, config.model.discriminator.get("patches", False)
+
+    plain = f"data={paint(tmp_path, 300)}"
+    assert (chosen(plain), chosen(plain, "num_classes=3")) == ((None, True), (3, False))
+    assert (chosen(f"data={classes}"), chosen(f"data={classes}", "num_classes=null")) == ((3, False), (None, True))
 
 
 def test_groups_take_the_place_of_classes_where_there_are_images_enough(tmp_path):

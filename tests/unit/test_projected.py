@@ -9,7 +9,7 @@ from safetensors.torch import load_file, save_file
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan.gan import DCGANGenerator, DecentralizedGANModule, ProjectedDiscriminator
-from lightning_decgan.gan.networks.pretrained import feature_maps
+from lightning_decgan.gan.networks.pretrained import feature_maps, mix
 
 NAMES = {
     r"embedder\.embedder\.convolution": "conv1",
@@ -58,11 +58,30 @@ def test_an_image_of_any_size_gets_four_logits_that_all_teach_the_generator(file
     assert all(torch.autograd.grad(each, images, retain_graph=True)[0].any() for each in logits[0])
 
 
+@pytest.mark.parametrize(("size", "places"), [(8, 16), (64, 16), (100, 36), (112, 49)])
+def test_with_patches_each_judge_has_a_logit_for_each_place_and_minds_the_class(file, size, places):
+    discriminator = ProjectedDiscriminator(3, size, 2, 3, file, patches=True).eval()
+    images = torch.randn(2, 3, size, size)
+    logits, others = (discriminator(images, torch.tensor(labels)) for labels in ([0, 2], [0, 1]))
+    assert logits.shape == (2, 4, places)
+    assert torch.equal(logits[0], others[0])
+    assert (logits[1] != others[1]).all()
+
+
+def test_the_mixing_is_the_same_in_every_process_and_release():
+    """It is in no checkpoint, so a change would spoil stored discriminators."""
+    state = torch.get_rng_state()
+    shallow, deep = mix([torch.zeros(1, 64, 2, 2), torch.eye(128)[0].view(1, 128, 1, 1)])
+    assert deep.flatten()[:2].tolist() == pytest.approx([-0.05, -0.005403], abs=1e-6)
+    torch.testing.assert_close(shallow, deep.expand(-1, -1, 2, 2))
+    assert torch.equal(torch.get_rng_state(), state)
+
+
 def test_a_gan_trains_after_a_validation_and_its_checkpoint_draws_without_the_resnet(file, tmp_path):
     def networks(weights):
         return {
             "generator": DCGANGenerator(4, 3, 8, 2),
-            "discriminator": ProjectedDiscriminator(3, 8, 2, None, weights),
+            "discriminator": ProjectedDiscriminator(3, 8, 2, None, weights, patches=True),
         }
 
     gan, data = DecentralizedGANModule(**networks(file)), DataLoader(TensorDataset(torch.rand(4, 3, 8, 8) * 2 - 1), 2)

@@ -1,4 +1,4 @@
-"""What would hold up a GPU, by counts: the kernels of a penalty, and their precision."""
+"""The work of a step, by counts: the kernels of a penalty, their precision, and the layout of feature maps."""
 
 import pytest
 import torch
@@ -6,7 +6,13 @@ from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from lightning_decgan import DecentralizedGANModule
-from lightning_decgan.gan import R3GANDiscriminator, R3GANGenerator, simultaneous_step
+from lightning_decgan.gan import (
+    DCGANDiscriminator,
+    DCGANGenerator,
+    R3GANDiscriminator,
+    R3GANGenerator,
+    simultaneous_step,
+)
 from lightning_decgan.gan.networks.r3gan import Halve, WeightedSum
 
 
@@ -53,3 +59,18 @@ def test_r1_and_r2_run_in_bfloat16_but_not_in_float16(autocast, expected):
     _, exact = step_with_penalties()
     assert {*dtypes} == expected
     assert (gradient - exact).norm() < 0.03 * exact.norm()
+
+
+@pytest.mark.parametrize("is_training", [True, False])
+def test_a_dcgan_has_its_channels_last_only_in_training_and_draws_plain_images(is_training):
+    size = {"channels": 3, "image_size": 16, "width": 4, "num_classes": 2}
+    networks = torch.nn.ModuleList([DCGANGenerator(4, **size, resize=True), DCGANDiscriminator(**size)])
+    layouts, labels = set(), torch.tensor([0, 1])
+    for layer in networks.train(is_training).modules():
+        if isinstance(layer, torch.nn.Conv2d | torch.nn.ConvTranspose2d):
+            layer.register_forward_pre_hook(lambda _, maps: layouts.add(maps[0].stride(1) == 1))
+    images = networks[0](torch.randn(2, 4), labels)
+    networks[1](images, labels).sum().backward()
+    assert layouts == {is_training}
+    assert images.is_contiguous()
+    assert all(weight.is_contiguous() and weight.grad.is_contiguous() for weight in networks.parameters())

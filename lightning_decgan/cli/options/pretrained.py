@@ -78,6 +78,8 @@ class Pretrained:
         generator = self.networks["generator"]
         if str(generator["_target_"]).endswith("R3GANGenerator"):
             return "r3gan_small" if generator.get("blocks") == 1 else "r3gan"
+        if str(self.networks["discriminator"]["_target_"]).endswith("ProjectedDiscriminator"):
+            return "projected"
         return "dcgan_resize" if generator.get("resize") else "dcgan_spectral"
 
     def take_networks(self, config: DictConfig, typed: Collection[str]) -> None:

@@ -12,6 +12,8 @@ MOST_GROUPS, LEAST_IMAGES_A_GROUP = 32, 100
 AUGMENTED_PASSES = 40
 """A run that sees each image at least so often is augmented. In a shorter one that would only slow the learning."""
 
+PATCHES = "model.discriminator.patches"
+
 _TINY_PIXELS, _SMALL_PIXELS = 32, 64
 _IMAGES_SEEN_ON_GPUS = 2_000_000  # by all workers together, if the images are large
 
@@ -57,7 +59,7 @@ def choose(
     image_size = image_size or size_for(folder.side_pixels)
     workers = workers or gpus or min(cores, 4)
     channels = 1 if folder.is_grey else 3
-    groups = min(MOST_GROUPS, folder.images // LEAST_IMAGES_A_GROUP)
+    groups = 0 if model == "projected" else min(MOST_GROUPS, folder.images // LEAST_IMAGES_A_GROUP)
     loaders = 0
     if folder.images * channels * image_size**2 > MOST_PREPARED_BYTES:  # a GPU would wait while photographs are decoded
         loaders = max(2, min(cores // workers, 8)) if gpus else 2
@@ -114,7 +116,7 @@ def _training(model: str, image_size: int, workers: int, has_gpus: bool) -> dict
         if not has_gpus and _TINY_PIXELS < image_size <= _SMALL_PIXELS:
             width, options["lr"] = 8, 2e-3
         if model == "projected":  # it learns from far fewer images, which cost more and need a wider generator
-            options["model.augment"] = ["color", "translation", "cutout"]
+            options |= {PATCHES: True, "model.augment": ["color", "translation", "cutout"]}
             if not has_gpus:
                 options |= {"steps": 2500, "validate_every_steps": 250, "model.generator.width": 16}
     elif model.startswith("r3gan") and is_large:

@@ -33,8 +33,8 @@ class ProjectedDiscriminator(nn.Module):
         num_classes: Classes of the projections; None: called without classes.
         weights: A ``.safetensors`` file with a ResNet-18 in timm's or torchvision's names. None downloads
             ``timm/resnet18.a1_in1k`` (47 MB) once from the Hugging Face hub. Both need the extra ``[hub]``.
-        patches: Judge as the paper does, which learns much sooner: the features are mixed at random, and each judge
-            gives a logit for each of at least 4 x 4 places. The result is then ``(n, 4, places)``.
+        patches: Judge as the paper does: the features are mixed at random, and each judge gives a logit for each of
+            at least 4 x 4 places. The result is then ``(n, 4, places)``. It has learned badly with classes.
 
     Example:
         >>> ProjectedDiscriminator(channels=3, image_size=64)(torch.randn(2, 3, 64, 64)).shape  # doctest: +SKIP
