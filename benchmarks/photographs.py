@@ -6,8 +6,9 @@ The photographs are the 1,360 flowers of Nilsback and Zisserman ("A Visual Vocab
 at 64 pixels. PYTHON is that of an environment with `pip install lightweight-gan`. The judge needs the extra `[hub]`.
 
 Every run has one core. This package's runs are `decgan train FOLDER strategy=single`, with one worker in the place of
-the two that share a batch on two cores. Their time is that of training and validating. The score is the Frechet distance between 500 samples and all real images, on the features of DINOv2-small
-at 70 pixels; lower is better. No contestant trains with that network.
+the two that share a batch on two cores. Their time is that of training and validating. The score is the Frechet
+distance between 500 samples and all real images, on the features of DINOv2-small at 70 pixels; lower is better. No
+contestant trains with that network.
 """
 
 from __future__ import annotations

@@ -53,11 +53,8 @@ def verdict(distance: float, blurred: float, image_size: int) -> str:
 
     Example:
         >>> verdict(5.8, 3.0, 64)
-        'the samples score worse than real images that are blurred to 16 pixels (3): train for more steps'
-        >>> verdict(2.0, 3.0, 64)
-        'the samples score better than real images that are blurred to 16 pixels (3), but judge them by eye'
+        'the samples score worse than real images that are blurred to 16 pixels (3); judge them by eye too'
     """
-    yardstick = f"than real images that are blurred to {image_size // SHRINK} pixels ({blurred:.3g})"
-    if distance >= blurred:
-        return f"the samples score worse {yardstick}: train for more steps"
-    return f"the samples score better {yardstick}, but judge them by eye"
+    order = "better" if distance < blurred else "worse"
+    yardstick = f"real images that are blurred to {image_size // SHRINK} pixels ({blurred:.3g})"
+    return f"the samples score {order} than {yardstick}; judge them by eye too"
