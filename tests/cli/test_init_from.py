@@ -103,7 +103,8 @@ def test_a_checkpoint_goes_on_with_its_own_betas(home, decgan):
 def test_a_checkpoint_goes_on_with_the_recipe_that_it_was_begun_with(home, tmp_path):
     content = last(home / "first")
     stored = OmegaConf.create(content["decgan"])
-    stored.lr, stored.num_classes, stored.model.augment = 0.0007, None, {"_target_": "builtins.print"}
+    stored.model.generator_lr = stored.model.discriminator_lr = 0.0007
+    stored.model.augment = {"_target_": "builtins.print"}
     torch.save(content | {"decgan": OmegaConf.to_yaml(stored)}, tmp_path / "old.ckpt")
     words = [f"data={home / 'plain'}", "model=projected", f"ckpt_path={tmp_path / 'old.ckpt'}"]
     config = compose(words)

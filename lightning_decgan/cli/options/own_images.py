@@ -12,14 +12,13 @@ from typing import TYPE_CHECKING, Any
 from hydra.core.config_store import ConfigStore
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import OmegaConf
-from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.cli.arguments import UsageError, as_usage_error, usable_cores
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.joining import SHARED, RunOffer
 from lightning_decgan.cli.options.recipe import PATCHES, Folder, choose, size_for
 from lightning_decgan.cli.options.words import asks_for_sweep, nearest, own_folders
-from lightning_decgan.cli.run_folder.runs import holds_run, path_option
+from lightning_decgan.cli.run_folder.runs import holds_run, leaves, path_option
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.checks import check_integer
 
@@ -32,7 +31,7 @@ LEAST_IMAGES, LEAST_IMAGES_A_CLASS = 64, 20
 _MOST_CLASSIFIED_IMAGES = 15_000  # with more, training the classifier for the scores would delay the run
 _SCORED_IMAGES = 1000  # a score on fewer real images cannot tell which checkpoint is the best
 _DECIDING = "image_size", "workers", "batch_size", "steps"  # the recipe's other options depend on these
-_TUNED = "lr", "model.augment", "model.generator.width", "model.discriminator.width", PATCHES
+_TUNED = "model.augment", "model.generator.width", "model.discriminator.width"
 SPARE_SLOTS = 96
 """Under `decgan run` the networks have room for at least so many classes of machines that join."""
 
@@ -85,7 +84,8 @@ def with_recipe(words: Sequence[str], offer: RunOffer | None = None) -> tuple[li
     folder, lines = look_at(root, given, offer.classes if offer else ())
     options = _choose_here(folder, given) | required
     if typed.get("ckpt_path", "null") != "null":
-        options |= _stored_in(typed["ckpt_path"].strip("'\""), options, folder)
+        stored = _stored_in(typed["ckpt_path"].strip("'\""), folder)
+        options = {name: stored.get(name, option) for name, option in options.items()}
     if pretrained and pretrained.has_classes:
         options["num_classes"] = options["num_classes"] or 2
     elif pretrained and folder.classes:
@@ -142,19 +142,21 @@ def _required_by(pretrained: Pretrained | None) -> dict[str, Any]:
     return options
 
 
-def _stored_in(checkpoint: str, options: Mapping[str, Any], folder: Folder) -> dict[str, Any]:
+def _stored_in(checkpoint: str, folder: Folder) -> dict[str, Any]:
     """Return the tuned options as a checkpoint has them, since an earlier release may have chosen others."""
     from lightning_decgan.cli.options.embedded import read_checkpoint
 
     try:
-        stored = OmegaConf.create(read_checkpoint(Path(os.path.expanduser(checkpoint)), trust_targets=True)[1])
-    except (UsageError, OmegaConfBaseException):  # a file that cannot be resumed is refused later, with the reason
+        stored = dict(leaves(read_checkpoint(Path(os.path.expanduser(checkpoint)), trust_targets=True)[1]))
+    except UsageError:  # a file that cannot be resumed is refused later, with the reason
         return {}
-    names = [*_TUNED, "num_classes"] if folder.classes is None else _TUNED
-    values = {name: OmegaConf.select(stored, name) for name in names if name in options}
-    # Only plain values are taken, so nothing that the checkpoint names is called.
-    found = {name: value for name, value in values.items() if not OmegaConf.is_config(value)}
-    return found | ({PATCHES: bool(found.get(PATCHES))} if PATCHES in options else {})
+    # These are plain values, so nothing that the checkpoint names is called.
+    found = {name: stored[name] for name in _TUNED if name in stored} | {PATCHES: bool(stored.get(PATCHES))}
+    if (rate := stored.get("model.generator_lr")) is not None and rate == stored.get("model.discriminator_lr"):
+        found["lr"] = rate
+    if folder.classes is None and "data.groups" in stored:
+        found["num_classes"] = stored["data.groups"]
+    return found
 
 
 def _choose_here(folder: Folder, typed: Mapping[str, str]) -> dict[str, Any]:
