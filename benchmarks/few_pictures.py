@@ -38,6 +38,7 @@ class Run(NamedTuple):
     pictures: int
     steps: int
     options: tuple[str, ...] = ()
+    augment: str = "null"
     side: int = 28
     batch_size: int = 16
 
@@ -49,8 +50,8 @@ RUNS = {
     "fine-tuned": Run(OTHER_CLASSES, 500, 750, ("init_from=first", "validate_every_steps=250")),
     "fine-tuned-fast": Run(OTHER_CLASSES, 500, 750, ("init_from=first", "validate_every_steps=250", "lr=4e-3")),
     "fresh-short": Run(OTHER_CLASSES, 500, 750),
-    "plain": Run(OTHER_CLASSES, 1000, 7000, (_STRONG, "model.augment=null"), side=16, batch_size=64),
-    "augmented": Run(OTHER_CLASSES, 1000, 7000, (_STRONG, "model.augment=translation"), side=16, batch_size=64),
+    "plain": Run(OTHER_CLASSES, 1000, 7000, (_STRONG,), side=16, batch_size=64),
+    "augmented": Run(OTHER_CLASSES, 1000, 7000, (_STRONG,), "translation", side=16, batch_size=64),
 }
 
 
@@ -92,6 +93,7 @@ def train(name: str, folder: Path) -> Result:
     run = RUNS[name]
     write_pictures(Path(f"{name}-pictures"), run)
     words = [f"{name}-pictures", "strategy=single", f"batch_size={run.batch_size}", f"steps={run.steps}", *run.options]
+    words.append(f"model.augment={run.augment}")
     words += ["callbacks.held_out._target_=few_pictures.HeldOut", f"callbacks.held_out.classes={run.classes}"]
     words.append(f"callbacks.held_out.side={run.side}")
     if code := command.main(["train", *words, "logger=none", f"hydra.run.dir={name}"]):
