@@ -140,7 +140,7 @@ def test_features_are_those_of_the_images_of_the_part_in_order(tmp_path):
         images = torch.stack([image for image, _ in dataset])
         found = real_features(data, net, part, cache_dir=tmp_path)
         torch.testing.assert_close(found, extract(net, images, real=True))
-    with pytest.raises(ValueError, match="part must be train or validation: digits has no test images"):
+    with pytest.raises(ValueError, match="part must be train, validation or all: digits has no test images"):
         real_features(DigitsDataModule(), net, "test", cache_dir=tmp_path)
 
 
