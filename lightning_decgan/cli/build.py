@@ -126,8 +126,7 @@ def make_run(config: DictConfig, offer: joining.RunOffer | None = None) -> tuple
 def _make_callback(config: DictConfig, name: str, model: Any) -> Any:
     """Make a callback. The classifier whose features score a GAN learns mirror images if the GAN does."""
     key = f"callbacks.{name}"
-    has_classifier = str(OmegaConf.select(config, f"{key}.features._target_")).endswith(".train_classifier_features")
-    if has_classifier and is_mirrored(model):
+    if joining.has_classifier(config, key) and is_mirrored(model):
         return make(config, key, features={"mirror": True})
     return make(config, key)
 

@@ -16,8 +16,8 @@ from lightning_decgan.data import ImageDataModule, ImageFolderDataModule
 from lightning_decgan.data.images import with_progress
 from lightning_decgan.metrics import ScoreSettings, extract, score
 
-SHRINK = 4
-"""By this factor the real images are shrunk before they are enlarged again."""
+SHRINK = 2
+"""By this factor the real images are shrunk before they are enlarged again. With 4, some blots scored better."""
 
 
 def judge_run(summary: dict[str, Any], trainer: Trainer, data: Any) -> str | None:
@@ -53,7 +53,7 @@ def verdict(distance: float, blurred: float, image_size: int) -> str:
 
     Example:
         >>> verdict(5.8, 3.0, 64)
-        'the samples score worse than real images that are blurred to 16 pixels (3); judge them by eye too'
+        'the samples score worse than real images that are blurred to 32 pixels (3); judge them by eye too'
     """
     order = "better" if distance < blurred else "worse"
     yardstick = f"real images that are blurred to {image_size // SHRINK} pixels ({blurred:.3g})"

@@ -64,6 +64,8 @@ class ClassifierFeatures(nn.Module):
         num_classes: How many classes ``head`` tells apart.
         num_features: The dimension of the features.
         name: Names the network in tables.
+        all_layers: Take the features from every convolution instead. They then also show texture and sharpness, which
+            a classifier's last layer has learned to ignore.
 
     Attributes:
         accuracy: The share of validation images classified correctly, None before training.
@@ -76,7 +78,13 @@ class ClassifierFeatures(nn.Module):
     """
 
     def __init__(
-        self, channels: int, image_size: int, num_classes: int, num_features: int = 64, name: str = "cnn"
+        self,
+        channels: int,
+        image_size: int,
+        num_classes: int,
+        num_features: int = 64,
+        name: str = "cnn",
+        all_layers: bool = False,
     ) -> None:
         super().__init__()
         self.image_shape = (channels, image_size, image_size)
@@ -88,8 +96,12 @@ class ClassifierFeatures(nn.Module):
         while image_size > 4:
             layers += _convolution(channels, width, stride=2)
             channels, width, image_size = width, min(2 * width, 64), (image_size + 1) // 2
-        layers += [*_convolution(channels, width, stride=1), nn.AdaptiveAvgPool2d(2), nn.Flatten()]
-        self.body = nn.Sequential(*layers, nn.Linear(4 * width, num_features), nn.ReLU())
+        layers += _convolution(channels, width, stride=1)
+        if all_layers:
+            self.body: nn.Module = _AllLayers(layers, num_features)
+        else:
+            layers += [nn.AdaptiveAvgPool2d(2), nn.Flatten(), nn.Linear(4 * width, num_features), nn.ReLU()]
+            self.body = nn.Sequential(*layers)
         self.head = nn.Linear(num_features, num_classes)
 
     def forward(self, images: Tensor) -> Tensor:
@@ -97,6 +109,30 @@ class ClassifierFeatures(nn.Module):
         if images.shape[1:] != self.image_shape:  # pooling would accept any size
             raise ValueError(f"images of {self.name} must be (n, *{self.image_shape}), found {tuple(images.shape)}")
         return self.body(images)
+
+
+class _AllLayers(nn.Module):
+    """Returns a fixed random mix of the mean and the maximum of every channel after every ReLU.
+
+    The mix keeps distances roughly as they are, and leaves few features to send between machines.
+    """
+
+    mix: Tensor
+
+    def __init__(self, layers: list[nn.Module], num_features: int) -> None:
+        super().__init__()
+        self.layers = nn.ModuleList(layers)
+        count = 2 * sum(layer.out_channels for layer in layers if isinstance(layer, nn.Conv2d))
+        self.standardize = nn.BatchNorm1d(count, affine=False)
+        self.register_buffer("mix", nn.init.orthogonal_(torch.empty(count, num_features)))
+
+    def forward(self, maps: Tensor) -> Tensor:
+        pooled = []
+        for layer in self.layers:
+            maps = layer(maps)
+            if isinstance(layer, nn.ReLU):
+                pooled += [maps.mean(dim=(2, 3)), maps.amax(dim=(2, 3))]
+        return self.standardize(torch.cat(pooled, dim=1)) @ self.mix
 
 
 def _convolution(inputs: int, outputs: int, stride: int) -> list[nn.Module]:
@@ -113,6 +149,7 @@ def train_classifier_features(
     groups: int | None = None,
     most_images: int | None = None,
     mirror: bool = False,
+    all_layers: bool = False,
 ) -> ClassifierFeatures:
     """Train a :class:`ClassifierFeatures` on the labels of a DataModule, or load the one trained before.
 
@@ -122,13 +159,16 @@ def train_classifier_features(
         datamodule: The data; it is set up here.
         cache_dir: Where trained networks are kept; None: ``$DECGAN_CACHE_DIR``, else ``lightning_decgan/features`` in
             the user's cache folder.
-        epochs: Passes over the training images; None: enough for about 60,000 images, from 4 to 30.
+        epochs: Passes over the training images; None: enough for about 60,000 images, from 4 to 30. With
+            ``all_layers`` it is about 10,000 images, from 1 to 30.
         seed: Of the initial weights and the order of images.
         device: Where it is trained; the network returned is on the CPU.
         groups: Learn this many groups of similar images in the place of the labels. None: one for each
             hundred images, from 4 to 32, if the data has fewer than two classes.
         most_images: Train on at most this many images, spread evenly over the data.
         mirror: Flip half of the training images from left to right, for a GAN with ``mirror=True``.
+        all_layers: Take the features from every layer. These tell better samples of photographs from worse ones more
+            reliably. Their name ends in ``_layers``.
 
     Example:
         >>> import tempfile
@@ -147,13 +187,17 @@ def train_classifier_features(
     if most_images is not None and check_integer("most_images", most_images, 2) < len(train):
         train = Subset(train, [row * len(train) // most_images for row in range(most_images)])
         name += f"_{most_images}"
+    name += "_layers" * bool(all_layers)
     if epochs is None:
-        epochs = min(max(round(60_000 / len(train)), 4), 30)
+        images_seen, least_epochs = (10_000, 1) if all_layers else (60_000, 4)  # the first layers learn soonest
+        epochs = min(max(round(images_seen / len(train)), least_epochs), 30)
     options = [groups] * bool(groups) + ["mirror"] * bool(mirror)
     key = digest(_VERSION, datamodule.fingerprint(), epochs, seed, torch.device(device).type, *options)
     with one_thread(), torch.random.fork_rng(devices=[]):  # more threads only slow so small a network down
         torch.random.default_generator.manual_seed(seed)  # torch.manual_seed would seed accelerators as well
-        network = ClassifierFeatures(datamodule.channels, datamodule.image_size, classes, name=name)
+        network = ClassifierFeatures(
+            datamodule.channels, datamodule.image_size, classes, name=name, all_layers=all_layers
+        )
         tensors = cached(
             f"{name}-{key[:16]}", lambda: _train(network, datamodule, train, epochs, device, groups, mirror), cache_dir
         )

@@ -43,7 +43,7 @@ def test_a_run_takes_the_networks_and_weights_and_begins_all_else_anew(home, dec
     assert ended.code == 0, ended.err
     assert "took the generator (DCGANGenerator) and the discriminator (DCGANDiscriminator) from" in ended.out
     assert re.search(r"best.ckpt \(step [12]\)", ended.out)
-    assert "the samples score worse than real images that are blurred to 3 pixels" in ended.out
+    assert "the samples score worse than real images that are blurred to 6 pixels" in ended.out
     assert contents(old) == before
 
     stored, new = last(old)["state_dict"], last(home / "second")

@@ -123,6 +123,19 @@ def test_a_machine_takes_the_runs_options_and_keeps_its_own(folders, in_run, tmp
     assert config.model.lr_scheduler.total_iters == 70, "so that it can be resumed for longer"
 
 
+@pytest.mark.parametrize(("words", "all_layers"), [((), True), ((f"~{joining.ALL_LAYERS}",), False)])
+def test_a_machine_scores_on_the_runs_features_which_an_earlier_release_may_have_chosen(
+    folders, in_run, words, all_layers
+):
+    folder = f"data={folders / 'annas_photos'}"
+    assert join(offer_of(folder, *words), folder).callbacks.fidelity.features.all_layers is all_layers
+
+
+def test_a_function_of_the_user_that_makes_features_gets_no_option_of_the_classifier(folders):
+    config = compose([f"data={folders / 'annas_photos'}", "callbacks.fidelity.features._target_=mine.features"])
+    assert set(config.callbacks.fidelity.features) == {"_target_", "datamodule"}
+
+
 def test_a_run_cannot_undo_own_data_or_declare_what_a_machine_shares(folders, in_run):
     offer = offer_of(f"data={folders / 'annas_photos'}", "strategy.data=shared")
     offer.options["strategy"]["shared_attributes"] = ["*"]

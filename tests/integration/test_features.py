@@ -107,9 +107,25 @@ def test_data_without_classes_trains_a_classifier_of_groups():
     assert (network.head.out_features, network.name) == (4, "squares_cnn_16")
 
 
+def test_features_of_all_layers_show_a_speckle_that_changes_no_class():
+    data = DigitsDataModule()
+    networks = [train_classifier_features(data, epochs=4, all_layers=all_layers) for all_layers in (False, True)]
+    assert [network.name for network in networks] == ["digits_cnn", "digits_cnn_layers"]
+    images = torch.stack([image for image, _ in data.val_dataset])
+    speckled = images + 0.3 * torch.randn(images.shape, generator=torch.Generator().manual_seed(0))
+
+    def shift(network):
+        """Return how far the mean of the features moves, in units of their spread."""
+        before, after = extract(network, images, real=True), extract(network, speckled, real=False)
+        return (after - before).mean(dim=0).norm() / before.std(dim=0).norm()
+
+    assert shift(networks[1]) > 1.5 * shift(networks[0])
+
+
+@pytest.mark.parametrize("all_layers", [False, True])
 @pytest.mark.parametrize(("channels", "image_size"), [(1, 8), (3, 33), (2, 64)])
-def test_a_classifier_takes_images_of_its_size_only(channels, image_size):
-    network = ClassifierFeatures(channels, image_size, 7, num_features=48)
+def test_a_classifier_takes_images_of_its_size_only(channels, image_size, all_layers):
+    network = ClassifierFeatures(channels, image_size, 7, num_features=48, all_layers=all_layers)
     assert extract(network, torch.zeros(3, channels, image_size, image_size), real=True).shape == (3, 48)
     with pytest.raises(ValueError, match=r"images of cnn must be \(n, .* found \(3, 3, 16, 16\)"):
         network(torch.zeros(3, 3, 16, 16))

@@ -50,6 +50,9 @@ _LINKED = (
 SHARED = (*_LINKED, "generator", "discriminator", "validate_every_steps", "model", "strategy")
 """The options and sections that all machines have in common."""
 
+ALL_LAYERS = "callbacks.fidelity.features.all_layers"
+"""The option that says which features of the classifier are scored. A score needs the same ones from all machines."""
+
 _LINKS = {f"${{{name}}}" for name in (*_LINKED, "generator.lr", "discriminator.lr")}
 _OF_THE_MACHINE = re.compile(
     r"model\.(compile_networks|keep_memory|discriminator\.weights)"
@@ -70,6 +73,7 @@ class RunOffer:
         callbacks: the option of that group that the run has; "" if it is none of this package's.
         classes: the names of the first machine's classes, if the GAN is told them.
         images, groups: how many that machine has; one with as many images makes as many groups.
+        all_layers: the run's value of `ALL_LAYERS`.
     """
 
     options: dict[str, Any]
@@ -78,11 +82,13 @@ class RunOffer:
     classes: list[str]
     images: int
     groups: int
+    all_layers: bool = False
 
     @classmethod
     def parse(cls, text: Any) -> RunOffer:
         """Read an offer of another machine; raises a UsageError if it is none."""
         kinds = {"options": dict, "data": str, "callbacks": str, "classes": list, "images": int, "groups": int}
+        kinds["all_layers"] = bool
         try:
             offer = cls(**json.loads(text))
         except (TypeError, ValueError, RecursionError) as error:
@@ -170,7 +176,8 @@ def make_offer(config: DictConfig, datamodule: Any) -> RunOffer:
         callbacks = "default"  # whichever other callbacks this machine has, all must take part in the scores
     classes = [*names_of_classes(datamodule)] if config.get("num_classes") else []
     images, groups = len(getattr(datamodule, "_contents", ())), getattr(datamodule, "groups", None) or 0
-    return RunOffer(options, str(config.data.get("_target_")), callbacks, classes, images, groups)
+    all_layers = bool(OmegaConf.select(config, ALL_LAYERS))
+    return RunOffer(options, str(config.data.get("_target_")), callbacks, classes, images, groups, all_layers)
 
 
 def publish(offer: RunOffer) -> None:
@@ -255,6 +262,8 @@ def take_offer(config: DictConfig, offer: RunOffer, typed: Mapping[str, str]) ->
                 config[key] = value
             for where, value in own.items():
                 OmegaConf.update(config, where, value, force_add=True)
+            if has_classifier(config, "callbacks.fidelity"):
+                OmegaConf.update(config, ALL_LAYERS, offer.all_layers, force_add=True)
         after = _shared_values(config)
     changed = {where: after.get(where) for where in before | after if before.get(where) != after.get(where)}
     for where in changed:
@@ -267,6 +276,11 @@ def take_offer(config: DictConfig, offer: RunOffer, typed: Mapping[str, str]) ->
     words = [f"{where}={'null' if value is None else value}" for where, value in shown.items()]
     text = f"options are the run's{', in place of yours: ' * bool(words)}{' '.join(words)}"
     log.info("%s", textwrap.fill(text, 100, subsequent_indent="  "))
+
+
+def has_classifier(config: DictConfig, callback: str) -> bool:
+    """Return whether the callback at this key scores on the features of a classifier of the run's images."""
+    return str(OmegaConf.select(config, f"{callback}.features._target_")).endswith(".train_classifier_features")
 
 
 def _shared_values(config: DictConfig) -> dict[str, Any]:

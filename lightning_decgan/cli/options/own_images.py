@@ -15,7 +15,7 @@ from omegaconf import OmegaConf
 
 from lightning_decgan.cli.arguments import UsageError, as_usage_error, usable_cores
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.joining import SHARED, RunOffer
+from lightning_decgan.cli.options.joining import ALL_LAYERS, SHARED, RunOffer
 from lightning_decgan.cli.options.recipe import PATCHES, Folder, choose, size_for
 from lightning_decgan.cli.options.words import asks_for_sweep, nearest, own_folders
 from lightning_decgan.cli.run_folder.runs import holds_run, leaves, path_option
@@ -106,6 +106,8 @@ def with_recipe(words: Sequence[str], offer: RunOffer | None = None) -> tuple[li
         options["callbacks.fidelity.features.most_images"] = _MOST_CLASSIFIED_IMAGES
     if typed.get("callbacks", callbacks) == "default":
         OmegaConf.update(values, "callbacks.fidelity.min_real_images", _SCORED_IMAGES, force_add=True)
+        if not any(word.lstrip("+").startswith("callbacks.fidelity") and "_target_" in word for word in words):
+            OmegaConf.update(values, ALL_LAYERS, True, force_add=True)  # the user's own features would refuse it
     if is_open_run() and typed.get("callbacks", callbacks) != "no_scores":
         values.data.name = "images"  # scores are named after the data, and other sites see those names
     overrides = [{"override /data": "image_folder"}, {"override /callbacks": callbacks}]
