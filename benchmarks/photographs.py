@@ -1,14 +1,15 @@
 """How soon does `decgan train FOLDER` draw good photographs, beside what people would pick instead?
 
-    python benchmarks/photographs.py --flowers FOLDER --lightweight-python PYTHON
+    python benchmarks/photographs.py --flowers FOLDER --mountains FOLDER --lightweight-python PYTHON
 
-The photographs are the 1,360 flowers of Nilsback and Zisserman ("A Visual Vocabulary for Flower Classification", 2006),
-at 64 pixels. PYTHON is that of an environment with `pip install lightweight-gan`. The judge needs the extra `[hub]`.
+The photographs are the 1,360 flowers of Nilsback and Zisserman ("A Visual Vocabulary for Flower Classification", 2006)
+and the 2,512 training images of mountains of the Intel Image Classification Challenge, at 64 pixels. PYTHON is that of
+an environment with `pip install lightweight-gan`. The judge needs the extra `[hub]`.
 
 Every run has one core. This package's runs are `decgan train FOLDER strategy=single`, with one worker in the place of
-the two that share a batch on two cores. Their time is that of training and validating. The score is the Frechet
-distance between 500 samples and all real images, on the features of DINOv2-small at 70 pixels; lower is better. No
-contestant trains with that network.
+the two that share a batch on two cores. Their time is that of training and validating. On the flowers they have their
+default length, and on the mountains about eight minutes. The score is the Frechet distance between 500 samples and all
+real images, on the features of DINOv2-small at 70 pixels; lower is better. No contestant trains with that network.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from harness import Result, WorkerFailed, current_commit, make_parser, measure_all, write_report
+from harness import Result, WorkerFailed, current_commit, group, make_parser, measure_all, write_report
 from photographs_report import draw, table
 from photographs_snapshots import BATCH_SIZE
 from PIL import Image
@@ -32,7 +33,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from lightning_decgan.data import ImageFolderDataModule
-from lightning_decgan.metrics import ScoreSettings, score
+from lightning_decgan.metrics import ScoreSettings, extract, score, train_classifier_features
 
 SIDE, JUDGED_SIDE, JUDGED_SNAPSHOTS = 64, 70, 10
 FOLDER = Path(__file__).parent.resolve()
@@ -40,29 +41,41 @@ OURS = {
     "default": [],
     "projected": ["model=projected"],
     "wide": ["model.generator.width=16", "model.discriminator.width=16", "lr=1e-3", "model.augment=null"],
+    "fine-tuned": ["init_from=../flowers-default-0/run"],
 }
 """The options of this package's runs."""
 
 RIVALS = "tutorial", "lightweight"
+RIVAL_MINUTES = {"flowers": 20, "mountains": 8}
+MOUNTAIN_STEPS = {"default": 2400, "projected": 800, "wide": 1200, "fine-tuned": 2400}
+"""So many steps take about as long as the rivals get."""
+
+
+def cases_of(options: argparse.Namespace) -> list[Result]:
+    """Return the runs. The two best forms have a second seed, and fine-tuning comes last."""
+    runs = [("flowers", form, seed) for seed in (0, 1) for form in ("default", "projected")]
+    runs += [("flowers", form, 0) for form in ("wide", *RIVALS)]
+    runs += [("mountains", form, 0) for form in ("tutorial", *OURS)]  # lightweight-gan would make only a few steps
+    return [
+        {"data": data, "form": form, "seed": seed}
+        for data, form, seed in runs
+        if getattr(options, data) and (form != "lightweight" or options.lightweight_python)
+    ]
 
 
 def train(case: Result, folder: Path, options: argparse.Namespace) -> None:
     """Train a contestant in a process of its own, which leaves its snapshots in `folder`."""
-    if case["form"] in OURS:
-        command = [sys.executable, "-m", "lightning_decgan.cli.main", "train", options.flowers, *OURS[case["form"]]]
+    data, form = case["data"], case["form"]
+    if form in OURS:
+        command = [sys.executable, "-m", "lightning_decgan.cli.main", "train", getattr(options, data), *OURS[form]]
         command += ["strategy=single", f"batch_size={BATCH_SIZE}", f"seed={case['seed']}", "logger=none"]
         command += ["hydra.run.dir=run", "callbacks.snapshots._target_=photographs_callback.TakeSnapshots"]
+        if data == "mountains":
+            command += [f"steps={MOUNTAIN_STEPS[form]}", f"validate_every_steps={MOUNTAIN_STEPS[form] // 4}"]
     else:
-        python = options.lightweight_python if case["form"] == "lightweight" else sys.executable
-        small = options.runs / "images"
-        command = [
-            python,
-            FOLDER / "photographs_rivals.py",
-            case["form"],
-            small,
-            60 * options.rival_minutes,
-            case["seed"],
-        ]
+        python = options.lightweight_python if form == "lightweight" else sys.executable
+        seconds = 60 * RIVAL_MINUTES[data]
+        command = [python, FOLDER / "photographs_rivals.py", form, options.runs / data, seconds, case["seed"]]
     shutil.rmtree(folder, ignore_errors=True)  # of a run that was ended early
     folder.mkdir(parents=True)
     paths = os.pathsep.join([str(FOLDER), str(FOLDER.parent)])
@@ -87,64 +100,84 @@ def write_small_images(root: Path, folder: Path) -> None:
             Image.fromarray(pixels.permute(1, 2, 0).numpy()).save(file)
 
 
-class Judge:
-    """Scores uint8 images against the real ones."""
+class Dino(nn.Module):
+    """The features by which the runs are judged."""
 
-    def __init__(self, real: Tensor) -> None:
+    def __init__(self) -> None:
         from transformers import AutoModel
 
-        self._network: nn.Module = AutoModel.from_pretrained("facebook/dinov2-small").eval()
+        super().__init__()
+        self.network = AutoModel.from_pretrained("facebook/dinov2-small")
+
+    def forward(self, images: Tensor) -> Tensor:
+        mean, deviation = torch.tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]]).view(2, 3, 1, 1)
+        images = functional.interpolate((images + 1) / 2, JUDGED_SIDE, mode="bicubic", antialias=True).clamp(0, 1)
+        return self.network((images - mean) / deviation).pooler_output
+
+
+class Judge:
+    """Scores uint8 images against the real ones, on the features of a network."""
+
+    def __init__(self, network: nn.Module, real: Tensor) -> None:
+        self._network = network
         self._real = self._features(real)
 
     def __call__(self, pixels: Tensor) -> float:
         scores = score(self._real, self._features(pixels), self._network, ScoreSettings(kernel_subsets=1))
-        return round(scores["frechet_distance"], 1)
+        return round(scores["frechet_distance"], 2)
 
-    @torch.no_grad()
     def _features(self, pixels: Tensor) -> Tensor:
-        mean, deviation = torch.tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]]).view(2, 3, 1, 1)
-        images = functional.interpolate(pixels / 255, JUDGED_SIDE, mode="bicubic", antialias=True).clamp(0, 1)
-        return torch.cat([self._network(batch).pooler_output for batch in ((images - mean) / deviation).split(50)])
+        return torch.cat([extract(self._network, batch / 127.5 - 1, real=False) for batch in pixels.split(50)])
 
 
-def curve(folder: Path, judge: Judge) -> list[list[float | None]]:
-    """Return images seen, processor seconds, the judge's score and the run's own, for evenly spread snapshots."""
+def judges_of(root: Path) -> list[Judge]:
+    """Return the judge, and one with the features that choose `best.ckpt` in a run."""
+    own = train_classifier_features(ImageFolderDataModule(root, image_size=SIDE), all_layers=True)
+    return [Judge(network, real_pixels(root)) for network in (Dino(), own)]
+
+
+def curve(folder: Path, judges: list[Judge]) -> list[list[float]]:
+    """Return images seen, processor seconds and each judge's score, for evenly spread snapshots."""
     files = sorted(folder.glob("*.npz"))
     points = []
     for file in files[:: -max(1, len(files) // JUDGED_SNAPSHOTS)][::-1]:
         snapshot = np.load(file)
-        own = None if np.isnan(snapshot["own_score"]) else round(float(snapshot["own_score"]), 2)
-        points.append([int(file.stem), round(float(snapshot["seconds"])), judge(torch.tensor(snapshot["pixels"])), own])
+        scores = [judge(torch.tensor(snapshot["pixels"])) for judge in judges]
+        points.append([int(file.stem), round(float(snapshot["seconds"])), *scores])
     return points
 
 
+def _absolute(text: str) -> Path:
+    return Path(text).resolve()
+
+
 def main() -> None:
-    """Measure, and write the table and the chart."""
+    """Measure, and write the table and the charts."""
     parser = make_parser(__doc__, "photographs")
-    parser.add_argument("--flowers", type=lambda text: Path(text).resolve(), required=True, help="their folder")
+    parser.add_argument("--flowers", type=_absolute, required=True, help="their folder")
+    parser.add_argument("--mountains", type=_absolute, help="their folder; without it, they are left out")
     parser.add_argument("--lightweight-python", help="without it, that rival is left out")
-    parser.add_argument("--forms", nargs="+", choices=[*OURS, *RIVALS], default=[*OURS, *RIVALS])
-    parser.add_argument("--seeds", type=int, default=1)
-    parser.add_argument("--together", type=int, default=1, help="runs at a time")
-    parser.add_argument("--rival-minutes", type=float, default=30, help="of processor time")
-    parser.add_argument("--runs", type=lambda text: Path(text).resolve(), default="outputs/photographs")
+    parser.add_argument("--together", type=int, default=1, choices=(1, 2), help="runs at a time")
+    parser.add_argument("--runs", type=_absolute, default="outputs/photographs")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    judge = Judge(real_pixels(options.flowers))
-    write_small_images(options.flowers, options.runs / "images")
+    roots = {data: root for data in RIVAL_MINUTES if (root := getattr(options, data))}
+    judges = {data: judges_of(root) for data, root in roots.items()}
+    for data, root in roots.items():
+        write_small_images(root, options.runs / data)
 
     def measure(case: Result) -> Result:
-        folder = options.runs / f"{case['form']}-{case['seed']}"
+        folder = options.runs / "{data}-{form}-{seed}".format(**case)
         if not (done := folder / "done.json").exists():
+            commit = current_commit()
             train(case, folder, options)
-            done.write_text(json.dumps({"commit": current_commit()}))
-        return json.loads(done.read_text()) | {"curve": curve(folder, judge)}
+            done.write_text(json.dumps({"commit": commit}))
+        return json.loads(done.read_text()) | {"curve": curve(folder, judges[case["data"]])}
 
-    forms = [form for form in options.forms if form != "lightweight" or options.lightweight_python]
-    cases = [{"form": form, "seed": seed} for seed in range(options.seeds) for form in forms]
-    results = measure_all(cases, measure, options, together=options.together)
-    write_report(table(results, options.rival_minutes), options)
-    draw(results, options.runs, options.output / f"{options.name}.png")
+    results = measure_all(cases_of(options), measure, options, together=options.together)
+    write_report(table(results, RIVAL_MINUTES), options)
+    for data, runs in group(results, "data").items():
+        draw(runs, options.runs, options.output / f"{options.name}_{data}.png")
 
 
 if __name__ == "__main__":

@@ -9,12 +9,11 @@ from photographs_snapshots import BATCH_SIZE, Snapshots
 
 
 class TakeSnapshots(Callback):
-    """Stores samples of the averaged generator after each validation, with the run's own score."""
+    """Stores samples of the averaged generator after each validation."""
 
     def on_train_start(self, trainer: Trainer, gan: Any) -> None:
         self._snapshots = Snapshots()
 
     def on_validation_end(self, trainer: Trainer, gan: Any) -> None:
         if not trainer.sanity_checking:
-            own_score = float(trainer.callback_metrics["frechet_distance"])
-            self._snapshots.take(gan.sample, gan.batches_seen * BATCH_SIZE, own_score)
+            self._snapshots.take(gan.sample, gan.batches_seen * BATCH_SIZE)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable
 
@@ -28,12 +27,12 @@ class Snapshots:
         return time.process_time() - self._began
 
     @torch.no_grad()
-    def take(self, draw: Callable[[int], Tensor], images_seen: int, own_score: float = math.nan) -> None:
+    def take(self, draw: Callable[[int], Tensor], images_seen: int) -> None:
         """Store what `draw(count)` returns, which are images in [-1, 1]."""
         seconds = self.seconds
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(0)
             images = torch.cat([draw(_AT_A_TIME) for _ in range(_SAMPLES // _AT_A_TIME)])
         pixels = images.clamp(-1, 1).add(1).mul(127.5).round().byte().numpy()
-        np.savez(f"{images_seen:09}.npz", pixels=pixels, seconds=seconds, own_score=own_score)
+        np.savez(f"{images_seen:09}.npz", pixels=pixels, seconds=seconds)
         self._began = time.process_time() - seconds
