@@ -156,7 +156,7 @@ def main() -> None:
     parser = make_parser(__doc__, "photographs")
     parser.add_argument("--flowers", type=_absolute, required=True, help="their folder")
     parser.add_argument("--mountains", type=_absolute, help="their folder; without it, they are left out")
-    parser.add_argument("--lightweight-python", help="without it, that rival is left out")
+    parser.add_argument("--lightweight-python", type=os.path.abspath, help="without it, that rival is left out")
     parser.add_argument("--together", type=int, default=1, choices=(1, 2), help="runs at a time")
     parser.add_argument("--runs", type=_absolute, default="outputs/photographs")
     options = parser.parse_args()
