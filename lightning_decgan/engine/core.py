@@ -208,13 +208,17 @@ class Engine:
         """The number of steps that the run has done, including those that this worker has skipped."""
         return self.gossiper.totals.steps
 
+    def move_to(self, steps: int) -> None:
+        """Set the number of steps, as after a skip, a join or a resume. Otherwise only `Gossiper.step` changes it."""
+        self.gossiper.totals.steps = steps
+
     def form_group(self) -> None:
         """Form this worker's group. Call this when it has described its data, and before it resumes or begins."""
         grouping = Grouping(self.peers, self.settings, self.sites, self.gossiper.vector.device)
         on_machine, on_device = grouping.form(self.group)
         self.roster.follow_groups()
         self.exchanges.follow_group(on_machine, on_device)
-        self.gradients.follow_parameters()
+        self.gradients.watch_parameters()
 
     def begin(self, is_resumed: bool = False) -> None:
         """Start the training; a worker that arrives after the run has begun joins it here."""
@@ -246,13 +250,13 @@ class Engine:
         world = self.peers.world
         collectives = self.peers.collectives
         world.enter((*position, 0))
-        self.follow_members()
+        self.update_members()
         self.exchanges.assign_codebook_restarts()
         if self.policy.has_barrier:
             collectives.gather_values("the beginning of a batch", None)
-        factors = self.replicas.follow_leader(NEXT_BATCH, self._influence.factors())
+        factors = self.replicas.broadcast(NEXT_BATCH, self._influence.factors())
         self.replicas.compare()
-        self.gradients.follow_parameters()
+        self.gradients.watch_parameters()
         self.optimizers.is_training = True
         self.optimizers.steps = self.steps
         self.optimizers.scale.steps = self.steps
@@ -272,30 +276,57 @@ class Engine:
         self.correction.subtract(optimizer, loss_scale)
 
     def gossip(self) -> None:
-        """Apply the last exchange and start the next one. Call this when all optimizers have stepped."""
+        """Apply the last exchange and start the next one. Call this when all optimizers have stepped.
+
+        docs/architecture.md has a diagram of these phases, and of the threads that work meanwhile.
+        """
+        share = self._complete_update()
+        self._prepare_exchange(share)
+        self._exchange()
+        # Only the leader has added increments. Its followers need them before they compute the next gradient.
+        self.replicas.broadcast("the gossip after a step", None, with_buffers=True)
+        self._close_step()
+
+    def _complete_update(self) -> float:
+        """Wait until the whole group has stepped, and return its leader's share in the correction for sites.
+
+        This comes first: if a member has missed the step, the group's weights are mended here, before they are sent.
+        """
         if self.same_start is not None:  # a scaler may have skipped the step, or the loop updates the weights itself
             self.same_start.tell(self._training.optimizers(), has_trained=True)
+        # Master weights are recognized by being equal to the parameters, so this precedes all that is added to those.
         self.optimizers.look_for_copies()
-        share = self.replicas.end_step(self._influence.corrected_share)
-        if self.exchanges.follow_layout():
-            self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.all_tensors().values())}
-        if not self.steps:
+        return self.replicas.end_step(self._influence.corrected_share)
+
+    def _prepare_exchange(self, share: float) -> None:
+        """Settle what the next snapshot holds. Every member does this, so that all lay out their tensors alike."""
+        if self.exchanges.update_layout():  # the batch may have unfrozen a layer
+            self._note_gossiping_tensors()
+        if not self.steps:  # the first batch may have initialized codebooks, whose entries must match to be averaged
             start_together(self._layout.codebooks.values(), self.peers.collectives)
-        self.correction.end_batch(share, self.peers.mesh.view.workers)
-        if self.group.is_leader:
-            self.exchanges.follow_bandwidth()
-            self.freshness.count_step(self.optimizers.pace_factor)
-            self.gossiper.step()
-            self._stall_warning.see_step(self.gossiper, self.exchanges.may_use_auto)
-            self.exchanges.check_topology()
-            self._isolation.see_batch(self.steps, self.gossiper.totals.swaps, self.group.size)
-        else:
-            self.gossiper.totals.steps += 1
-        self.replicas.follow_leader("the gossip after a step", None, with_buffers=True)
+        self.correction.end_batch(share, self.peers.mesh.view.workers)  # the swaps teach it only if it has a share
+
+    def _exchange(self) -> None:
+        """Count the step. The leader also adds the last increments, and hands a new snapshot to the gossip thread."""
+        if not self.group.is_leader:
+            self.move_to(self.steps + 1)
+            return
+        # These two come before the snapshot: they decide how it is encoded, and how much training it claims to hold.
+        self.exchanges.update_compression()
+        self.freshness.count_step(self.optimizers.pace_factor)
+
+        self.gossiper.step()
+
+        self._stall_warning.see_step(self.gossiper, self.exchanges.may_use_auto)
+        self.exchanges.check_topology()
+        self._isolation.see_batch(self.steps, self.gossiper.totals.swaps, self.group.size)
+
+    def _close_step(self) -> None:
+        """Finish the step's records, and raise the errors that other workers have reported."""
         if self.same_start is not None:
             self.same_start.check()
-        self.optimizers.momentum.end_batch()
-        self._freshness_watch.follow(self.steps)
+        self.optimizers.momentum.end_batch()  # after the snapshot, whose forecast needs this batch's momentum
+        self._freshness_watch.update(self.steps)
         # A failure of any worker must stop all, and a wait checks only the workers that it waits for.
         self.peers.mesh.check()
 
@@ -336,8 +367,8 @@ class Engine:
         steps = self.steps
         if self.group.is_leader:
             self.gossiper.step()
-        self.gossiper.totals.steps = steps  # no batch was trained
-        self.replicas.follow_leader("the gossip without data", None)
+        self.move_to(steps)  # no batch was trained
+        self.replicas.broadcast("the gossip without data", None)
 
     # ---- between batches ----
 
@@ -390,7 +421,7 @@ class Engine:
             self.pacing.has_skipped = True
         return records
 
-    def follow_members(self) -> None:
+    def update_members(self) -> None:
         """Record which workers have joined or left; raises `WorkerLost` if the run cannot continue after a loss."""
         mesh, _, collectives, _ = self.peers
         collectives.check_losses()
@@ -414,13 +445,13 @@ class Engine:
 
     def watch_updates(self) -> None:
         """Start anew to look for tensors that change without gossiping, such as moving averages."""
-        self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.all_tensors().values())}
+        self._note_gossiping_tensors()
         self.consensus.inventory.watch()
 
     def settle(self) -> None:
         """Apply the exchange in flight if a neighbour may have applied its half. A whole group must call this."""
         self.gossiper.settle()
-        self.replicas.follow_leader("the gossip before a mean", None)
+        self.replicas.broadcast("the gossip before a mean", None)
 
     def take_average(self) -> None:
         """Compute the mean of all workers and store it in `consensus`; all workers must call this."""
@@ -473,6 +504,9 @@ class Engine:
 
     # ---- internals ----
 
+    def _note_gossiping_tensors(self) -> None:
+        self.consensus.inventory.gossiped = {*map(id, self.gossiper.vector.all_tensors().values())}
+
     def _before_update(self, optimizer: Optimizer, is_look_ahead: bool) -> list[Callable[[], None]]:
         """Prepare for an optimizer's step, whose closure has run; returns what to call after the step."""
         if torch.compiler.is_compiling():
@@ -517,7 +551,7 @@ class Engine:
                     text = "training pauses until there are %d workers; so far: %d"
                     _log.warning(text, self.settings.min_workers, len(mesh.view.workers))
                 self.interrupt()
-                self.follow_members()
+                self.update_members()
             if any(report["is_evicted"] for report in reports):
                 self.same_start = None  # this worker takes the run's state
                 self.joiner.join()

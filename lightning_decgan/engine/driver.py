@@ -65,16 +65,16 @@ class LoopDriver:
         """Skip steps or wait for stragglers, and then begin the next step."""
         engine = self.engine
         loop = self._loop
-        engine.gossiper.totals.steps = loop.steps
+        engine.move_to(loop.steps)
         if engine.policy.pairs_by_moment:
             engine.between_batches()
             # The loop has a single epoch, number 0.
             skipped_records = engine.choose_skipped(lambda: engine.pacing.choose((0, loop.steps)))
             if skipped_records:
                 loop.move_to(skipped_records[-1])
-            engine.gossiper.totals.steps = loop.steps  # a skip or a rejoin has moved the loop
+            engine.move_to(loop.steps)  # a skip or a rejoin has moved the loop
             engine.wait_for_stragglers()
-            engine.gossiper.totals.steps = loop.steps  # this worker may also rejoin while it waits
+            engine.move_to(loop.steps)  # this worker may also rejoin while it waits
             if engine.roster.stays_slower and not self._is_progress_read:
                 detail = (
                     "all workers wait for this slower one, which cannot skip steps because the training loop counts"

@@ -148,7 +148,7 @@ class Exchanges:
         self.layout.with_codebooks = "codebooks" in state
         has_exact_buffers = self.layout.has_exact_buffers
         self.layout.has_exact_buffers = "buffers" in state["exchange"]
-        self.follow_layout()  # a callback may have unfrozen parameters by now
+        self.update_layout()  # a callback may have unfrozen parameters by now
         # A learning rate search may have advanced the round counter.
         self._peers.swaps.open(self._settings.mode.has_rounds)
         self.assign_codebook_restarts()
@@ -171,7 +171,7 @@ class Exchanges:
                 mismatch,
             )
 
-    def follow_layout(self) -> bool:
+    def update_layout(self) -> bool:
         """Replace the exchange if other tensors gossip now, as after a layer was unfrozen; returns whether they do."""
         vector = self.layout.follow(self.gossiper.vector)
         if vector is self.gossiper.vector:
@@ -182,7 +182,7 @@ class Exchanges:
         self.gossiper.changed = [None]
         return True
 
-    def follow_bandwidth(self) -> None:
+    def update_compression(self) -> None:
         """Switch to `Auto` if exact messages take longer than a step on any worker's link."""
         check = self._bandwidth_check
         if check is None:

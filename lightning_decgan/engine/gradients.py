@@ -98,7 +98,7 @@ class Gradients:
         self.missed_steps = 0
         group.stand_ins.append(self._serve)
 
-    def follow_parameters(self) -> None:
+    def watch_parameters(self) -> None:
         """Watch the module's present parameters. All members must call this at the same point of the program."""
         if self._group.size == 1:
             return
@@ -145,7 +145,7 @@ class Gradients:
         if not any(self.sync.is_synchronized(self.sync.owner(each)) or each in self._averaged for each in parameters):
             return None  # an inner step on this member's own gradients, as in meta-learning
         if not self._bits.keys() >= {*parameters}:
-            self.follow_parameters()
+            self.watch_parameters()
         first = next((self._bits[each].bit_length() for each in parameters if each in self._bits), -1)
         own_gradients = partial(filter, self._is_own, parameters)
         if not is_step:

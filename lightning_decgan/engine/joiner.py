@@ -163,7 +163,7 @@ class Joiner:
         freshness.is_stale = age is None or age.is_stale or clock.furthest.steps > age.step + _FRESH_STEPS
         self._watch.compare(self._steps)
         worker.replicas.begin_anew()
-        worker.replicas.follow_leader("the end of a join", None)
+        worker.replicas.broadcast("the end of a join", None)
         if steps_apart > 0 and (age is not None or freshness.is_stale):
             detail = (
                 f"what this worker has trained while it was disconnected (steps: {steps_apart}) is discarded, as the"

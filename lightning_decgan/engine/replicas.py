@@ -67,7 +67,7 @@ class Replicas:
         self._steps = 0
 
     def compare(self) -> None:
-        """Compare the members' weights if that is due, and make them equal. Call this after `follow_leader`."""
+        """Compare the members' weights if that is due, and make them equal. Call this after `broadcast`."""
         if self._group.size > 1 and (self._were_apart or self._steps % _COMPARED_STEPS == 0):
             digests = self._group.gather("a comparison of weights", self._digest())
             self._were_apart = len(set(digests)) > 1
@@ -86,7 +86,7 @@ class Replicas:
         _, leaders_value = reports[0]
         return leaders_value
 
-    def follow_leader(self, what: str, value: _T, with_buffers: bool = False) -> _T:
+    def broadcast(self, what: str, value: _T, with_buffers: bool = False) -> _T:
         """Give the followers what the leader's gossip has changed, and return the leader's `value`."""
         group = self._group
         gossiper = self._gossiper

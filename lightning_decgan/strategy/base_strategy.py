@@ -303,7 +303,7 @@ class WorkerStrategy(DDPStrategy):
 
     def _broadcast(self, own: Any, source: int) -> Any:
         received = like_ddp.broadcast(self.peers, own, source)
-        self.run.follow_members()
+        self.run.update_members()
         return received
 
     def _broadcast_path(self, path: Any, source: int) -> Any:

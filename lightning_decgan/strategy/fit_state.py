@@ -130,7 +130,7 @@ class Run:
         world = self.peers.world
         set_rank_zero(world.watched(world.workers.index(self.worker)))
 
-    def follow_members(self) -> None:
+    def update_members(self) -> None:
         """Drop lost workers and update the ranks. The first of the remaining workers then logs and saves."""
         world = self.peers.world
         if world.participants is not Participants.ALL or self.trainer.state.finished:
@@ -140,7 +140,7 @@ class Run:
         if self.stage is not Stage.OVER:  # after the last batch, a finished worker may leave at any time
             world.refresh()
             if engine:
-                engine.follow_members()
+                engine.update_members()
             else:
                 self.peers.collectives.check_losses()
         if world.workers != workers_before or self.settings.mode.is_open or engine:
@@ -192,7 +192,7 @@ class Run:
         if self.connection is None:
             return [value]
         value_by_worker = self.connection.collectives.gather_values(what, value)
-        self.follow_members()
+        self.update_members()
         return [*value_by_worker.values()]
 
     def check_signal(self) -> None:

@@ -262,7 +262,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.evaluations = Evaluations(run, evaluate)
         self.checkpoints = Checkpoints(run, self.files, self.evaluations)
         self.scored_sites = ScoredSites(run)
-        run.on_members = self.files.follow_members
+        run.on_members = self.files.update_members
         self.steps: Steps | None = None  # the training loop of the current `fit`
         self._adapter: TrainerAdapter | None = None
         self._planned_workers = 0  # until a Trainer has this strategy
@@ -488,14 +488,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def on_train_start(self) -> None:
-        trainer = self.trainer
-        run = self.run
-        engine = self.engine
-        steps = self.steps
-        restored = self.checkpoints.loader.restored
+        """Bring this worker into the run. Lightning calls this after the `on_train_start` of the user's code."""
+        run, engine, steps = self.run, self.engine, self.steps
         assert engine is not None
         assert steps is not None
-        assert self._adapter is not None
+        # What the user's hooks have changed and seeded is recorded first, as a resume or a join changes it again.
         steps.edits.close()
         steps.draws.begin()
         if run.stage is Stage.TRAINING and finished_fits.take_result(run):
@@ -504,30 +501,44 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if not self.is_outside:
             self.files.agree()
         run.is_training = True
+        restored = self.checkpoints.loader.restored
         self.checkpoints.loader.restored = None  # Free the shard, which is larger than the model.
-        if run.stage is Stage.TRAINING:
+
+        is_fit = run.stage is Stage.TRAINING  # and not a search of the Tuner
+        if is_fit:  # The group decides who gossips with whom, so it is formed before the gossip is resumed.
             engine.form_group()
             engine.replicas.scaler = getattr(self.precision_plugin, "scaler", None)
-        if restored is not None:
-            engine.exchanges.resume(restored["gossip"], restored["average"])
-        # If a different number of workers saved the checkpoint, the gossip's step count was not restored.
-        if trainer.ckpt_path and not engine.steps:
-            if self.module.automatic_optimization:
-                self.totals.steps = trainer.global_step
-            else:
-                self.totals.steps = trainer.fit_loop.total_batch_idx + 1
-        if run.stage is Stage.TRAINING:
-            self._adapter.begin_training()
-            if self.is_outside:
-                steps.draws.note_late_join()
-            engine.begin(is_resumed=restored is not None)
-            steps.begin_training()
-            self.scored_sites.begin_training()
+        self._resume_gossip(engine, restored)
+        if is_fit:  # A join comes after the resume, because the run's state replaces that of the checkpoint.
+            self._begin_or_join(engine, steps, is_resumed=restored is not None)
+
+        # The random numbers come last, so that nothing draws between them and the hooks of the first epoch.
         if restored is not None:
             self._resume_random_numbers(steps.draws, restored["data_order"])
         elif engine.steps and self.settings.mode.has_rounds:
             steps.draws.seed("resumed", engine.steps)  # or the run would repeat the noise of its first steps
         steps.edits.open()
+
+    def _resume_gossip(self, engine: Engine, restored: dict[str, Any] | None) -> None:
+        """Restore the gossip from this worker's shard, or without one at least the number of steps."""
+        trainer = self.trainer
+        if restored is not None:
+            engine.exchanges.resume(restored["gossip"], restored["average"])
+        if trainer.ckpt_path and not engine.steps:  # A different number of workers has saved the checkpoint.
+            if self.module.automatic_optimization:
+                engine.move_to(trainer.global_step)
+            else:
+                engine.move_to(trainer.fit_loop.total_batch_idx + 1)
+
+    def _begin_or_join(self, engine: Engine, steps: Steps, is_resumed: bool) -> None:
+        """Begin the run with the other workers, or join it if it has begun."""
+        assert self._adapter is not None
+        self._adapter.begin_training()  # A join loads the state that this begins to watch.
+        if self.is_outside:
+            steps.draws.note_late_join()
+        engine.begin(is_resumed=is_resumed)
+        steps.begin_training()  # A join has set the epoch that this enters.
+        self.scored_sites.begin_training()
 
     def _resume_random_numbers(self, draws: RandomNumbers, saved: dict[str, Any]) -> None:
         """Continue with the random numbers of this worker's shard. All workers must call this."""

@@ -117,7 +117,7 @@ def reduce(run: Run, tensor: Tensor, operation: Any) -> None:
     if name == "AVG" and isinstance(operation, str) and tensor.is_cpu and tensor.grad_fn is not None:
         tensor.div_(peers.world.size)
     tensor.data.copy_(reduced)
-    run.follow_members()
+    run.update_members()
 
 
 def wrap_signal_handlers(run: Run) -> None:

@@ -67,7 +67,7 @@ class FreshnessWatch:
         self._last_time = -math.inf
         self._known_losses: set[int] = set()
 
-    def follow(self, step: int) -> None:
+    def update(self, step: int) -> None:
         """Publish this worker's training, and now and then compare it with the others'. Call this after each batch."""
         if self._own.is_stale and not self._mesh.members.trained.is_stale:
             _log.warning(

@@ -255,7 +255,7 @@ class Epochs:
         # A member that has just been evicted has met nobody, and must still plan what its group does.
         pairs = self._group.decide("the result of a meeting", lambda: [*gathered.items()])
         reports = {worker: _Report(*fields) for worker, fields in pairs}
-        self._run.follow_members()
+        self._run.update_members()
         have_all_come = group == "all" or all(theirs.present == [*reports] for theirs in reports.values())
         return reports if have_all_come else {}
 

@@ -119,7 +119,7 @@ class OwnSteps(Steps):
             before_next_batch = self._trainer.current_epoch, batches + 1, -1
             if self._world.moment != before_next_batch:
                 self._world.enter(before_next_batch)
-                self._run.follow_members()
+                self._run.update_members()
                 self._join_states.send_to_newcomers()
             self._leave_if_epoch_has_ended()
             if self._group.ask("a comparison of epochs", self._has_other_epochs):
@@ -265,7 +265,7 @@ class OwnSteps(Steps):
         self._stream_has_ended = False
         self._skipping.note_hooks()
         super()._enter_epoch()
-        self._run.follow_members()
+        self._run.update_members()
         self._join_states.send_to_newcomers()
         with self.edits.reseeding():
             self.draws.seed("start of epoch", self._trainer.current_epoch)

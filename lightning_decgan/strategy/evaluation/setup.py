@@ -216,7 +216,7 @@ class Evaluations:
         elif self.model == "consensus" and not engine.consensus.is_applied:
             self.means.take(is_evaluated=True)
             engine.consensus.apply()
-        run.follow_members()
+        run.update_members()
 
     def _follow_ranks(self) -> bool:
         """Create the validation loaders for the current workers; return whether outdated ones were replaced."""

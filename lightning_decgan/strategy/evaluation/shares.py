@@ -60,7 +60,7 @@ class Validations:
         )
         reports = {each: _Report(*fields) for each, fields in collectives.gather_values("a validation", own).items()}
         reports.setdefault(worker, own)  # the others may have evicted this worker, and met without it
-        self._run.follow_members()
+        self._run.update_members()
         capacities = self._capacities(reports)
         is_one_site = len(capacities) == len(reports)  # otherwise not all workers may have a share to weight by
         seconds_before = collectives.seconds

@@ -120,7 +120,7 @@ class TrainerAdapter:
         assert self._run.engine is not None
         internals.set_counts(self._trainer, record.batch, record.is_last, record.counts)
         move_schedules(self.schedulers(), self.optimizers(), record)
-        self._run.engine.gossiper.totals.steps = record.steps
+        self._run.engine.move_to(record.steps)
 
     # ---- a copy for a newcomer ----
 

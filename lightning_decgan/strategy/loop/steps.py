@@ -184,7 +184,7 @@ class Steps:
         self._before_batch()
         position = self._trainer.current_epoch, self._batches.current.ready + 1
         self._engine.begin_batch(position)
-        self._run.follow_members()
+        self._run.update_members()
         if self._group_may_end_early is None:
             self._group_may_end_early = self._group.any("a comparison of hooks", self._may_end_early)
         self._has_met_group = False
@@ -285,7 +285,7 @@ class Steps:
             # A hook at the start of the epoch wants to stop, but other workers have already begun a batch.
             self._trainer.fit_loop.advance()
         self._world.enter((self._trainer.current_epoch, LAST, 2), self._batches.current.ready)
-        self._run.follow_members()
+        self._run.update_members()
         if self._notices.is_due_each_epoch:
             self.edits.open()
         with self._evaluations.ending_epoch(self._logs.names_before_epoch_end):
@@ -318,7 +318,7 @@ class Steps:
         are_changed = peers.collectives.gather_values("the end", is_changed)
         if are_changed.keys() < {*peers.world.workers}:  # a worker that was lost in the hooks may have been rank 0
             with changed(self._run, stage=Stage.TRAINING):
-                self._run.follow_members()
+                self._run.update_members()
         if True in are_changed.values():
             consensus.restore()
             self._evaluations.apply_mean()

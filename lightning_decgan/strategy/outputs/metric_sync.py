@@ -108,7 +108,7 @@ class Logs:
         logs_torchmetrics = any(not value.is_tensor for _, value in logged)
         if logs_torchmetrics or (run.trainer.validating and _has_torchmetrics(run.module)):
             run.peers.collectives.gather_values("the end of an epoch", None, "any")
-            run.follow_members()
+            run.update_members()
 
     def _due(self) -> dict[str, Any]:
         """Return the epoch values that were logged with `sync_dist=True` and have yet to be reduced, by key."""

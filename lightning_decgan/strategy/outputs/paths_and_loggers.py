@@ -131,7 +131,7 @@ class Files:
             self._run_name = other["run"]
             self.own_suffix = f"-{other['run'][:4]}" if has_foreign_folder else ""
 
-    def follow_members(self) -> None:
+    def update_members(self) -> None:
         """Update the file names and the logging worker for the current members, and log each change as an event."""
         run, engine = self._run, self._run.engine
         assert engine is not None
