@@ -288,13 +288,14 @@ class Engine:
         self._close_step()
 
     def _complete_update(self) -> float:
-        """Wait until the whole group has stepped, and return its leader's share in the correction for sites.
+        """Wait until the whole group has stepped. Return its share of the training if sites' data differs, else 0.
 
-        This comes first: if a member has missed the step, the group's weights are mended here, before they are sent.
+        This comes first: a member that has missed the step gets the others' weights here, before anything is sent.
         """
-        if self.same_start is not None:  # a scaler may have skipped the step, or the loop updates the weights itself
+        if self.same_start is not None:
+            # Tell the others what this worker has loaded. A step does that too, but a scaler may have skipped it.
             self.same_start.tell(self._training.optimizers(), has_trained=True)
-        # Master weights are recognized by being equal to the parameters, so this precedes all that is added to those.
+        # An optimizer's copies of the parameters are recognized by their values, so look before gossip changes any.
         self.optimizers.look_for_copies()
         return self.replicas.end_step(self._influence.corrected_share)
 
@@ -302,21 +303,23 @@ class Engine:
         """Settle what the next snapshot holds. Every member does this, so that all lay out their tensors alike."""
         if self.exchanges.update_layout():  # the batch may have unfrozen a layer
             self._note_gossiping_tensors()
-        if not self.steps:  # the first batch may have initialized codebooks, whose entries must match to be averaged
+        if not self.steps:  # the first batch may have initialized a VQ layer's codebook, differently on each worker
             start_together(self._layout.codebooks.values(), self.peers.collectives)
-        self.correction.end_batch(share, self.peers.mesh.view.workers)  # the swaps teach it only if it has a share
+        # The correction for different data learns from the next exchange, but only if its share is above 0 by then.
+        self.correction.end_batch(share, self.peers.mesh.view.workers)
 
     def _exchange(self) -> None:
         """Count the step. The leader also adds the last increments, and hands a new snapshot to the gossip thread."""
         if not self.group.is_leader:
             self.move_to(self.steps + 1)
             return
-        # These two come before the snapshot: they decide how it is encoded, and how much training it claims to hold.
+        # These two come before the snapshot: they decide its encoding, and the count of training that goes with it.
         self.exchanges.update_compression()
         self.freshness.count_step(self.optimizers.pace_factor)
 
-        self.gossiper.step()
+        self.gossiper.step()  # which counts the step too
 
+        # These only warn.
         self._stall_warning.see_step(self.gossiper, self.exchanges.may_use_auto)
         self.exchanges.check_topology()
         self._isolation.see_batch(self.steps, self.gossiper.totals.swaps, self.group.size)
@@ -325,7 +328,7 @@ class Engine:
         """Finish the step's records, and raise the errors that other workers have reported."""
         if self.same_start is not None:
             self.same_start.check()
-        self.optimizers.momentum.end_batch()  # after the snapshot, whose forecast needs this batch's momentum
+        self.optimizers.momentum.end_batch()  # the snapshot has used this batch's momentum, so it may be forgotten
         self._freshness_watch.update(self.steps)
         # A failure of any worker must stop all, and a wait checks only the workers that it waits for.
         self.peers.mesh.check()
