@@ -40,6 +40,7 @@ FOLDER = Path(__file__).parent.resolve()
 OURS = {
     "default": [],
     "projected": ["model=projected"],
+    "plain": ["model.augment=null"],
     "wide": ["model.generator.width=16", "model.discriminator.width=16", "lr=1e-3", "model.augment=null"],
     "fine-tuned": ["init_from=../flowers-default-0/run"],
 }
@@ -47,7 +48,7 @@ OURS = {
 
 RIVALS = "tutorial", "lightweight"
 RIVAL_MINUTES = {"flowers": 20, "mountains": 8}
-MOUNTAIN_STEPS = {"default": 2400, "projected": 800, "wide": 1200, "fine-tuned": 2400}
+MOUNTAIN_STEPS = {"default": 2400, "plain": 2400, "projected": 800, "wide": 1200, "fine-tuned": 2400}
 """So many steps take about as long as the rivals get."""
 
 

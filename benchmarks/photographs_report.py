@@ -12,6 +12,7 @@ FORMS = {
     "projected": ("#2e8b57", "model=projected"),
     "default": ("#d9722e", "the default"),
     "fine-tuned": ("#a8459a", "the default, begun with the networks of the flowers"),
+    "plain": ("#b59a3c", "the default, not augmented"),
     "wide": ("#444444", "twice as wide, not augmented"),
     "tutorial": ("#3b6ea5", "the DCGAN of PyTorch's tutorial"),
     "lightweight": ("#8fb0d4", "lightweight-gan"),

@@ -71,12 +71,13 @@ def test_typing_the_options_that_are_shown_changes_nothing(classes, monkeypatch,
 
 
 def test_augmentation_goes_by_how_often_each_image_is_seen():
-    def is_augmented(images, gpus, **typed):
-        return choose(Folder(images, 64, False, None), 2, gpus, **typed)["model.augment"] is not None
+    def is_augmented(images, gpus, side=32, **typed):
+        return choose(Folder(images, side, False, None), 2, gpus, **typed)["model.augment"] is not None
 
     assert (is_augmented(5000, gpus=0), is_augmented(5000, gpus=1)) == (False, True)
     assert (is_augmented(1360, gpus=0, steps=1000), is_augmented(1360, gpus=0)) == (False, True)
     assert is_augmented(50_000, gpus=0, model="projected")
+    assert is_augmented(50_000, gpus=0, side=64), "the narrow networks always need it"
 
 
 def test_on_a_gpu_larger_images_get_no_smaller_generator(classes, monkeypatch):

@@ -10,7 +10,7 @@ from lightning_decgan.launch.invitation import is_open_run
 
 MOST_GROUPS, LEAST_IMAGES_A_GROUP = 32, 100
 AUGMENTED_PASSES = 40
-"""A run that sees each image at least so often is augmented. In a shorter one that would only slow the learning."""
+"""A run that sees each image at least so often is augmented, or the discriminator would learn the images by heart."""
 
 PATCHES = "model.discriminator.patches"
 
@@ -114,7 +114,8 @@ def _training(model: str, image_size: int, workers: int, has_gpus: bool) -> dict
         if not has_gpus:
             options |= {"batch_size": 8, "steps": 10_000}
         if not has_gpus and _TINY_PIXELS < image_size <= _SMALL_PIXELS:
-            width, options["lr"] = 8, 2e-3
+            width = 8
+            options |= {"lr": 2e-3, "model.augment": "translation"}  # without it, these narrow networks draw smears
         if model == "projected":  # it learns from far fewer images, which cost more and need a wider generator
             options |= {PATCHES: True, "model.augment": ["color", "translation", "cutout"]}
             if not has_gpus:
