@@ -22,7 +22,7 @@ from lightning_decgan.data.groups import learn_groups
 from lightning_decgan.data.images import one_thread, with_progress
 from lightning_decgan.metrics.cache import cached, digest, network_digest
 from lightning_decgan.metrics.inception import ExtractorFeatures
-from lightning_decgan.utils.checks import check_integer
+from lightning_decgan.utils.checks import check_choice, check_integer
 from lightning_decgan.utils.files import import_from_here
 
 _VERSION = 2  # counts changes of the classifier and its training, so that older cached ones are not used
@@ -87,6 +87,7 @@ class ClassifierFeatures(nn.Module):
         all_layers: bool = False,
     ) -> None:
         super().__init__()
+        check_choice("all_layers", all_layers, (False, True))
         self.image_shape = (channels, image_size, image_size)
         self.num_features = num_features
         self.name = name

@@ -131,6 +131,11 @@ def test_a_classifier_takes_images_of_its_size_only(channels, image_size, all_la
         network(torch.zeros(3, 3, 16, 16))
 
 
+def test_a_word_is_not_taken_for_all_layers():
+    with pytest.raises(ValueError, match=r"all_layers must be .* found 'no'"):
+        train_classifier_features(Squares(), all_layers="no")
+
+
 def test_real_images_must_be_in_range_and_generated_ones_may_diverge():
     images = torch.zeros(2, 1, 8, 8)
     images[1, 0, 3, 3] = float("inf")
