@@ -16,7 +16,7 @@ import time
 from typing import Any
 
 import torch
-from harness import Result, group, make_parser, markdown_table, measure_all, run_workers, write_report
+from support.harness import Result, group, make_parser, markdown_table, measure_all, run_workers, write_report
 
 from lightning_decgan import Node, OuterNesterov, PowerGossip
 from tests import standin

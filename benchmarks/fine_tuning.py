@@ -4,8 +4,8 @@
 
 A ResNet-18 with 11 M weights, pretrained on ImageNet (timm/resnet18.a1_in1k on the Hugging Face hub), learns to
 classify Fashion-MNIST. It trains with AdamW, whose rate warms up and falls to zero, and 16 pictures in each machine's
-batch. `homes.py` says how the line is emulated and the time is counted. Each form tries two learning rates on the first
-seed, and keeps the better one.
+batch. `support/homes.py` says how the line is emulated and the time is counted. Each form tries two learning rates on
+the first seed, and keeps the better one.
 
 The score is the loss on the test pictures. The gain is the part of the way from one machine's score to DDP's that
 gossip goes in the same number of steps.
@@ -19,11 +19,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from harness import Result, group, make_parser, markdown_table, mean_and_range, write_report
-from homes import ALONE, DDP, GOSSIP, Paced, measure_at_better_rate, train
 from huggingface_hub import hf_hub_download
 from lightning.pytorch import LightningModule
 from safetensors.torch import load_file
+from support.harness import Result, group, make_parser, markdown_table, mean_and_range, write_report
+from support.homes import ALONE, DDP, GOSSIP, Paced, measure_at_better_rate, train
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader

@@ -21,8 +21,8 @@ from typing import Any, NamedTuple
 
 import real_gan
 import torch
-from harness import Result, group, make_parser, measure_all, run_workers, write_report
 from lightning.pytorch import Callback, Trainer
+from support.harness import Result, group, make_parser, measure_all, run_workers, write_report
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader

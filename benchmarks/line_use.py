@@ -35,8 +35,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
-from harness import Result, make_parser, markdown_table, measure_all, run_workers, write_report
-from shaped_network import HOME, ShapedNetwork
+from support.harness import Result, make_parser, markdown_table, measure_all, run_workers, write_report
+from support.shaped_network import HOME, ShapedNetwork
 
 from lightning_decgan import Node
 from lightning_decgan.gossip import EventLog, FlatVector

@@ -30,7 +30,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
-from harness import make_parser, markdown_table, write_report
+from support.harness import make_parser, markdown_table, write_report
 from torch import Tensor, nn
 
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale, Setting

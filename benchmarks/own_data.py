@@ -3,9 +3,9 @@
     .venv/bin/python benchmarks/own_data.py
 
 Fashion-MNIST is cut into four parts, either sorted by class or mixed. "Pooled" is one worker with all pictures and four
-times the batch, which is what DDP computes. `site_tasks.py` has the models, and `simulated_sites.py` plays the sites on
-a line of so many bits for each weight and step. In the rows "real", four processes train with `Node(data="own")`
-and its defaults, as under `decgan run` on a fast line.
+times the batch, which is what DDP computes. `support/site_tasks.py` has the models, and `support/simulated_sites.py`
+plays the sites on a line of so many bits for each weight and step. In the rows "real", four processes train with
+`Node(data="own")` and its defaults, as under `decgan run` on a fast line.
 
 A message costs far more time than such a model's step. So a simulation trains three seeds side by side, each with its
 own initial weights and batches, and the package takes them for one model of three times the size.
@@ -23,9 +23,9 @@ from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
 import torch
-from harness import Result, make_parser, markdown_table, measure_all, own_number, run_workers, write_report
-from simulated_sites import gossiping
-from site_tasks import SITES, TASKS
+from support.harness import Result, make_parser, markdown_table, measure_all, own_number, run_workers, write_report
+from support.simulated_sites import gossiping
+from support.site_tasks import SITES, TASKS
 from torch import Tensor, nn
 
 from lightning_decgan import Node

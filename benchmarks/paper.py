@@ -26,7 +26,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from harness import (
+from support.harness import (
     Result,
     WorkerFailed,
     make_parser,
@@ -35,7 +35,7 @@ from harness import (
     measure_all,
     write_report,
 )
-from shaped_network import ShapedLoopback
+from support.shaped_network import ShapedLoopback
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 SWEEP = "decgan train -m experiment=fashion_mnist_paper"

@@ -25,10 +25,10 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from harness import Result, WorkerFailed, current_commit, group, make_parser, measure_all, write_report
-from photographs_report import draw, table
-from photographs_snapshots import BATCH_SIZE
 from PIL import Image
+from support.harness import Result, WorkerFailed, current_commit, group, make_parser, measure_all, write_report
+from support.photographs_report import draw, table
+from support.photographs_snapshots import BATCH_SIZE
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -70,13 +70,13 @@ def train(case: Result, folder: Path, options: argparse.Namespace) -> None:
     if form in OURS:
         command = [sys.executable, "-m", "lightning_decgan.cli.main", "train", getattr(options, data), *OURS[form]]
         command += ["strategy=single", f"batch_size={BATCH_SIZE}", f"seed={case['seed']}", "logger=none"]
-        command += ["hydra.run.dir=run", "callbacks.snapshots._target_=photographs_callback.TakeSnapshots"]
+        command += ["hydra.run.dir=run", "callbacks.snapshots._target_=support.photographs_callback.TakeSnapshots"]
         if data == "mountains":
             command += [f"steps={MOUNTAIN_STEPS[form]}", f"validate_every_steps={MOUNTAIN_STEPS[form] // 4}"]
     else:
         python = options.lightweight_python if form == "lightweight" else sys.executable
         seconds = 60 * RIVAL_MINUTES[data]
-        command = [python, FOLDER / "photographs_rivals.py", form, options.runs / data, seconds, case["seed"]]
+        command = [python, "-m", "support.photographs_rivals", form, options.runs / data, seconds, case["seed"]]
     shutil.rmtree(folder, ignore_errors=True)  # of a run that was ended early
     folder.mkdir(parents=True)
     paths = os.pathsep.join([str(FOLDER), str(FOLDER.parent)])

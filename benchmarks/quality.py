@@ -4,8 +4,9 @@
 
 Three tiny models train for 3,000 steps, at the learning rate that is best for one machine and at a usual one. Gossip
 is the package's own exchange, codec and factor on learning rates, with their defaults; only the network is imitated
-(`quality_simulation.py`). A line is given in the bits that a worker may send for each weight and step. DDP is one model
-with all workers' batches. A run is "worth" 2 if one machine, at the same rate, needs twice the steps for its score.
+(`support/quality_simulation.py`). A line is given in the bits that a worker may send for each weight and step. DDP is
+one model with all workers' batches. A run is "worth" 2 if one machine, at the same rate, needs twice the steps for its
+score.
 
 Machines with several devices have one line for them all. They train in groups, or "separately" as with
 `group_devices=False`: the devices of a machine then divide its line, and swap whole models with each other.
@@ -21,10 +22,10 @@ from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
 import torch
-from harness import Result, make_parser, measure_all, write_report
-from quality_report import HOME_BITS, SEVERAL_DEVICES, draw, tables
-from quality_simulation import ALONE, DDP, GOSSIP, TASKS, train
-from quality_tasks import STEPS
+from support.harness import Result, make_parser, measure_all, write_report
+from support.quality_report import HOME_BITS, SEVERAL_DEVICES, draw, tables
+from support.quality_simulation import ALONE, DDP, GOSSIP, TASKS, train
+from support.quality_tasks import STEPS
 
 NOT_FITTED = [("transformer", 4, 0.075), ("transformer", 8, 0.3), ("optimistic GAN", 2, 0.1)]
 """The task, workers and bits of the runs that check `decgan plan`."""

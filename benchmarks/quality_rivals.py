@@ -2,10 +2,11 @@
 
     sudo .venv-rivals/bin/python benchmarks/quality_rivals.py
 
-`rivals-requirements.txt` says how to make that environment. Four processes train the transformer of `quality_tasks.py`,
-each behind an emulated uplink of 0.15 bit for each weight and step. The forward and backward pass sleep to a fixed
-length, as a host does while its GPU computes. The optimizer's step and all that a library does come on top. The clock
-runs from before the workers connect until their last average is done. A loss is that of the workers' mean weights.
+`rivals-requirements.txt` says how to make that environment. Four processes train the transformer of
+`support/quality_tasks.py`, each behind an emulated uplink of 0.15 bit for each weight and step. The forward and
+backward pass sleep to a fixed length, as a host does while its GPU computes. The optimizer's step and all that a
+library does come on top. The clock runs from before the workers connect until their last average is done. A loss is
+that of the workers' mean weights.
 
 So small a model would get 640 bytes a step, and headers and heartbeats would decide the race. So the model carries
 ballast: copies of its weights, which every library has to send and the loss never reads. The line is as much faster.
@@ -26,12 +27,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-import quality_rivals_libraries as libraries
-import quality_tasks as task
 import torch
-from harness import Result, make_parser, measure_all, own_number, run_workers, write_report
-from quality_rivals_report import report
-from shaped_network import ShapedNetwork
+from support import quality_rivals_libraries as libraries
+from support import quality_tasks as task
+from support.harness import Result, make_parser, measure_all, own_number, run_workers, write_report
+from support.quality_rivals_report import report
+from support.shaped_network import ShapedNetwork
 from torch import Tensor, nn
 
 WORKERS, BITS, FRAGMENTS, COPIES = 4, 0.15, 8, 32
@@ -44,7 +45,7 @@ class Form(NamedTuple):
     """A way to train.
 
     Attributes:
-        connect: a function of `quality_rivals_libraries.py`.
+        connect: a function of `support/quality_rivals_libraries.py`.
         package: the library that it needs.
         settings: its arguments, and `rate_factor`, by which one machine's best learning rate is multiplied.
         workers: the number of machines.

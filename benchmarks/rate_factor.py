@@ -2,10 +2,10 @@
 
     python benchmarks/rate_factor.py --cifar FOLDER
 
-The tiny size of `photo_gan.py` learns CIFAR-10 at 16 pixels, with the package's simultaneous step, its default
-optimizer and the hinge loss. Each of four machines has 16 images in its batch. `simulated_sites.py` plays them with the
-package's own exchange and factor, on a line of 0.15 bit for each weight and step. One machine trains for longer, so
-that its curve says how many steps it needs for the others' scores.
+The tiny size of `support/photo_gan.py` learns CIFAR-10 at 16 pixels, with the package's simultaneous step, its default
+optimizer and the hinge loss. Each of four machines has 16 images in its batch. `support/simulated_sites.py` plays them
+with the package's own exchange and factor, on a line of 0.15 bit for each weight and step. One machine trains for
+longer, so that its curve says how many steps it needs for the others' scores.
 
 A run's score is the mean of the judge's scores over the last half of its steps, for 2,000 images of the averaged
 generator. The "matching factor" is how much further DDP steps than the mean of four workers, for the median weight. It
@@ -19,10 +19,10 @@ from functools import partial
 from pathlib import Path
 
 import torch
-from harness import Result, make_parser, measure_all, run_workers
-from homes import ALONE, BITS, DDP, GOSSIP
-from photo_gan import TINY, Discriminator, Generator, Judge, cifar10, draw
-from simulated_sites import gossiping
+from support.harness import Result, make_parser, measure_all, run_workers
+from support.homes import ALONE, BITS, DDP, GOSSIP
+from support.photo_gan import TINY, Discriminator, Generator, Judge, cifar10, draw
+from support.simulated_sites import gossiping
 from torch import Tensor, nn
 from torch.optim import SGD
 

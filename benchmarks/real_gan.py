@@ -4,8 +4,8 @@
 
 `DecentralizedGANModule` trains a class-conditional DCGAN with 1.2 M weights on Fashion-MNIST at 28 x 28 pixels: the
 hinge loss, spectral normalization, simultaneous steps of optimistic Adam at a constant rate, and 16 or 4 pictures in
-each machine's batch. `homes.py` says how the line is emulated and the time is counted. Each form tries two learning
-rates on the first seed, and keeps the one that scores better over the second half of the run.
+each machine's batch. `support/homes.py` says how the line is emulated and the time is counted. Each form tries two
+learning rates on the first seed, and keeps the one that scores better over the second half of the run.
 
 The score is the Frechet distance between 5,000 pictures of the averaged generator and the test pictures, on the
 features of a classifier of clothes; lower is better. During a run, gossip is scored by the first machine's own
@@ -23,9 +23,19 @@ from functools import cache, partial
 from typing import Any
 
 import torch
-from harness import Result, group, make_parser, measure_all, say, write_report
-from homes import ALONE, DDP, GOSSIP, Paced, Snapshot, mark_better_rates, measure_at_better_rate, train
-from real_gan_report import DDP_SLOWDOWN, FORMS, MACHINES, SHOWN_AT, SLOW_DDP, draw, late_score, table, too_short
+from support.harness import Result, group, make_parser, measure_all, say, write_report
+from support.homes import ALONE, DDP, GOSSIP, Paced, Snapshot, mark_better_rates, measure_at_better_rate, train
+from support.real_gan_report import (
+    DDP_SLOWDOWN,
+    FORMS,
+    MACHINES,
+    SHOWN_AT,
+    SLOW_DDP,
+    draw,
+    late_score,
+    table,
+    too_short,
+)
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 

@@ -2,9 +2,9 @@
 
     python benchmarks/real_gan_sites.py
 
-Fashion-MNIST is cut into four parts, either sorted by class or mixed. `simulated_sites.py` plays the sites with the
-package's defaults for own data, on a line of 0.15 bit for each weight and step. All pictures have the same label. The
-score is that of `real_gan.py`, for the mean of the sites' averaged generators.
+Fashion-MNIST is cut into four parts, either sorted by class or mixed. `support/simulated_sites.py` plays the sites with
+the package's defaults for own data, on a line of 0.15 bit for each weight and step. All pictures have the same label.
+The score is that of `real_gan.py`, for the mean of the sites' averaged generators.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from __future__ import annotations
 import copy
 
 import torch
-from harness import Result, make_parser, markdown_table, measure_all, write_report
-from homes import BITS
 from real_gan import BATCH_SIZE, LATENT, MACHINES, Discriminator, Generator, distance
-from simulated_sites import gossiping
-from site_tasks import clothes
+from support.harness import Result, make_parser, markdown_table, measure_all, write_report
+from support.homes import BITS
+from support.simulated_sites import gossiping
+from support.site_tasks import clothes
 from torch import Tensor, nn
 from torch.optim.swa_utils import update_bn
 

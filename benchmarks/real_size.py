@@ -3,7 +3,7 @@
     sudo .venv/bin/python benchmarks/real_size.py
 
 The reference case has 70 M parameters, two Adam optimizers, a moving average of the generator, and steps of 0.4 s
-(`real_size_script.py`). Each home has 20 Mbit/s up and 100 down, and they are 25 ms apart. The parts are:
+(`support/real_size_script.py`). Each home has 20 Mbit/s up and 100 down, and they are 25 ms apart. The parts are:
 
     together    A friend joins with `decgan run`. Both train, validate and save, and end after about ten minutes.
     troubles    A slower friend joins. Its line fails for 15 s during the copy, and after a validation it sleeps.
@@ -39,10 +39,10 @@ from pathlib import Path
 from typing import Any
 
 import line_use
-from harness import Result, WorkerFailed, make_parser, markdown_table, measure_all, say, write_report
-from shaped_network import HOME, ShapedNetwork, why_unavailable
+from support.harness import Result, WorkerFailed, make_parser, markdown_table, measure_all, say, write_report
+from support.shaped_network import HOME, ShapedNetwork, why_unavailable
 
-SCRIPT = str(Path(__file__).resolve().with_name("real_size_script.py"))
+SCRIPT = str(Path(__file__).resolve().parent / "support" / "real_size_script.py")
 STEP_SECONDS, SLOWER_SECONDS, DEVICES_SECONDS = 0.4, 0.6, 2.0
 OUTAGE_SECONDS, SLEEP_SECONDS = 15.0, 25.0
 PATIENCE_SECONDS, SETTLING_SECONDS = 200.0, 40.0

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from harness import Result, group, make_parser, markdown_table, mean_and_deviation, measure_all, write_report
+from support.harness import Result, group, make_parser, markdown_table, mean_and_deviation, measure_all, write_report
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 

@@ -29,7 +29,7 @@ from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
-from harness import Result, group, make_parser, markdown_table, measure_all, write_report
+from support.harness import Result, group, make_parser, markdown_table, measure_all, write_report
 
 from lightning_decgan.topology import Topology, build_topology
 

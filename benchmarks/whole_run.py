@@ -24,7 +24,9 @@ import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from harness import (
+from lightning.pytorch import Callback, Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
+from support.harness import (
     Result,
     make_parser,
     make_trainer,
@@ -34,10 +36,8 @@ from harness import (
     run_workers,
     write_report,
 )
-from lightning.pytorch import Callback, Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+from support.workload import Images, make_module
 from torch.utils.data import DataLoader
-from workload import Images, make_module
 
 from lightning_decgan import DecentralizedGossipStrategy
 

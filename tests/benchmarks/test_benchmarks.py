@@ -12,15 +12,14 @@ import time
 from pathlib import Path
 from typing import Any
 
-import harness
 import numpy as np
 import paper
 import pytest
 import real_size
-import shaped_network
 import theory
 import torch
 import whole_run
+from support import harness, shaped_network
 
 from lightning_decgan.optim import ExtraSGD, OptimisticSGD
 from lightning_decgan.topology import build_topology

@@ -2,14 +2,10 @@
 
 import json
 
-import harness
 import pytest
-import quality_report
-import quality_simulation
-import quality_tasks
-import site_tasks
 import torch
-from quality_simulation import ALONE, DDP, GOSSIP, TASKS
+from support import harness, quality_report, quality_simulation, quality_tasks, site_tasks
+from support.quality_simulation import ALONE, DDP, GOSSIP, TASKS
 from torch import nn
 from torch.nn import functional
 

@@ -3,12 +3,10 @@
 import json
 from pathlib import Path
 
-import harness
-import homes
 import pytest
 import real_gan
-import real_gan_report
-from real_gan_report import seconds_to, speed_ups
+from support import harness, homes, real_gan_report
+from support.real_gan_report import seconds_to, speed_ups
 
 from lightning_decgan.payoff.worth import gain
 

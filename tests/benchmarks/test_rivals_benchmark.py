@@ -6,12 +6,10 @@ import threading
 from pathlib import Path
 from types import SimpleNamespace
 
-import harness
 import pytest
 import quality_rivals
-import quality_rivals_report
-import quality_tasks
 import torch
+from support import harness, quality_rivals_report, quality_tasks
 
 
 def test_ballast_makes_the_model_larger_and_leaves_its_training_as_it_is() -> None:

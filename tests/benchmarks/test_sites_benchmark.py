@@ -2,10 +2,9 @@
 
 import json
 
-import harness
 import own_data
-import site_tasks
 import torch
+from support import harness, site_tasks
 
 
 def test_each_seed_learns_the_classes_of_all_sites_in_its_own_way(monkeypatch):

@@ -20,10 +20,10 @@ from typing import Any
 
 import networkx as nx
 import torch
-from harness import Result, make_trainer, run_workers
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
+from support.harness import Result, make_trainer, run_workers
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 

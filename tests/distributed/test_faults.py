@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from harness import make_trainer, run_workers
 from lightning.pytorch import Callback, LightningModule, Trainer
+from support.harness import make_trainer, run_workers
 
 from lightning_decgan import DecentralizedGossipStrategy, FaultInjector
 from lightning_decgan.callbacks import Kill

@@ -6,13 +6,13 @@ import time
 import zlib
 from pathlib import Path
 
-import harness
 import pytest
 import torch
 from lightning.fabric import Fabric
 from lightning.pytorch import Callback, LightningDataModule, LightningModule
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, WeightAveraging
 from lightning.pytorch.loggers import CSVLogger
+from support import harness
 from torch import nn
 from torch.utils.data import DataLoader
 from torchmetrics import CatMetric, MetricCollection

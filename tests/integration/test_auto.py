@@ -16,7 +16,6 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from benchmarks.simulated import SimulatedSwaps
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.gossip import EventLog, Exchange, FlatVector, Gossiper, Neighborhood, OuterNesterov
 from lightning_decgan.gossip.compression import Auto
@@ -31,6 +30,7 @@ from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Fragments
 from lightning_decgan.peers.transport.speed import Speed, Speedometer
 from lightning_decgan.topology import build_topology
+from tests.simulated_swaps import SimulatedSwaps
 from tests.unit.test_gossiper import in_threads
 
 SIZE, STEP = 100_000, 0.1

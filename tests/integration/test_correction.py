@@ -6,8 +6,8 @@ from collections import deque
 
 import pytest
 import torch
+from support.simulated_sites import gossiping
 
-from benchmarks.simulated_sites import gossiping
 from lightning_decgan.gossip.exchange.ledger import Ledger
 
 

@@ -1,7 +1,7 @@
 """Makes the second of two workers skip the same steps in every run, however fast either of them is."""
 
-import harness
 import torch.distributed as dist
+from support import harness
 
 from lightning_decgan.gossip.run import roster
 from tests.distributed.workers import begin_alone

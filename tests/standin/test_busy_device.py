@@ -4,10 +4,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
-import harness
 import pytest
 import torch
 from lightning.pytorch import Callback, LightningModule
+from support import harness
 from torch import nn
 from torch.utils.data import DataLoader
 

@@ -3,12 +3,12 @@
 import os
 import time
 
-import harness
 import pytest
 import torch
 from lightning.fabric import Fabric
 from lightning.pytorch import LightningModule, seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
+from support import harness
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 

@@ -7,13 +7,13 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.simulated import SimulatedSwaps
 from lightning_decgan.gossip import Exchange, FlatVector, Neighborhood
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
 from lightning_decgan.gossip.run.pace import Weight, Weighting
 from lightning_decgan.gossip.tensors.codebooks import Codebook
 from lightning_decgan.topology import build_topology
+from tests.simulated_swaps import SimulatedSwaps
 
 # Both tables have the same root mean square, which is the unit in which counts are sent.
 OWN = torch.tensor([[3.0, 4.0], [5.0, 0.0]], dtype=torch.float64)

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 import torch
-from quality_simulation import Line
+from support.quality_simulation import Line
 from torch import nn
 from torch.optim import Adam, AdamW
 

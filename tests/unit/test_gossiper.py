@@ -15,11 +15,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.simulated import SimulatedSwaps
 from lightning_decgan.gossip import EventLog, Exchange, FlatVector, Gossiper, Neighborhood, OuterNesterov
 from lightning_decgan.gossip.compression import Compression, Sparse
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
 from lightning_decgan.topology import Ring, build_topology
+from tests.simulated_swaps import SimulatedSwaps
 
 SIZE = 5
 

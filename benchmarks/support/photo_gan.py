@@ -1,4 +1,7 @@
-"""A class-conditional DCGAN for CIFAR-10 (Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009)."""
+"""A class-conditional DCGAN for CIFAR-10, and its judge.
+
+The data is that of Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009.
+"""
 
 from __future__ import annotations
 

@@ -38,12 +38,12 @@ from typing import Any
 import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import Strategy
-from shaped_network import NetworkUnavailable, ShapedNetwork
 
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import Invitation
+from support.shaped_network import NetworkUnavailable, ShapedNetwork
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
 UNKNOWN_COMMIT = "unknown"
 Result = dict[str, Any]

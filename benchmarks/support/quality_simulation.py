@@ -8,11 +8,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 
-import quality_tasks
-import site_tasks
 import torch
-from simulated_sites import Site, message
-from site_tasks import LATENT, Weights
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -24,6 +20,9 @@ from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.tensors.fragments import Blocks
 from lightning_decgan.optim import OptimisticAdam
 from lightning_decgan.utils.temporary import changed
+from support import quality_tasks, site_tasks
+from support.simulated_sites import Site, message
+from support.site_tasks import LATENT, Weights
 
 ALONE, DDP, GOSSIP = "one machine", "DDP", "gossip"
 _MOST_PART = 0.5  # of the model in one message, as in real runs

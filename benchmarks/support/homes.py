@@ -25,13 +25,13 @@ from typing import Any, NamedTuple, Protocol
 
 import psutil
 import torch
-from harness import Result, make_trainer, measure_all, own_number, run_workers
 from lightning.pytorch import Callback, LightningModule, Trainer
-from shaped_network import ShapedNetwork
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from lightning_decgan.malloc import keep_freed_memory
+from support.harness import Result, make_trainer, measure_all, own_number, run_workers
+from support.shaped_network import ShapedNetwork
 
 ALONE, DDP, GOSSIP = "one machine", "DDP", "gossip"
 BITS = 0.15

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
-from harness import Result, group, markdown_table
+
+from support.harness import Result, group, markdown_table
 
 FORMS = {
     "projected": ("#2e8b57", "model=projected"),

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from shaped_network import ShapedNetwork
 from torch import distributed, nn
 
 from lightning_decgan import Node
+from support.shaped_network import ShapedNetwork
 
 Update = Callable[[int], int]
 _PATIENCE_SECONDS = 300

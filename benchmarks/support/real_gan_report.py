@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from harness import Result, group, markdown_table, mean_and_range
-from homes import ALONE, BITS, DDP, GOSSIP
+
+from support.harness import Result, group, markdown_table, mean_and_range
+from support.homes import ALONE, BITS, DDP, GOSSIP
 
 Curve = Sequence[Sequence[float]]
 """Points of steps, seconds and score. The last point is the run's result, and the one before it the last step."""

@@ -1,6 +1,6 @@
 """The rivals of `photographs.py`, which starts this file, for lightweight-gan with the Python of its own environment.
 
-    python benchmarks/photographs_rivals.py RIVAL IMAGES SECONDS SEED
+    python -m support.photographs_rivals RIVAL IMAGES SECONDS SEED
 
 IMAGES is a folder of PNG files of 64 pixels, so that no rival pays for decoding large photographs. Both rivals take
 batches of 16 images: with their usual 128 and 40, a processor would make few steps in the time.
@@ -15,10 +15,11 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from photographs_snapshots import BATCH_SIZE, Snapshots
 from PIL import Image
 from torch import Tensor, nn
 from torch.nn import functional
+
+from support.photographs_snapshots import BATCH_SIZE, Snapshots
 
 SNAPSHOTS = 4
 

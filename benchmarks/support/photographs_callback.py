@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from lightning.pytorch import Callback, Trainer
-from photographs_snapshots import BATCH_SIZE, Snapshots
+
+from support.photographs_snapshots import BATCH_SIZE, Snapshots
 
 
 class TakeSnapshots(Callback):

@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
-from harness import Result, group, markdown_table, mean_and_range
-from quality_simulation import ALONE, DDP, GOSSIP, TASKS
-from quality_tasks import STEPS
 
 from lightning_decgan.cli.commands import plan
 from lightning_decgan.peers.transport.speed import Speed
+from support.harness import Result, group, markdown_table, mean_and_range
+from support.quality_simulation import ALONE, DDP, GOSSIP, TASKS
+from support.quality_tasks import STEPS
 
 HOME_BITS = 0.15
 SEVERAL_DEVICES = {"transformer": [(2, 4), (2, 8), (4, 4), (8, 8)], "DCGAN": [(2, 4)]}

@@ -1,4 +1,4 @@
-"""Swaps between workers that are threads of one process: for simulations and tests."""
+"""Swaps between workers that are threads of one process."""
 
 from __future__ import annotations
 

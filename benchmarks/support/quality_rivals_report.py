@@ -7,7 +7,8 @@ import statistics
 from collections.abc import Sequence
 
 import numpy as np
-from harness import Result, group, markdown_table
+
+from support.harness import Result, group, markdown_table
 
 
 def seconds_to(loss: float, curve: Sequence[Sequence[float]]) -> float | None:

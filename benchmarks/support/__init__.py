@@ -1,0 +1,1 @@
+"""What the commands in `benchmarks/` are built from: the harness, emulated networks, tasks and reports."""
