@@ -11,7 +11,7 @@ from lightning.pytorch import Callback
 from lightning_decgan.callbacks.batches import training_batches
 from lightning_decgan.cli.checkpoint import load_trained
 from lightning_decgan.cli.options.config import trained_steps
-from tests.distributed.test_joining import Lab, lab  # noqa: F401
+from tests.distributed.lab import Lab, lab  # noqa: F401
 from tests.pictures import fill
 
 

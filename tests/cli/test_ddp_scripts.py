@@ -1,12 +1,10 @@
 """`decgan run` takes torchrun's place for a script that knows nothing of this package."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.distributed.workers import free_port
+from tests.cli.scripts import run
 
 pytestmark = pytest.mark.processes
 
@@ -75,13 +73,6 @@ G, D = Model(), Model()
 both = lambda G, D, batch: error(G, batch) + error(D, batch)
 phases = [(each, torch.optim.SGD(each.parameters(), 0.01), both) for each in (G, D)]
 """
-
-
-def run(folder, source, workers, *arguments):
-    (folder / "train.py").write_text(source)
-    flags = ["--address", "127.0.0.1", "--port", str(free_port()), "--workers", str(workers)]
-    command = [sys.executable, "-m", "lightning_decgan.cli.main", "run", *flags, "train.py", *arguments]
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=250)
 
 
 def test_the_workers_of_a_compiled_script_train_one_model(tmp_path):

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from tests.cli.test_ddp_scripts import run
+from tests.cli.scripts import run
 
 pytestmark = pytest.mark.processes
 

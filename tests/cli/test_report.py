@@ -1,6 +1,5 @@
 """`decgan report`: what its page says of a run, and how it behaves in a browser."""
 
-import csv
 import json
 import math
 import os
@@ -9,7 +8,6 @@ import shutil
 import subprocess
 import time
 import urllib.request
-from html.parser import HTMLParser
 from types import SimpleNamespace
 
 import pytest
@@ -18,44 +16,13 @@ from lightning_decgan.cli.callbacks import own_curves
 from lightning_decgan.cli.drawing.charts import BOTTOM, LEFT, RIGHT, TOP, charts_of, read_metrics
 from lightning_decgan.cli.run_folder.runs import OWN_CURVES
 from lightning_decgan.payoff.figures import Machine
-
-SCORE = "fidelity/digits_cnn/frechet_distance"
-
-
-class Page(HTMLParser):
-    """The text that a reader sees, and the elements, of a page."""
-
-    def __init__(self, path):
-        super().__init__()
-        self.elements, self.texts = [], []
-        self.feed(path.read_text())
-        self.text = " ".join(" ".join(self.texts).split())
-
-    def handle_starttag(self, tag, attributes):
-        self.elements.append((tag, dict(attributes)))
-
-    def handle_data(self, data):
-        if self.elements and self.elements[-1][0] not in ("style", "script"):
-            self.texts.append(data)
-
-    def all(self, tag):
-        return [attributes for name, attributes in self.elements if name == tag]
-
-
-def column(run, name):
-    with (run / "csv" / "metrics.csv").open() as file:
-        return [(int(row["step"]) + 1, float(row[name])) for row in csv.DictReader(file) if row[name]]
+from tests.cli.reports import SCORE, Page, change_summary, column
 
 
 @pytest.fixture
 def copy(run, tmp_path):
     """A copy of a run's folder, whose files may be changed."""
     return shutil.copytree(run, tmp_path / "copy")
-
-
-def change_summary(folder, **fields):
-    path = folder / "summary.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | fields))
 
 
 def test_a_page_says_what_the_files_of_its_run_say(run, decgan, tmp_path):

@@ -16,7 +16,7 @@ from omegaconf import OmegaConf
 from lightning_decgan.cli.commands import train
 from lightning_decgan.cli.run_folder.runs import claim_folder
 from tests.cli.conftest import GOSSIP, SCORED
-from tests.cli.test_report import SCORE, Page, change_summary, column
+from tests.cli.reports import SCORE, Page, change_summary, column
 from tests.idx_files import write_fashion_mnist
 
 PAGE = (Path(__file__).parents[2] / "docs" / "sweeps.md").read_text()

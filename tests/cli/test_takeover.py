@@ -15,7 +15,7 @@ from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, FSDPStr
 
 from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher
 from lightning_decgan.strategy.startup import devices, takeover
-from tests.distributed.test_joining import Lab, lab  # noqa: F401
+from tests.distributed.lab import Lab, lab  # noqa: F401
 
 SCRIPT = str(Path(__file__).with_name("unchanged_script.py"))
 

@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader, Subset
 
 from lightning_decgan import DecentralizedGossipStrategy
 from tests.distributed.models import make_trainer
-from tests.distributed.test_own_pace import Line, data
+from tests.distributed.paced_models import Line, data
 from tests.peers.processes import die
 from tests.simulation.runners import run_workers
 

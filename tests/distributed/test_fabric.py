@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_decgan.fabric import DecentralizedGossipStrategy
-from tests.distributed.test_joining import Lab, lab  # noqa: F401
+from tests.distributed.lab import Lab, lab  # noqa: F401
 from tests.distributed.workers import run_cases
 
 pytestmark = pytest.mark.processes

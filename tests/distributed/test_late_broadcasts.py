@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.distributed.test_joining import lab  # noqa: F401
+from tests.distributed.lab import lab  # noqa: F401
 
 pytestmark = pytest.mark.processes
 

@@ -19,8 +19,8 @@ from torchmetrics import CatMetric, MetricCollection
 
 from lightning_decgan import DecentralizedGossipStrategy, Node, fabric
 from lightning_decgan.peers.transport.link import Link
+from tests.distributed.logs import Lines
 from tests.distributed.models import make_trainer
-from tests.distributed.test_own_data import Lines
 from tests.distributed.workers import begin_alone
 
 pytestmark = pytest.mark.processes

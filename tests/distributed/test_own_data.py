@@ -1,6 +1,5 @@
 """Sites with data of their own: all of it is trained on, and every sample counts alike."""
 
-import logging
 import os
 import time
 from collections import Counter
@@ -17,9 +16,10 @@ from torchmetrics.classification import BinaryAccuracy, BinaryAUROC
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.peers import PeerError
+from tests.distributed.logs import Lines
 from tests.distributed.models import make_trainer
 from tests.distributed.workers import run_cases
-from tests.simulation import kernel, runners
+from tests.simulation import runners
 
 pytestmark = pytest.mark.processes
 
@@ -47,24 +47,6 @@ class Scheduled(Mean):
     def configure_optimizers(self):
         self.planned = self.trainer.estimated_stepping_batches
         return super().configure_optimizers()
-
-
-def simulated_process():
-    return getattr(kernel.getcurrent(), "process", None)
-
-
-class Lines(logging.Handler):
-    """The log of the worker that makes it. Simulated workers share their loggers."""
-
-    def __init__(self):
-        super().__init__()
-        self.text, self._process = "", simulated_process()
-        logging.getLogger("lightning_decgan").addHandler(self)
-        logging.getLogger("lightning_decgan").setLevel(logging.INFO)
-
-    def emit(self, record):
-        if simulated_process() is self._process:
-            self.text += record.getMessage() + "\n"
 
 
 def loader(site, count):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.distributed.test_joining import Lab, lab  # noqa: F401
+from tests.distributed.lab import Lab, lab  # noqa: F401
 
 pytestmark = pytest.mark.processes
 SCRIPT = str(Path(__file__).with_name("saving_script.py"))

@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader
 from lightning_decgan import DecentralizedGossipStrategy, OuterNesterov
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, open_shard
+from tests.distributed.lab import Lab, lab  # noqa: F401
 from tests.distributed.models import make_trainer
-from tests.distributed.test_joining import Lab, lab  # noqa: F401
 from tests.distributed.workers import run_cases, run_workers
 
 pytestmark = pytest.mark.processes

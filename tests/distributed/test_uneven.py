@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, Subset
 
 from lightning_decgan import DecentralizedGossipStrategy
 from tests.distributed.models import make_trainer
-from tests.distributed.test_own_pace import Line, Stream, data
+from tests.distributed.paced_models import Line, Stream, data
 from tests.distributed.workers import run_cases
 
 pytestmark = pytest.mark.processes

@@ -24,8 +24,8 @@ from lightning_decgan.optim import OptimisticAdam
 from lightning_decgan.peers.protocols.swaps import Swaps
 from tests.accelerators import needs_gpu
 from tests.distributed.workers import run_workers
-from tests.unit.test_networks import CHANNELS, DISCRIMINATORS, GENERATORS
-from tests.unit.test_step import assert_same, expected, gradients, make_game, play
+from tests.unit.games import assert_same, expected, gradients, make_game, play
+from tests.unit.networks import CHANNELS, DISCRIMINATORS, GENERATORS
 
 pytestmark = needs_gpu
 

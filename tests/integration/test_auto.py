@@ -31,7 +31,7 @@ from lightning_decgan.gossip.tensors.fragments import BLOCK, Fragments
 from lightning_decgan.peers.transport.speed import Speed, Speedometer
 from lightning_decgan.topology import build_topology
 from tests.simulated_swaps import SimulatedSwaps
-from tests.unit.test_gossiper import in_threads
+from tests.unit.threads import in_threads
 
 SIZE, STEP = 100_000, 0.1
 FAST, MIDDLE, SLOW, SLOWER = (Speed(8 * SIZE * share / STEP, 0.001) for share in (8, 1 / 10, 1 / 200, 1 / 1000))

@@ -11,8 +11,8 @@ import torch
 from lightning_decgan.gan import DCGANDiscriminator, DecentralizedGANModule
 from lightning_decgan.gan.networks.resnet import UpBlock
 from lightning_decgan.gan.penalties import r1
-from tests.unit.test_gan_module import fit, make, quiet, vector  # noqa: F401
-from tests.unit.test_networks import make_discriminator, make_generator
+from tests.unit.gans import fit, make, quiet, vector  # noqa: F401
+from tests.unit.networks import make_discriminator, make_generator
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan.gan import DecentralizedGANModule, LeastSquares, r1
 from lightning_decgan.optim import OptimisticSGD
-from tests.unit.test_gan_module import fit, quiet, vector  # noqa: F401
+from tests.unit.gans import fit, quiet, vector  # noqa: F401
 
 
 def from_noise(shape, *last, **settings):

@@ -18,7 +18,7 @@ from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.optim import ExtraAdam, OptimisticSGD
 from tests.simulation.runners import run_workers
-from tests.unit.test_lr_scale import RATE, adam, needs_decoupled_adam, worker  # noqa: F401
+from tests.unit.scaled_optimizers import RATE, adam, needs_decoupled_adam, worker  # noqa: F401
 
 
 class Signs(optim.Optimizer):

@@ -34,13 +34,10 @@ from lightning_decgan.callbacks import BestCheckpoint, FidelityCallback, Kill
 from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.topology import Ring, Topology
 from tests.distributed.workers import run_cases, run_workers
+from tests.promises.deprecations import deprecated
 from tests.promises.write_files import Regression, fit
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
-
-
-def deprecated(successor):
-    return pytest.warns(DeprecationWarning, match=f"is deprecated; use .*{successor}")
 
 
 # ---- all of it ----

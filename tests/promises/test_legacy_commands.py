@@ -9,7 +9,7 @@ from lightning_decgan import PowerGossip
 from lightning_decgan.cli.build import make
 from lightning_decgan.cli.options.config import check_keys, compose
 from lightning_decgan.topology import Ring, Torus, build_topology
-from tests.promises.test_legacy import deprecated
+from tests.promises.deprecations import deprecated
 
 pytestmark = pytest.mark.usefixtures("recwarn")  # old commands and options warn, whatever the filters say
 

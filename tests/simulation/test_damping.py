@@ -10,8 +10,8 @@ from torch import nn
 
 from lightning_decgan import Node
 from lightning_decgan.gossip.optimizers.damping import DAMPING_KEY, LEAST, LIMIT, Damping
+from tests.simulation.groups import on_machines
 from tests.simulation.runners import simulated
-from tests.simulation.test_groups import on_machines
 
 
 def factor_after(distances):

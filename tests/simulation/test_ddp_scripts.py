@@ -1,8 +1,6 @@
 """Scripts for torchrun under `decgan run`, on the virtual clock. tests/cli/test_ddp_scripts.py has real processes."""
 
 import copy
-import json
-import os
 import sys
 import time
 from functools import partial
@@ -15,29 +13,13 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils.data import DistributedSampler
 
 from lightning_decgan import Node
-from lightning_decgan.ddp import hooks, worker
+from lightning_decgan.ddp import hooks
 from lightning_decgan.ddp.lag_limit import LEAD_STEPS
 from lightning_decgan.ddp.watch import Watch
 from lightning_decgan.ddp.wrapper import DistributedDataParallel
 from lightning_decgan.peers import PeerError
 from tests.simulation.runners import simulated
-
-
-def launch(script, rank, workers, options):
-    os.environ.update(RANK=str(rank), WORLD_SIZE=str(workers), DECGAN_OPTIONS=json.dumps(options))
-    hooks.install()
-    dist.init_process_group("nccl")
-    result = script(rank)
-    worker.current.end()
-    return result
-
-
-def start(lab, script, workers=2, **options):
-    machines = [lab.network.add(latency_seconds=0.02) for _ in range(workers)]
-    options["min_workers"] = workers
-    for rank, machine in enumerate(machines):
-        lab.run(partial(launch, script, rank, workers, options), machine, join=machines[0])
-    return [*lab.workers]
+from tests.simulation.scripts import launch, start
 
 
 def results(lab, script, workers=2, **options):

@@ -14,7 +14,7 @@ from lightning_decgan.strategy.elastic.promises import LEAD_STEPS
 from tests.distributed.models import make_trainer
 from tests.peers.processes import die
 from tests.simulation.runners import freeze, simulated
-from tests.simulation.test_idle_workers import Notes, fit
+from tests.simulation.three_machines import Notes, fit
 
 STEP_SECONDS, LATENCY_SECONDS = 0.1, 0.05
 

@@ -22,31 +22,9 @@ from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.transport import limits
 from lightning_decgan.utils.temporary import changed
 from tests.distributed.models import make_trainer
-from tests.simulation.climbers import Climber
+from tests.simulation.groups import GROUPED, on_machines, start_machine
 from tests.simulation.runners import simulated
-from tests.simulation.test_idle_workers import Notes
-
-GROUPED = {"group_devices": True}
-
-
-def on_machines(lab, program, devices=(2, 2)):
-    """Run a program as torchrun does on machines with these numbers of devices, and return its results by rank."""
-    machines = [machine for count in devices for machine in [lab.network.add()] * count]
-    workers = lab.torchrun(program, machines)
-    lab.finish()
-    assert all(each.has_succeeded for each in workers)
-    return [each.result for each in workers]
-
-
-def start_machine(lab, devices, join=None, line=None, **program):
-    """Start the workers of one `decgan run --group-devices`."""
-    machine = lab.network.add(**line or {})
-    program["settings"] = GROUPED | program.get("settings", {})
-    climbers = [Climber(lab, **program) for _ in range(devices)]
-    workers = lab.run_several([each.train for each in climbers], machine, join and join[0].machine)
-    for climber, its_worker in zip(climbers, workers, strict=True):
-        climber.machine, climber.worker = machine, its_worker
-    return climbers
+from tests.simulation.three_machines import Notes
 
 
 def loop(step, steps=20, make_model=lambda: nn.Linear(2, 2), make_optimizer=torch.optim.Adam, **settings):

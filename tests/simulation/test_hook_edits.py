@@ -8,8 +8,8 @@ from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy
 from tests.distributed.models import make_trainer
+from tests.simulation.plain_module import Plain
 from tests.simulation.runners import run_workers
-from tests.simulation.test_what_forbids_skipping import Plain
 
 
 def orders_by_epoch(slow):

@@ -9,8 +9,8 @@ from lightning_decgan import DecentralizedGossipStrategy
 from tests.distributed.models import make_trainer
 from tests.simulation import local
 from tests.simulation.climbers import Climber, Slope
+from tests.simulation.groups import GROUPED, start_machine
 from tests.simulation.runners import simulated
-from tests.simulation.test_groups import GROUPED, start_machine
 
 
 def record_aborts():

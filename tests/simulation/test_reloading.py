@@ -18,7 +18,7 @@ from lightning_decgan.ddp.wrapper import DistributedDataParallel
 from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
 from lightning_decgan.gossip.outer import OuterNesterov
 from tests.distributed.models import make_trainer
-from tests.simulation import test_ddp_scripts as scripts
+from tests.simulation import scripts
 from tests.simulation.runners import simulated
 
 SIZE = 20_000

@@ -6,36 +6,19 @@ import time
 import pytest
 import torch
 import torch.distributed as dist
-from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import LearningRateMonitor, ModelCheckpoint, Timer
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities import rank_zero_only
 from torch.utils.data import DataLoader
-from torchmetrics import MeanMetric
 
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.gan import DecentralizedGANModule
 from tests.distributed.models import make_trainer
+from tests.simulation.plain_module import Plain
 from tests.simulation.runners import run_workers
 
 STEPS = 80
-
-
-class Plain(LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.layer, self.mean = torch.nn.Linear(4, 1), MeanMetric()
-
-    def training_step(self, batch, batch_idx):
-        self.mean(loss := self.loss(batch))
-        self.log_dict({"loss": loss, "mean": self.mean}, sync_dist=True, batch_size=4)
-        return loss
-
-    def loss(self, batch):
-        return self.layer(batch).square().mean()
-
-    def configure_optimizers(self):
-        return torch.optim.Adam(self.parameters())
 
 
 def fit(make_module, slow, folder):

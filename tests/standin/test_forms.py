@@ -20,7 +20,7 @@ from tests.distributed.models import make_trainer
 from tests.distributed.quantizers import AsParameters, points, state_of
 from tests.distributed.workers import run_cases
 from tests.standin import skipping
-from tests.unit.test_networks import CHANNELS, DISCRIMINATORS, GENERATORS
+from tests.unit.networks import CHANNELS, DISCRIMINATORS, GENERATORS
 
 pytestmark = [pytest.mark.processes, standin.needs_compiler]
 

@@ -7,7 +7,6 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -20,29 +19,9 @@ from lightning_decgan.gossip.compression import Compression, Sparse
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
 from lightning_decgan.topology import Ring, build_topology
 from tests.simulated_swaps import SimulatedSwaps
+from tests.unit.threads import in_threads
 
 SIZE = 5
-
-
-def in_threads(workers: int, function: Callable[[int], Any]) -> list[Any]:
-    """What `function(worker)` returns for each worker; raises the first error."""
-    results: list[Any] = [None] * workers
-    errors: list[BaseException] = []
-
-    def run(worker: int) -> None:
-        try:
-            results[worker] = function(worker)
-        except BaseException as error:
-            errors.append(error)
-
-    threads = [threading.Thread(target=run, args=(worker,)) for worker in range(workers)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(60)
-    if errors:
-        raise errors[0]
-    return results
 
 
 def start_points(workers: int) -> np.ndarray:

@@ -1,5 +1,6 @@
 """The factor on learning rates, in closed form: with a constant gradient each step of Adam is its rate."""
 
+# ruff: noqa: F811  # the fixture is imported
 import copy
 import logging
 
@@ -8,41 +9,14 @@ import torch
 from lightning.pytorch.core.optimizer import LightningOptimizer
 
 from lightning_decgan import DecentralizedGossipStrategy, OptimisticAdam
-from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
-from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.run.pace import Work, weigh
 from lightning_decgan.optim import ExtraAdam, ExtraSGD
-
-needs_decoupled_adam = pytest.mark.skipif(torch.__version__ < "2.7", reason="this torch's Adam cannot decouple")
-RATE = 0.01
-
-
-class Worker:
-    """One of some workers, with a weight of 1 whose gradient is always 1."""
-
-    def __init__(self, make, setting=None, workers=4, pace_factor=1.0):
-        self.module = torch.nn.ParameterList([torch.ones(1, dtype=torch.float64)])
-        self.optimizer = make(self.module.parameters())
-        self.watch = Optimizers(self.module, lambda: [self.optimizer], LearningRateScale(setting, lambda: True))
-        self.watch.is_training, self.watch.scale.workers, self.watch.pace_factor = True, workers, pace_factor
-
-    def step(self, closure=None):
-        """By how many times the rate the weight falls."""
-        before, self.module[0].grad = self.module[0].item(), torch.ones_like(self.module[0])
-        self.optimizer.step(closure)
-        return round((before - self.module[0].item()) / RATE, 9)
-
-
-@pytest.fixture
-def worker():
-    made = []
-    yield lambda *args, **kwargs: made.append(Worker(*args, **kwargs)) or made[-1]
-    for each in made:
-        each.watch.close()
-
-
-def adam(parameters, kind=torch.optim.Adam, **settings):
-    return kind(parameters, lr=RATE, eps=0.0, **settings)
+from tests.unit.scaled_optimizers import (
+    RATE,
+    adam,
+    needs_decoupled_adam,
+    worker,  # noqa: F401
+)
 
 
 class Unknown(torch.optim.Optimizer):

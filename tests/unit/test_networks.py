@@ -25,58 +25,23 @@ from lightning_decgan.gan.networks import (
     normalize_spectra,
 )
 from lightning_decgan.gan.networks.layers import ResizeConv2d
-from lightning_decgan.gan.networks.r3gan import Halve, ResidualBlock
+from lightning_decgan.gan.networks.r3gan import Halve
 from lightning_decgan.gan.networks.resnet import DownBlock, UpBlock
 from lightning_decgan.gan.penalties import wgan_gp
-
-LATENT_DIM, CHANNELS = 6, 2
-GENERATORS = {
-    "dcgan": lambda classes: DCGANGenerator(LATENT_DIM, CHANNELS, 16, 4, num_classes=classes),
-    "dcgan_resize": lambda classes: DCGANGenerator(LATENT_DIM, CHANNELS, 16, 4, num_classes=classes, resize=True),
-    "r3gan": lambda classes: R3GANGenerator(LATENT_DIM, CHANNELS, 16, 4, num_classes=classes),
-    "resnet": lambda classes: ResNetGenerator(LATENT_DIM, CHANNELS, 32, 4, classes),
-    "sagan": lambda classes: SAGANGenerator(LATENT_DIM, CHANNELS, 32, 8, classes),
-}
-DISCRIMINATORS = {
-    "dcgan": lambda classes: DCGANDiscriminator(CHANNELS, 16, 4, num_classes=classes),
-    "dcgan_spectral": lambda classes: DCGANDiscriminator(CHANNELS, 16, 4, spectral_norm=True, num_classes=classes),
-    "r3gan": lambda classes: R3GANDiscriminator(CHANNELS, 16, 4, num_classes=classes),
-    "resnet": lambda classes: ResNetDiscriminator(CHANNELS, 32, 4, pooling="mean", num_classes=classes),
-    "resnet_layer": lambda classes: ResNetDiscriminator(CHANNELS, 32, 4, "layer", num_classes=classes),
-    "resnet_spectral": lambda classes: ResNetDiscriminator(CHANNELS, 32, 4, "spectral", num_classes=classes),
-    "sagan": lambda classes: SAGANDiscriminator(CHANNELS, 32, 8, classes),
-}
-LABELS = torch.tensor([0, 1, 2, 1])
+from tests.unit.networks import (
+    CHANNELS,
+    DISCRIMINATORS,
+    GENERATORS,
+    LABELS,
+    LATENT_DIM,
+    make_discriminator,
+    make_generator,
+    stirred,
+)
 
 generators = pytest.mark.parametrize("name", GENERATORS)
 discriminators = pytest.mark.parametrize("name", DISCRIMINATORS)
 with_and_without_classes = pytest.mark.parametrize("classes", [None, 3])
-
-
-def stirred(network):
-    """A network as after some training: what begins at zero, and hides a part of it, is not zero any more."""
-    with torch.no_grad():
-        for module in network.modules():
-            if isinstance(module, SelfAttention):
-                module.gamma.fill_(0.7)
-            elif isinstance(module, ConditionalBatchNorm2d):
-                module.gain.weight.normal_(0, 0.5)
-                module.bias.weight.normal_(0, 0.5)
-            elif isinstance(module, ResidualBlock):
-                module.conv3.weight.normal_(0, 0.2)
-    return network
-
-
-def make_generator(name, classes=None):
-    torch.manual_seed(0)
-    return stirred(GENERATORS[name](classes)), torch.randn(4, LATENT_DIM), () if classes is None else (LABELS,)
-
-
-def make_discriminator(name, classes=None):
-    torch.manual_seed(0)
-    discriminator = stirred(DISCRIMINATORS[name](classes))
-    images = torch.rand(4, CHANNELS, discriminator.image_size, discriminator.image_size) * 2 - 1
-    return discriminator, images, () if classes is None else (LABELS,)
 
 
 def assert_learns(network, output):

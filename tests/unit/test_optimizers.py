@@ -25,7 +25,7 @@ from lightning_decgan.optim import (
     OptimisticSGD,
     get_optimizer,
 )
-from tests.unit.test_lr_scale import needs_decoupled_adam
+from tests.unit.scaled_optimizers import needs_decoupled_adam
 
 SHAPES = [(3, 2), (4,), ()]
 SGD: dict[str, dict[str, Any]] = {

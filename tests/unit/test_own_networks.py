@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from lightning_decgan.callbacks import FidelityCallback, SampleGrid
 from lightning_decgan.cli.checkpoint import generator_of
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator, DecentralizedGANModule, r1
-from tests.unit.test_gan_module import fit, loader, make, quiet, vector  # noqa: F401
+from tests.unit.gans import fit, loader, make, quiet, vector  # noqa: F401
 
 IMAGES = torch.linspace(-1, 1, 8 * 64).view(8, 1, 8, 8)
 

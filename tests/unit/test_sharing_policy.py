@@ -17,7 +17,7 @@ from lightning_decgan.gossip.sharing.policy import completed
 from lightning_decgan.peers.rendezvous.meeting import alone
 from lightning_decgan.strategy.checkpoints import site_paths
 from lightning_decgan.strategy.introspection.program import ProgramState
-from tests.unit.test_program import make_trainer
+from tests.unit.programs import make_trainer
 
 
 class Block(nn.Module):

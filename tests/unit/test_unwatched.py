@@ -14,7 +14,7 @@ from torch.utils.data import Dataset, Subset
 
 from lightning_decgan.strategy.introspection.program import ProgramState
 from lightning_decgan.strategy.introspection.step_changes import StepChanges
-from tests.unit.test_program import joined, make_trainer
+from tests.unit.programs import joined, make_trainer
 
 
 @dataclass(slots=True)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.distributed.test_joining import Lab, lab  # noqa: F401
+from tests.distributed.lab import Lab, lab  # noqa: F401
 
 pytestmark = pytest.mark.processes
 SCRIPT = str(Path(__file__).with_name("script.py"))
