@@ -192,8 +192,8 @@ def current_commit() -> str:
 
 
 def command_line() -> str:
-    """What was typed, without the folder of results."""
-    words = sys.argv[1:]
+    """What was typed, without the folder of results and with a word in the place of each other absolute path."""
+    words = ["PATH" if Path(word).is_absolute() else word for word in sys.argv[1:]]
     if "--output" in words:
         place = words.index("--output")
         del words[place : place + 2]

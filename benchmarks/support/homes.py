@@ -3,7 +3,8 @@
 Two cores cannot compute for several machines at full speed. So every step counts as a fixed time, as if a GPU took that
 long for it:
 
-    one machine, DDP    Time is steps x the step's time. For DDP, that assumes an infinitely fast network.
+    one machine, DDP    Time is steps x the step's time and Lightning's own, which a short run of one machine measures.
+                        For DDP, that assumes an infinitely fast network.
     gossip              Each step sleeps until its time is over. The wall clock runs from the call of `fit` until it has
                         returned on all machines. So connecting, gossip, Lightning's own work and the last mean count.
 
@@ -17,8 +18,10 @@ import argparse
 import os
 import tempfile
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import chdir, contextmanager, nullcontext
+from dataclasses import dataclass
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -27,15 +30,16 @@ import psutil
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor, nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
+from lightning_decgan import DecentralizedGANModule
 from lightning_decgan.malloc import keep_freed_memory
 from support.harness import Result, make_trainer, measure_all, own_number, run_workers
 from support.shaped_network import ShapedNetwork
 
 ALONE, DDP, GOSSIP = "one machine", "DDP", "gossip"
-BITS = 0.15
-_STRATEGIES = {ALONE: "auto", DDP: "ddp", GOSSIP: "decentralized_gossip"}
+BITS, BATCH_SIZE = 0.15, 16
+STRATEGIES = {ALONE: "auto", DDP: "ddp", GOSSIP: "decentralized_gossip"}
 
 
 class Paced(LightningModule):
@@ -76,6 +80,43 @@ class Task(Protocol):
         """Return the network that is scored."""
 
 
+class PacedGAN(Paced, DecentralizedGANModule):
+    """The package's module, with steps of a fixed length."""
+
+
+@dataclass
+class ConditionalGAN(ABC):
+    """A task: two class-conditional networks with the hinge loss, and the module's default optimizer."""
+
+    step_seconds: float = 0.0
+    optimizers = 2
+
+    def module(self, rate: float, steps: int) -> PacedGAN:
+        return PacedGAN(*self.networks(), loss="hinge", ema_decay=0.995, generator_lr=rate, discriminator_lr=rate)
+
+    def loader(self) -> DataLoader:
+        return DataLoader(self.images(), BATCH_SIZE, shuffle=True, drop_last=True)
+
+    def result(self, module: Any) -> nn.Module:
+        return module.ema_generator
+
+    @abstractmethod
+    def networks(self) -> tuple[nn.Module, nn.Module]:
+        """Return a new generator and discriminator."""
+
+    @abstractmethod
+    def images(self) -> Dataset:
+        """Return the training images with their labels."""
+
+    @abstractmethod
+    def draw(self, generator: Any, count: int, seed: int = 0) -> Tensor:
+        """Return images of all classes in turn."""
+
+    @abstractmethod
+    def score(self, generator: Any, seed: int = 0) -> float:
+        """Return a generator's score; lower is better."""
+
+
 class Snapshot(NamedTuple):
     """The first machine's network at a moment of a run. `weights` is its `state_dict`.
 
@@ -107,39 +148,58 @@ class _Snapshots(Callback):
             torch.save(snapshot, self._folder / name)
 
 
+def _is_timed(case: Result) -> bool:
+    """Whether a run is timed by the wall clock. Other runs compute as fast as they can, and count their steps."""
+    return "lightning_seconds" not in case
+
+
 def _fit(task: Task, case: Result, moments: Container[int], folder: Path) -> float:
     """Be one machine. Return the seconds that `fit` took."""
     torch.set_flush_denormal(True)
     keep_freed_memory()
     torch.manual_seed(case["seed"])
     module, loader = task.module(case["rate"], case["steps"]), task.loader()
-    module.step_seconds = task.step_seconds if case["form"] == GOSSIP else 0.0
+    module.step_seconds = task.step_seconds if _is_timed(case) else 0.0
     os.environ["PL_GLOBAL_SEED"] = str(case["seed"])  # Lightning's samplers read it
     torch.manual_seed(1000 * case["seed"] + own_number())  # each machine draws its own noise
     snapshots = _Snapshots(task, moments, folder)
-    strategy, max_steps = _STRATEGIES[case["form"]], task.optimizers * case["steps"]
+    strategy, max_steps = STRATEGIES[case["form"]], task.optimizers * case["steps"]
     with tempfile.TemporaryDirectory() as own_disk, chdir(own_disk):
         make_trainer(strategy, max_steps=max_steps, callbacks=[snapshots]).fit(module, loader)
     snapshots.save(module, case["steps"], name="result")
     return time.perf_counter() - snapshots.began
 
 
-def train(task: Task, case: Result, machines: int, moments: Container[int] = ()) -> Iterator[Snapshot]:
-    """Train a case, which has a `form`, `rate`, `steps` and `seed`. Yield each moment's snapshot, then the result."""
-    is_gossip, machines = case["form"] == GOSSIP, 1 if case["form"] == ALONE else machines
-    mbit = BITS * count_weights(task.module(case["rate"], case["steps"])) / task.step_seconds / 1e6
+def emulated_homes(task: Task, machines: int) -> dict[str, Any]:
+    """Return the arguments of `run_workers` that put each worker into a home of its own."""
+    mbit = BITS * count_weights(task.module(rate=1e-3, steps=1)) / task.step_seconds / 1e6
     # A home has five times the downlink, and a delay of 25 ms at steps of 0.5 s.
     line = {"mbit": mbit, "down_mbit": 5 * mbit, "delay_ms": 50 * task.step_seconds}
-    homes = {"network": line, "is_open": True, "min_workers": machines} if is_gossip else {}
+    return {"network": line, "is_open": True, "min_workers": machines}
+
+
+def train(task: Task, case: Result, machines: int, moments: Container[int] = ()) -> Iterator[Snapshot]:
+    """Train a case, and yield each moment's snapshot and then the result.
+
+    A case has a `form`, `rate`, `steps` and `seed`. With `lightning_seconds`, its time is counted instead of measured.
+    """
+    is_gossip, machines = case["form"] == GOSSIP, 1 if case["form"] == ALONE else machines
+    homes = emulated_homes(task, machines) if is_gossip else {}
     with tempfile.TemporaryDirectory() as folder:
         fit_seconds = run_workers(machines, _fit, task, case, moments, Path(folder), seconds=4 * 3600, **homes)
         for file in sorted(Path(folder).iterdir()):
             steps, seconds, bits, weights = torch.load(file)
             if file.name == "result":
                 seconds = max(fit_seconds.values())
-            yield Snapshot(
-                steps, round(seconds if is_gossip else steps * task.step_seconds, 1), bits * is_gossip, weights
-            )
+            if not _is_timed(case):
+                seconds = steps * (task.step_seconds + case["lightning_seconds"])
+            yield Snapshot(steps, round(seconds, 3), bits * is_gossip, weights)
+
+
+def lightning_seconds(task: Task) -> float:
+    """Return how much longer than `step_seconds` a step of one machine takes: Lightning's work, and loading a batch."""
+    first, last, _ = train(task, {"form": ALONE, "rate": 1e-3, "steps": 120, "seed": 0}, 1, {20, 120})
+    return round((last.seconds - first.seconds) / (last.steps - first.steps) - task.step_seconds, 4)
 
 
 def measure_at_better_rate(
