@@ -1,6 +1,7 @@
 """The factor that lowers the learning rates of sites whose weights stay far apart."""
 
 import copy
+import math
 import time
 from functools import partial
 
@@ -14,8 +15,8 @@ from tests.simulation.groups import on_machines
 from tests.simulation.runners import simulated
 
 
-def factor_after(distances):
-    damping = Damping()
+def factor_after(distances, closest=0.0):
+    damping = Damping(closest=closest)
     for distance in distances:
         damping.see_swap(distance, 1.0, their_factor=1.0)
         damping.settle()
@@ -29,9 +30,18 @@ def test_the_factor_follows_its_closed_form_and_never_rises():
     assert factor_after([2.0] * 1000) == LEAST
 
 
-def train(steps, state=None, start=0.0, **settings):
-    """The weights are noise around `start`. Return the last rate and weights, the state at step 60, the factor."""
-    model, rates = nn.ParameterList([torch.full((300,), start)]), []
+def test_sites_that_begin_far_apart_keep_their_rates_until_they_part():
+    coming_closer = [1.4 * 0.998**swap for swap in range(500)]  # to 0.5, as weights that begin at zero do
+    assert factor_after(coming_closer + [0.7] * 200, closest=math.inf) == 1
+    assert factor_after(coming_closer + [1.4] * 200, closest=math.inf) < 0.5
+
+
+def train(steps, state=None, start=0.0, away=2.0, **settings):
+    """The weights begin `away` from `start`, and become noise around it.
+
+    Return the last rate and weights, the state at step 60, and the factor.
+    """
+    model, rates = nn.ParameterList([torch.full((300,), start + away)]), []
     optimizer = torch.optim.Adam(model.parameters(), 1.0, betas=(0.0, 0.9))
     optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
     with Node(model, [optimizer], **settings) as node:
@@ -71,7 +81,7 @@ def test_the_rates_stay_with_close_weights_or_shared_data_or_a_number_as_lr_scal
 
 @simulated
 def test_a_site_that_joins_gets_the_factor(lab):
-    program = partial(train, 150, data="own", min_workers=2)
+    program = partial(train, 150, away=4.0, data="own", min_workers=2)
     first = lab.run(program)
     lab.wait(0.1)
     lab.run(program, join=first.machine)

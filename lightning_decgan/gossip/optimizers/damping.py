@@ -6,7 +6,8 @@ the GAN falls apart. Let d be the distance between neighbours relative to their 
 
     after each swap    factor = min(own factor, neighbour's factor) * min(1, LIMIT / d) ^ rate
 
-A factor that may rise again soon brings the same trouble back.
+A factor that may rise again soon brings the same trouble back. So it must not fall without need: it begins to fall only
+when sites have parted. Weights that begin at zero are far apart at first, relative to their norm, and then come closer.
 """
 
 from __future__ import annotations
@@ -17,10 +18,12 @@ from dataclasses import dataclass
 from torch.optim import Optimizer
 
 ALARM, LIMIT = 0.55, 0.3
-"""The factor begins to fall above the first distance, and from then on above the second. Healthy runs reach 0.45."""
+"""The factor begins to fall above the first distance, and from then on above the second. Healthy runs reach 0.45.
+
+For sites that have never been as close as the second, the first is higher in proportion."""
 
 LEAST = 0.125
-"""The factor falls no further. Weights that begin at zero may be far apart, relative to their norm, at any rate."""
+"""The factor falls no further. Weights that stay near zero are far apart, relative to their norm, at any rate."""
 
 DAMPING_KEY = "gossip_lr_damping"
 """A factor below 1 is kept in an optimizer's first parameter group, so that checkpoints and joining workers get it."""
@@ -38,6 +41,7 @@ class Damping:
         next_factor: the same after the swaps of the exchange that is in flight.
         swaps: how many have been seen.
         squared_distance, squared_norm: their decaying sums. A fragment with small weights counts little in them.
+        closest: the lowest d so far.
     """
 
     factor: float = 1.0
@@ -45,6 +49,7 @@ class Damping:
     swaps: int = 0
     squared_distance: float = 0.0
     squared_norm: float = 0.0
+    closest: float = math.inf
 
     def see_swap(self, distance: float, norm: float, their_factor: float) -> None:
         """Count a swap of weights with this distance and norm."""
@@ -53,9 +58,12 @@ class Damping:
         self.squared_distance = decay * self.squared_distance + distance**2
         self.squared_norm = decay * self.squared_norm + norm**2
         factor = min(self.next_factor, self.factor, their_factor)
-        allowed = ALARM if factor == 1 else LIMIT
-        if self.swaps > _SMOOTHED_SWAPS and self.squared_distance > allowed**2 * self.squared_norm:
-            factor *= (LIMIT * math.sqrt(self.squared_norm / self.squared_distance)) ** _RATE
+        if self.squared_norm > 0:
+            apart = math.sqrt(self.squared_distance / self.squared_norm)
+            self.closest = min(self.closest, apart)
+            allowed = ALARM * max(self.closest / LIMIT, 1) if factor == 1 else LIMIT
+            if self.swaps > _SMOOTHED_SWAPS and apart > allowed:
+                factor *= (LIMIT / apart) ** _RATE
         self.next_factor = max(factor, LEAST)
 
     def settle(self) -> None:
