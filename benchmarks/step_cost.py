@@ -1,0 +1,153 @@
+"""How much time does the strategy add to a step, and where does it go?
+
+    sudo .venv/bin/python benchmarks/step_cost.py --beside CHECKOUT
+
+The GAN of `support/clothes_gan.py` trains in steps of 0.3 s, on one machine without the strategy and in four emulated
+homes. What a step takes longer by the wall clock is spent outside `training_step`. The parts are processor times of the
+training thread, which include the strategy's hooks inside `training_step`. CHECKOUT is the folder of another version of
+the package, which takes turns with this one.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import pkgutil
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import chdir
+from pathlib import Path
+from typing import Any
+
+import torch
+from lightning.pytorch import Callback, Trainer
+from support.clothes_gan import Clothes
+from support.harness import (
+    ROOT,
+    Result,
+    group,
+    make_parser,
+    make_trainer,
+    markdown_table,
+    mean_and_range,
+    measure_all,
+    run_workers,
+    write_report,
+)
+from support.homes import ALONE, GOSSIP, STRATEGIES, emulated_homes
+
+MACHINES, STEP_SECONDS, SETTLING_STEPS, TIMED_STEPS = 4, 0.3, 30, 100
+WHOLE = "a step is longer by"
+PARTS = {
+    "watching attributes": ["strategy.introspection.step_changes:StepChanges.look"],
+    "watching for reloaded weights": ["gossip.model.reloads:Reloads._with_change"],
+    "the snapshot and the increments": ["engine.core:Engine.gossip"],
+    "members, speeds and progress": [
+        "strategy.fit_state:Run.update_members",
+        *(f"engine.core:Engine.{name}" for name in ("between_batches", "begin_batch", "end_batch")),
+    ],
+    "the factor and the forecast": [
+        f"gossip.optimizers.optimizers:Optimizers.{name}" for name in ("_prepare", "_after_step")
+    ],
+}
+"""The methods of the package whose time each part is. A call within another counts only for its own part."""
+
+
+class Stopwatch(Callback):
+    """Times the steps after the run has settled, and the `PARTS` within them."""
+
+    own_attributes = "_seconds", "_open", "_began", "milliseconds"
+
+    def __init__(self) -> None:
+        self._seconds, self._open = Counter[str](), [""]
+        self.milliseconds: dict[str, float] = {}
+        for part, places in PARTS.items():
+            for place in places:
+                owner, _, name = f"lightning_decgan.{place}".rpartition(".")
+                cls = pkgutil.resolve_name(owner)
+                setattr(cls, name, self._timed(part, getattr(cls, name)))
+
+    def _timed(self, part: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        seconds, open_parts = self._seconds, self._open
+
+        @functools.wraps(method)
+        def timed(*args: Any, **kwargs: Any) -> Any:
+            open_parts.append(part)
+            began = time.thread_time()
+            try:
+                return method(*args, **kwargs)
+            finally:
+                taken = time.thread_time() - began
+                seconds[open_parts.pop()] += taken
+                seconds[open_parts[-1]] -= taken
+
+        return timed
+
+    def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
+        steps = trainer.fit_loop.total_batch_idx + 1
+        if steps <= SETTLING_STEPS:
+            self._seconds.clear()
+            self._began = steps, time.perf_counter()
+        elif steps <= SETTLING_STEPS + TIMED_STEPS:
+            steps, seconds = steps - self._began[0], time.perf_counter() - self._began[1]
+            totals = {WHOLE: seconds - steps * STEP_SECONDS} | {part: self._seconds[part] for part in PARTS}
+            self.milliseconds = {name: round(1e3 * total / steps, 2) for name, total in totals.items()}
+
+
+def fit(task: Clothes, form: str) -> dict[str, float]:
+    """Be one machine, and return its times."""
+    torch.manual_seed(0)
+    steps, stopwatch = SETTLING_STEPS + TIMED_STEPS + 2, Stopwatch()
+    module = task.module(1e-3, steps)
+    module.step_seconds = STEP_SECONDS
+    with tempfile.TemporaryDirectory() as own_disk, chdir(own_disk):
+        make_trainer(STRATEGIES[form], max_steps=2 * steps, callbacks=[stopwatch]).fit(module, task.loader())
+    return stopwatch.milliseconds
+
+
+def mean_times(form: str) -> dict[str, float]:
+    """Return the mean of all machines' times, with the version of the package that this process has imported."""
+    task = Clothes(STEP_SECONDS)
+    machines, homes = (MACHINES, emulated_homes(task, MACHINES)) if form == GOSSIP else (1, {})
+    times = run_workers(machines, fit, task, form, **homes).values()
+    return {name: round(statistics.fmean(each[name] for each in times), 2) for name in (WHOLE, *PARTS)}
+
+
+def measure(case: Result, checkouts: dict[str, Path]) -> Result:
+    """Measure in a new interpreter, which imports the case's version."""
+    code = f"import json, step_cost; print(json.dumps(step_cost.mean_times({case['form']!r})))"
+    paths = os.pathsep.join(map(str, [checkouts[case["version"]], ROOT / "benchmarks"]))
+    command = [sys.executable, "-P", "-c", code]
+    return json.loads(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": paths}).splitlines()[-1])
+
+
+def table(results: Sequence[Result]) -> str:
+    """Return a column for each form and version."""
+    columns = group(results, "form", "version")
+    rows = [
+        [name, *(mean_and_range([run[name] for run in runs], 1) for runs in columns.values())]
+        for name in (WHOLE, *PARTS)
+    ]
+    return markdown_table(["milliseconds a step", *map(", ".join, columns)], rows)
+
+
+def main() -> None:
+    """Measure, and write the table."""
+    parser = make_parser(__doc__, "step_cost")
+    parser.add_argument("--beside", type=Path, metavar="CHECKOUT", help="named after its version")
+    parser.add_argument("--turns", type=int, default=2)
+    options = parser.parse_args()
+    checkouts = {"this version": ROOT} | ({options.beside.name: options.beside.resolve()} if options.beside else {})
+    forms = [(ALONE, "this version"), *((GOSSIP, version) for version in checkouts)]
+    cases = [{"form": form, "version": name, "turn": turn} for turn in range(options.turns) for form, name in forms]
+    write_report(table(measure_all(cases, lambda case: measure(case, checkouts), options)), options)
+
+
+if __name__ == "__main__":
+    main()
