@@ -1,0 +1,163 @@
+"""What do four homes draw with `decgan run train flowers`, if one joins late and one is killed and returns?
+
+    sudo .venv/bin/python benchmarks/four_homes.py --flowers FOLDER
+
+The photographs are the 1,360 flowers of Nilsback and Zisserman ("A Visual Vocabulary for Flower Classification", 2006).
+Each home types the command as a user would, and has a disk of its own and an emulated link with 20 Mbit/s up. Beside
+them, one machine runs `decgan train flowers` with one worker. All five share the cores equally, so each computes as
+fast as the others. The lone machine gets more steps, so that it trains for about as long as the homes.
+
+The score is that of `photographs.py`: the Frechet distance of 500 samples, on the features of DINOv2-small.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import psutil
+import torch
+from photographs import Dino, Judge, real_pixels
+from PIL import Image
+from support.harness import ROOT, Result, WorkerFailed, make_parser, markdown_table, measure_all, say, write_report
+from support.shaped_network import HOME, ShapedNetwork
+from torch import Tensor
+
+from lightning_decgan import load_generator
+
+HOMES, DEFAULT_STEPS, MORE_STEPS = 4, 10_000, 1.1
+JOINS_AT, KILLED_AT, RETURNS_AT = 0.15, 0.4, 0.5  # parts of the run
+SAMPLES, SHOWN_ROWS, SHOWN_COLUMNS = 500, 3, 12
+TOGETHER, ALONE = "four homes", "one machine"
+
+
+class Machine:
+    """Types `decgan` commands in a folder of its own, where the flowers are. Each command has a terminal's file."""
+
+    def __init__(self, folder: Path, flowers: Path, inside: Sequence[str] = ()) -> None:
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+        (folder / "flowers").symlink_to(flowers)
+        self.folder, self._inside = folder, inside
+        self._processes: list[subprocess.Popen] = []
+
+    def type(self, *words: str) -> None:
+        """Start a command."""
+        own = {"XDG_CACHE_HOME": str(self.folder / "cache"), "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
+        command = [*self._inside, sys.executable, "-u", "-m", "lightning_decgan.cli.main", *words]
+        with (self.folder / f"terminal-{len(self._processes) + 1}.txt").open("w") as terminal:
+            print("$ decgan", *words, file=terminal, flush=True)
+            output = {"stdout": terminal, "stderr": terminal}
+            self._processes.append(subprocess.Popen(command, cwd=self.folder, env=os.environ | own, **output))
+
+    def wait_for(self, pattern: str, fits: Callable[[str], bool] = bool) -> str:
+        """Return the first fitting match in the terminal, as soon as there is one."""
+        terminal = self.folder / f"terminal-{len(self._processes)}.txt"
+        while not (found := next(filter(fits, re.findall(pattern, terminal.read_text())), None)):
+            if self._processes[-1].poll() is not None:
+                raise WorkerFailed(f"the command has ended early: see {terminal}")
+            time.sleep(1)
+        return found
+
+    def kill(self) -> None:
+        """End all processes without a warning, as a power cut does."""
+        for process in (each for each in self._processes if each.poll() is None):
+            for each in [*psutil.Process(process.pid).children(recursive=True), process]:
+                with suppress(psutil.NoSuchProcess):
+                    each.send_signal(signal.SIGKILL)
+            process.wait()
+
+    def finish(self) -> Path:
+        """Wait for the command to end, and return the folder of its run."""
+        if code := self._processes[-1].wait():
+            raise WorkerFailed(f"the command in {self.folder} has ended with {code}")
+        return max(self.folder.glob("outputs/*/*/summary.json")).parent
+
+
+def train(options: argparse.Namespace) -> dict[str, Path]:
+    """Play the story, and return the runs of the first home and of the lone machine."""
+    steps = [] if options.steps == DEFAULT_STEPS else [f"steps={options.steps}"]
+    with ShapedNetwork(HOMES, **HOME) as network, ExitStack() as stack:
+        insides = (("ip", "netns", "exec", Path(network.namespace(home)).name) for home in range(HOMES))
+        homes = [Machine(options.runs / f"home-{n}", options.flowers, inside) for n, inside in enumerate(insides, 1)]
+        alone, (first, second, unlucky, late) = Machine(options.runs / "alone", options.flowers), homes
+        for machine in (alone, *homes):
+            stack.callback(machine.kill)
+
+        def wait_until(part: float, event: str) -> None:
+            step = first.wait_for(r"step (\d+): d_loss", lambda step: int(step) >= part * options.steps)
+            say(f"step {step}: {event}")
+
+        first.type("run", "--address", network.address(0), "train", "flowers", *steps)
+        alone.type("train", "flowers", "strategy=single", f"steps={round(MORE_STEPS * options.steps)}")
+        joining = "run", "--join", first.wait_for(r"--join (\S+)"), "train", "flowers"
+        second.type(*joining)
+        unlucky.type(*joining)
+        wait_until(JOINS_AT, "the fourth home joins")
+        late.type(*joining)
+        wait_until(KILLED_AT, "the third home is killed")
+        unlucky.kill()
+        wait_until(RETURNS_AT, "the third home returns")
+        unlucky.type(*joining)
+        runs = [home.finish() for home in homes]
+        return {TOGETHER: runs[0], ALONE: alone.finish()}
+
+
+@torch.no_grad()
+def samples(run: Path) -> Tensor:
+    """Return random samples of a run's last checkpoint, as uint8."""
+    generator = load_generator(run / "checkpoints" / "last.ckpt")
+    latents = torch.randn(SAMPLES, generator.latent_dim, generator=torch.Generator().manual_seed(0))
+    classes = torch.arange(SAMPLES) % generator.num_classes  # these are groups of similar images
+    return torch.cat([*map(generator, latents.split(50), classes.split(50))]).add(1).mul(127.5).round().byte()
+
+
+def save_grid(pixels: Tensor, path: Path) -> None:
+    """Save the first samples side by side."""
+    rows = pixels[: SHOWN_ROWS * SHOWN_COLUMNS].unflatten(0, (SHOWN_ROWS, -1)).permute(0, 3, 1, 4, 2)
+    Image.fromarray(rows.flatten(2, 3).flatten(0, 1).numpy()).save(path, optimize=True)
+
+
+def measure(options: argparse.Namespace) -> Result:
+    """Train, save each contestant's samples, and return what their runs say and their scores."""
+    runs, judge, found = train(options), Judge(Dino(), real_pixels(options.flowers)), {}
+    for name, run in runs.items():
+        summary, pixels = json.loads((run / "summary.json").read_text()), samples(run)
+        save_grid(pixels, options.output / f"{options.name}{'_alone' * (name == ALONE)}.png")
+        found[name] = {key: summary[key] for key in ("steps", "images_seen", "seconds")} | {"score": judge(pixels)}
+    return found
+
+
+def table(result: Result) -> str:
+    """Return a row for the homes and one for the lone machine."""
+    rows = [
+        [name, f"{run['steps']:,}", f"{run['images_seen']:,}", f"{run['seconds'] / 60:.0f}", f"{run['score']:,.0f}"]
+        for name, run in ((name, result[name]) for name in (TOGETHER, ALONE))
+    ]
+    return markdown_table(["", "steps", "images seen", "minutes", "score"], rows)
+
+
+def main() -> None:
+    """Measure, and write the table and the samples."""
+    parser = make_parser(__doc__, "four_homes")
+    parser.add_argument("--flowers", type=lambda text: Path(text).resolve(), required=True, help="their folder")
+    parser.add_argument("--steps", type=int, default=DEFAULT_STEPS)
+    parser.add_argument("--runs", type=lambda text: Path(text).resolve(), default="outputs/four_homes")
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    for result in measure_all([{"steps": options.steps}], lambda _: measure(options), options):
+        write_report(table(result), options)
+
+
+if __name__ == "__main__":
+    main()
