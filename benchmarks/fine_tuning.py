@@ -23,7 +23,7 @@ from huggingface_hub import hf_hub_download
 from lightning.pytorch import LightningModule
 from safetensors.torch import load_file
 from support.harness import Result, group, make_parser, markdown_table, mean_and_range, write_report
-from support.homes import ALONE, DDP, GOSSIP, Paced, measure_at_better_rate, train
+from support.homes import ALONE, DDP, GOSSIP, Paced, measure_at_best_rate, train
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader
@@ -144,7 +144,7 @@ def main() -> None:
     task = FineTuning(options.step_seconds, hf_hub_download("timm/resnet18.a1_in1k", "model.safetensors"))
     cases = [{"form": form, "steps": options.steps, "step_seconds": task.step_seconds} for form in (ALONE, GOSSIP, DDP)]
     write_report(
-        table(measure_at_better_rate(cases, options.rates, lambda case: measure(case, task), options)), options
+        table(measure_at_best_rate(task, cases, options.rates, lambda case: measure(case, task), options)), options
     )
 
 

@@ -1,10 +1,10 @@
-"""What does the GAN of `real_gan.py` learn without labels, if each of four sites has its own classes?
+"""What does the GAN of `support/clothes_gan.py` learn without labels, if each of four sites has its own classes?
 
     python benchmarks/real_gan_sites.py
 
 Fashion-MNIST is cut into four parts, either sorted by class or mixed. `support/simulated_sites.py` plays the sites with
-the package's defaults for own data, on a line of 0.15 bit for each weight and step. All pictures have the same label.
-The score is that of `real_gan.py`, for the mean of the sites' averaged generators.
+the package's defaults for own data, on a link of 0.15 bit for each weight and step. All images have the same label.
+The score is that GAN's, for the mean of the sites' averaged generators.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from __future__ import annotations
 import copy
 
 import torch
-from real_gan import BATCH_SIZE, LATENT, MACHINES, Discriminator, Generator, distance
+from support.clothes_gan import LATENT, Clothes, Discriminator, Generator
 from support.harness import Result, make_parser, markdown_table, measure_all, write_report
-from support.homes import BITS
+from support.homes import BATCH_SIZE, BITS
 from support.simulated_sites import gossiping
 from support.site_tasks import clothes
 from torch import Tensor, nn
@@ -24,7 +24,7 @@ from lightning_decgan.gan.ema import averaged_copy, update_average
 from lightning_decgan.gan.module import DEFAULT_OPTIMIZER
 from lightning_decgan.malloc import keep_freed_memory
 
-RATE, AVERAGE_DECAY, SCORES = 1.5e-3, 0.995, 4
+MACHINES, RATE, AVERAGE_DECAY, SCORES = 4, 1.5e-3, 0.995, 4
 
 
 class Unlabelled(Generator):
@@ -51,10 +51,10 @@ def measure(case: Result) -> Result:
     """Return the `scores`, the last one with `fresh` BatchNorm statistics, and the last `damping` of the rates."""
     torch.set_flush_denormal(True)
     torch.manual_seed(case["seed"])
-    pictures, _ = clothes(size=28)
+    images, _ = clothes(size=28)
     if case["data"] == "mixed":
-        pictures = pictures[torch.randperm(len(pictures))]
-    parts = pictures.view(MACHINES, -1, 1, 28, 28)
+        images = images[torch.randperm(len(images))]
+    parts = images.view(MACHINES, -1, 1, 28, 28)
     first = nn.ModuleList([Discriminator(), Unlabelled()])
     sites = [copy.deepcopy(first) for _ in parts]
     optimizers = [[DEFAULT_OPTIMIZER(player.parameters(), lr=RATE) for player in players] for players in sites]
@@ -68,9 +68,9 @@ def measure(case: Result) -> Result:
             damping = gossip()
             update_average(average, sites[step % MACHINES][1], min(AVERAGE_DECAY, step / (step + 9)))  # in turns
             if step % (case["steps"] // SCORES) == 0:
-                scores.append(distance(average))
+                scores.append(Clothes().score(average))
     update_bn(torch.randn(10, 100, LATENT), average)
-    return {"scores": scores, "fresh": distance(average), "damping": damping}
+    return {"scores": scores, "fresh": Clothes().score(average), "damping": damping}
 
 
 def table(results: list[Result]) -> str:

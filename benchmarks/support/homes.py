@@ -34,11 +34,12 @@ from torch.utils.data import DataLoader, Dataset
 
 from lightning_decgan import DecentralizedGANModule
 from lightning_decgan.malloc import keep_freed_memory
-from support.harness import Result, make_trainer, measure_all, own_number, run_workers
+from support.harness import Result, group, make_trainer, measure_all, own_number, run_workers
 from support.shaped_network import ShapedNetwork
 
 ALONE, DDP, GOSSIP = "one machine", "DDP", "gossip"
 BITS, BATCH_SIZE = 0.15, 16
+_LIGHTNING = "Lightning's own time"
 STRATEGIES = {ALONE: "auto", DDP: "ddp", GOSSIP: "decentralized_gossip"}
 
 
@@ -202,34 +203,40 @@ def lightning_seconds(task: Task) -> float:
     return round((last.seconds - first.seconds) / (last.steps - first.steps) - task.step_seconds, 4)
 
 
-def measure_at_better_rate(
+def measure_at_best_rate(
+    task: Task,
     cases: Sequence[Result],
     rates: Sequence[float],
     measure: Callable[[Result], Result],
     options: argparse.Namespace,
     score: Callable[[Result], float] = itemgetter("score"),
 ) -> list[Result]:
-    """Try each rate on each case with seed 0, and measure the other seeds at the rate whose `score` was lowest."""
-    trials = [case | {"rate": rate, "seed": 0} for case in cases for rate in rates]
-    best = _better_rates(measure_all(trials, measure, options, "steps"), score)
-    seeds = [case | {"rate": best[_kind(case)], "seed": seed} for seed in range(1, options.seeds) for case in cases]
+    """Try each rate on each case with seed 0, and measure the other seeds at the rate whose `score` was lowest.
+
+    First Lightning's own time is measured, which the cases that are not timed are charged with.
+    """
+
+    def measure_lightning(_: Result) -> Result:
+        return {"lightning_seconds": lightning_seconds(task)}
+
+    (own,) = group(measure_all([{"form": _LIGHTNING}], measure_lightning, options, "steps"), "form")[_LIGHTNING]
+    cases = [case if case["form"] == GOSSIP else own | case for case in cases]
     options.resume = True
-    return mark_better_rates(measure_all(seeds, measure, options, "steps"), score)
+    trials = [case | {"rate": rate, "seed": 0} for case in cases for rate in rates]
+    best = _best_rates(measure_all(trials, measure, options, "steps"), score)
+    seeds = [case | {"rate": best[case["form"]], "seed": seed} for seed in range(1, options.seeds) for case in cases]
+    return mark_best_rates(measure_all(seeds, measure, options, "steps"), score)
 
 
-def mark_better_rates(results: Sequence[Result], score: Callable[[Result], float]) -> list[Result]:
-    """Return the results with `is_best`, which says whether a run has its form's better rate."""
-    best = _better_rates(results, score)
-    return [run | {"is_best": run["rate"] == best[_kind(run)]} for run in results]
+def mark_best_rates(results: Sequence[Result], score: Callable[[Result], float]) -> list[Result]:
+    """Return the training runs with `is_best`, which says whether a run has its method's best rate."""
+    best = _best_rates(results, score)
+    return [run | {"is_best": run["rate"] == best[run["form"]]} for run in results if run["form"] != _LIGHTNING]
 
 
-def _kind(run: Result) -> tuple[str, int | None]:
-    return run["form"], run.get("batch")
-
-
-def _better_rates(results: Sequence[Result], score: Callable[[Result], float]) -> dict[tuple[str, int | None], float]:
-    worst_first = sorted((run for run in results if run["seed"] == 0), key=score, reverse=True)
-    return {_kind(run): run["rate"] for run in worst_first}
+def _best_rates(results: Sequence[Result], score: Callable[[Result], float]) -> dict[str, float]:
+    worst_first = sorted((run for run in results if run.get("seed") == 0), key=score, reverse=True)
+    return {run["form"]: run["rate"] for run in worst_first}
 
 
 def count_weights(module: nn.Module) -> int:

@@ -22,7 +22,7 @@ ENOUGH_BITS = 0.15
 
 # The least waste is four fifths of the transformer's least, in the first table of benchmarks/results/quality.md.
 # The most is about that of its DCGAN on two machines, at 0.15 bit. At other bits, it changes as the transformer's does.
-# The GAN of benchmarks/results/real_gan.md lies between, with 0.22 to 0.52. Nothing was measured below 0.05 bit.
+# The GAN of benchmarks/results/real_gan_clothes.md lies between, at 0.22 to 0.52. Nothing was measured below 0.05 bit.
 _BITS = (0.0, 0.05, 0.15, 1.0)
 _MOST_WASTE = (1.0, 0.79, 0.62, 0.45)
 _LEAST_WASTE = (1.0, 0.33, 0.12, 0.045)
