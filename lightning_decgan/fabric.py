@@ -25,18 +25,18 @@ from typing_extensions import override
 
 from lightning_decgan.compat.exits import watch_exits
 from lightning_decgan.compat.lightning_api import PACKAGE, ClusterEnvironment, set_rank_zero
+from lightning_decgan.engine.connection import connect
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.engine.plain_loop import PlainLoop
+from lightning_decgan.engine.same_start import SameStart
+from lightning_decgan.engine.step_boundary import StepBoundary
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules
-from lightning_decgan.gossip.run.connection import connect
-from lightning_decgan.gossip.run.same_start import SameStart
 from lightning_decgan.gossip.run.seeds import BEFORE_TRAINING, RandomNumbers, draw_own_random_numbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.gossip.run.step_boundary import StepBoundary
 from lightning_decgan.gossip.sharing.policy import describe_error
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch

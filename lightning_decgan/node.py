@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 
 from lightning_decgan.engine import plain_loop
 from lightning_decgan.engine.driver import LoopDriver
-from lightning_decgan.gossip.run.same_start import SameStart
+from lightning_decgan.engine.same_start import SameStart
 from lightning_decgan.gossip.run.seeds import draw_own_random_numbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites

@@ -20,13 +20,13 @@ from torch.optim import Optimizer
 from lightning_decgan.gossip import FlatVector, Neighborhood
 from lightning_decgan.gossip.compression import Auto, auto
 from lightning_decgan.gossip.compression.line import Line, Size, choose, choose_streamed
-from lightning_decgan.gossip.exchange.corrected import CorrectedExchange
-from lightning_decgan.gossip.exchange.correction import Correction
+from lightning_decgan.gossip.correction.corrected import CorrectedExchange
+from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale, Setting
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
-from lightning_decgan.gossip.run.pace import Weighting
+from lightning_decgan.gossip.run.weighting import Weighting
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks
 from lightning_decgan.peers.protocols.swaps import Arrived
 from lightning_decgan.topology import build_topology

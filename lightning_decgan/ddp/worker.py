@@ -34,14 +34,14 @@ from lightning_decgan.ddp.buffers import BufferDrift, Samples, sample_buffers
 from lightning_decgan.ddp.lag_limit import ScriptLagLimit
 from lightning_decgan.engine import plain_loop
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
+from lightning_decgan.engine.same_start import SameStart, digest_weights, refuse_start
+from lightning_decgan.engine.step_boundary import StepBoundary
 from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.mode import TORCHRUN_POLICY
-from lightning_decgan.gossip.run.same_start import SameStart, digest_weights, refuse_start
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.gossip.run.step_boundary import StepBoundary
 from lightning_decgan.gossip.tensors.codebooks import find_codebooks
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.journal import Note

@@ -8,4 +8,10 @@ averager.py     takes the average of all workers
 joiner.py       joins a run that has begun, and lets others join
 driver.py       calls the engine for a hand-written loop: a `Node`, Fabric, or a script for torchrun
 plain_loop.py   finds the other workers for such a loop, and holds its state
+
+These serve the front ends:
+
+connection.py      connects a worker to the others
+step_boundary.py   finds where a step ends, if a front end sees only the optimizers' steps
+same_start.py      refuses workers that have not all loaded the same checkpoint
 """

@@ -39,12 +39,13 @@ from lightning_decgan.engine.gradients import Gradients
 from lightning_decgan.engine.influence import Influence
 from lightning_decgan.engine.joiner import Joiner
 from lightning_decgan.engine.replicas import Replicas
+from lightning_decgan.engine.same_start import SameStart
 from lightning_decgan.gossip import EventLog
 from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.isolation import Isolation
 from lightning_decgan.gossip.exchange.stall import StallWarning
-from lightning_decgan.gossip.joining.training import Training
+from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.model.layout import Layout
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
@@ -56,7 +57,6 @@ from lightning_decgan.gossip.run.grouping import Grouping
 from lightning_decgan.gossip.run.mode import PacePolicy
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
-from lightning_decgan.gossip.run.same_start import SameStart
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.tensors.codebooks import start_together

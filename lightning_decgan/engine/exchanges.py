@@ -11,13 +11,13 @@ from torch import Tensor
 
 from lightning_decgan.gossip import Exchange, FlatVector, Gossiper, Neighborhood
 from lightning_decgan.gossip.compression import Auto
+from lightning_decgan.gossip.correction.corrected import CorrectedExchange, CorrectedRounds
+from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.exchange.bandwidth_check import BandwidthCheck
-from lightning_decgan.gossip.exchange.corrected import CorrectedExchange, CorrectedRounds
-from lightning_decgan.gossip.exchange.correction import Correction
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceGossiper
 from lightning_decgan.gossip.exchange.rounds import uses_fragments
-from lightning_decgan.gossip.joining.training import Training
+from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.model.layout import Layout, caches
 from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, whole_model_bytes
 from lightning_decgan.gossip.model.origin import Origin

@@ -24,8 +24,8 @@ from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
 from lightning_decgan.gossip.joining import entry
 from lightning_decgan.gossip.joining.fetching import Copy, Fetcher
+from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.joining.server import Age, CopyServer
-from lightning_decgan.gossip.joining.training import Training
 from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing

@@ -9,8 +9,8 @@ from typing import Any
 from torch.nn import Module
 from torch.optim import Optimizer
 
+from lightning_decgan.engine import connection
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
-from lightning_decgan.gossip.run import connection
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics

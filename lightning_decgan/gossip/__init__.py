@@ -1,6 +1,7 @@
 """Gossip: what neighbours exchange, and when.
 
 joining/       how a worker joins a run that has begun
+correction/    what sites with their own data subtract from their gradients
 exchange/      when neighbours swap their parameters, and what each of them adds. Read this first
 run/           who takes part, how fast each worker is, and how far the training has come
 compression/   how a message is encoded

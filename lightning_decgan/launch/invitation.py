@@ -19,15 +19,6 @@ GUIDE = "docs/machines.md"
 MOST_WORKERS = 256
 """In one run. Each worker has a socket to every other one, and sends the others' heartbeats on."""
 
-BAD_INPUT = 2
-"""The exit code of a worker that another try would not help."""
-
-WORKERS_LOST = 75
-"""The exit code of a run that ended well with fewer workers than it began with; `EX_TEMPFAIL` of sysexits.h."""
-
-JOINS_AGAIN = 76
-"""The exit code of a worker that has left a run that goes on: started again, it joins the others."""
-
 ONE_MACHINE = (
     "A script that counts its workers with torch.cuda.device_count(), or spawns them, sees only one machine. decgan run"
     " starts the workers itself: take their number from WORLD_SIZE, call the training function directly with RANK, and"

@@ -33,13 +33,13 @@ from lightning_decgan.compat.lightning_api import (
     call_loading,
     reset_seed,
 )
+from lightning_decgan.engine.connection import connect
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip import OuterNesterov
 from lightning_decgan.gossip.compression import Compression
 from lightning_decgan.gossip.exchange.rounds import Tamper
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.optimizer_state import on_this_machine
-from lightning_decgan.gossip.run.connection import connect
 from lightning_decgan.gossip.run.seeds import RandomNumbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics

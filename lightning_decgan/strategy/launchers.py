@@ -42,7 +42,7 @@ from lightning_decgan.compat.lightning_api import (
     move_data_to_device,
 )
 from lightning_decgan.compat.patches import patch_pickling
-from lightning_decgan.launch.invitation import JOINS_AGAIN
+from lightning_decgan.launch.exit_codes import JOINS_AGAIN
 from lightning_decgan.peers import GivenUp, PeerError
 from lightning_decgan.peers.rendezvous.elastic import end_after
 from lightning_decgan.peers.rendezvous.meeting import is_connected

@@ -25,8 +25,8 @@ from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
 from lightning_decgan.gossip.model.origin import Origin
-from lightning_decgan.gossip.run.pace import Weight, Weighting
 from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.run.weighting import Weight, Weighting
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Fragments
 from lightning_decgan.peers.transport.speed import Speed, Speedometer
 from lightning_decgan.topology import build_topology

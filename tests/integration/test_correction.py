@@ -8,7 +8,7 @@ import pytest
 import torch
 from support.simulated_sites import gossiping
 
-from lightning_decgan.gossip.exchange.ledger import Ledger
+from lightning_decgan.gossip.correction.ledger import Ledger
 
 
 def train(initial, loss, steps=150, lr_scale=1):

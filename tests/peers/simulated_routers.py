@@ -31,8 +31,8 @@ import torch
 
 from lightning_decgan.gossip import EventLog, FlatVector, Neighborhood
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
-from lightning_decgan.gossip.run.pace import Work
 from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.gossip.run.weighting import Work
 from lightning_decgan.peers.membership.members import TICK_SECONDS, State
 from lightning_decgan.peers.membership.tables import TableStream
 from lightning_decgan.peers.rendezvous.meeting import Peers

@@ -16,11 +16,11 @@ from lightning_decgan.callbacks import GossipMonitor
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.compression import Auto
+from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.budget import Budget
-from lightning_decgan.gossip.exchange.correction import Correction
 from lightning_decgan.gossip.model import memory
-from lightning_decgan.gossip.run.pace import Stopwatch
+from lightning_decgan.gossip.run.weighting import Stopwatch
 from lightning_decgan.gossip.tensors import device
 from lightning_decgan.gossip.tensors.fragments import Fragments, Span
 from lightning_decgan.peers.transport.speed import Speed

@@ -10,7 +10,7 @@ from torch import nn
 from lightning_decgan.gossip import Exchange, FlatVector, Neighborhood
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
-from lightning_decgan.gossip.run.pace import Weight, Weighting
+from lightning_decgan.gossip.run.weighting import Weight, Weighting
 from lightning_decgan.gossip.tensors.codebooks import Codebook
 from lightning_decgan.topology import build_topology
 from tests.simulated_swaps import SimulatedSwaps

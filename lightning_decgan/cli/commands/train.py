@@ -45,7 +45,8 @@ from lightning_decgan.cli.run_folder.runs import (
     runs_below,
 )
 from lightning_decgan.launch.description import Launch
-from lightning_decgan.launch.invitation import WORKERS_LOST, is_open_run
+from lightning_decgan.launch.exit_codes import WORKERS_LOST
+from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.utils.temporary import changed, restored_environment
 from lightning_decgan.utils.terminal import log_detail

@@ -30,7 +30,7 @@ class Head(NamedTuple):
     Attributes:
         version: identifies the tensors that gossip, and whether `Auto` is used. Ends that differ discard the swap.
         stamp, appendix_bytes: for sites with their own data, a stamp of `ledger.py`, and the size of what
-            `correction.py` has appended to the message.
+            the correction for sites has appended to the message.
         norm: the norm of the snapshot. If it is not finite, the message is empty.
         stake: the mixing weight of the swap. In an asynchronous run it is the sender's weight in the mean of all
             workers, divided among its simultaneous swaps; both ends compute their mixing weights from the two stakes

@@ -12,9 +12,9 @@ swaps, and they never carry the same parameters.
 A GPU has limited memory for fragments, and one message may take all of it. So an exchange posts only as many swaps as
 fit into one snapshot, and decodes only as many answers as fit into its increments. The rest wait for the next exchange.
 
-A worker's mass m is its weight in the mean (`run/pace.py`). Each end puts a stake s into a swap, which is normally its
-whole mass. If a worker swaps the same parameters with two neighbours at once, each swap gets half of its mass, and so
-on. Worker i then moves by
+A worker's mass m is its weight in the mean (`run/weighting.py`). Each end puts a stake s into a swap, which is normally
+its whole mass. If a worker swaps the same parameters with two neighbours at once, each swap gets half of its mass, and
+so on. Worker i then moves by
 
     c / m_i  (x_j - x_i),      c = s_i s_j / (s_i + s_j)
 
@@ -43,7 +43,7 @@ from lightning_decgan.gossip.exchange.outliers import OutlierFilter
 from lightning_decgan.gossip.exchange.report import GossipReport, Tally
 from lightning_decgan.gossip.exchange.rounds import Exchange, Tamper
 from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness
-from lightning_decgan.gossip.run.pace import Weight, Weighting
+from lightning_decgan.gossip.run.weighting import Weight, Weighting
 from lightning_decgan.gossip.tensors.fragments import Fragments
 from lightning_decgan.peers.protocols.swaps import Arrived
 

@@ -14,9 +14,9 @@ from torch import Tensor
 
 from lightning_decgan.gossip.joining import packing
 from lightning_decgan.gossip.joining.entry import sources
+from lightning_decgan.gossip.joining.front_end import Training, optimizer_states
 from lightning_decgan.gossip.joining.roles import is_large, parameters_of
 from lightning_decgan.gossip.joining.server import COPY, Age, Request, digest_layout
-from lightning_decgan.gossip.joining.training import Training, optimizer_states
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.profile import is_known
 from lightning_decgan.gossip.sharing.policy import SharingPolicy

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.nn.parameter import is_lazy
 
-from lightning_decgan.gossip.joining.training import Training
+from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.model.inventory import History, find_sources, named_tensors
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.optimizers.profile import FIRST_MOMENTS, SECOND_MOMENTS, is_known, profiles

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.gossip.joining import packing
+from lightning_decgan.gossip.joining.front_end import Training, optimizer_states
 from lightning_decgan.gossip.joining.roles import Roles, parameters_of
-from lightning_decgan.gossip.joining.training import Training, optimizer_states
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.sharing.policy import SharingPolicy

@@ -1,6 +1,6 @@
 """A factor on the sites' learning rates that falls while their weights are far apart, and never rises.
 
-The correction for different data (`exchange/correction.py`) learns a site's bias from the swaps. A GAN's bias changes
+The correction for different data (`correction/correction.py`) learns a site's bias from the swaps. A GAN's bias changes
 as it trains, and at a high learning rate it does so faster than a slow line can measure it. The sites then part, and
 the GAN falls apart. Let d be the distance between neighbours relative to their norm, smoothed over the last swaps:
 

@@ -1,7 +1,7 @@
 """Estimates a parameter's *response*: how far it moves in one batch for each unit that is added to its gradient.
 
 That is the learning rate for plain SGD, and the learning rate over the root of the second moment for Adam. The
-correction for sites (`exchange/correction.py`) needs it to turn a distance between two workers back into a gradient.
+correction for sites (`correction/correction.py`) needs it to turn a distance between two workers back into a gradient.
 
 All that touches tensors takes many parameters at once, because each operation on a GPU costs the host time.
 """

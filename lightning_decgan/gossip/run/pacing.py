@@ -1,7 +1,8 @@
 """Decides which steps a worker skips, and when it waits for others, in runs without common rounds.
 
-A worker skips steps only if it is clearly slower than the fastest (`pace.py`), or has been away for long. All others
-train every step, and stay near each other (`lag_limit.py`). So does a slower worker whose steps may not be skipped.
+A worker skips steps only if it is clearly slower than the fastest (`weighting.py`), or has been away for long. All
+others train every step, and stay near each other (`lag_limit.py`). So does a slower worker whose steps may not be
+skipped.
 """
 
 from __future__ import annotations

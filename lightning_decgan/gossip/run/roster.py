@@ -12,7 +12,8 @@ from typing import Literal, NamedTuple
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.run.grouping import leaders_of
 from lightning_decgan.gossip.run.member_changes import report_changes
-from lightning_decgan.gossip.run.pace import (
+from lightning_decgan.gossip.run.sites import Site
+from lightning_decgan.gossip.run.weighting import (
     Stopwatch,
     Weight,
     Weighting,
@@ -24,7 +25,6 @@ from lightning_decgan.gossip.run.pace import (
     weigh,
     weigh_sites,
 )
-from lightning_decgan.gossip.run.sites import Site
 from lightning_decgan.peers.membership.members import View, seating
 from lightning_decgan.peers.membership.status import Status
 from lightning_decgan.peers.transport.mesh import Mesh
@@ -51,9 +51,9 @@ class _Orders(NamedTuple):
 class Roster:
     """Publishes this worker's speed, reads the speeds of the others, and computes each worker's averaging weight.
 
-    There are two speed classes (`pace.py` has the thresholds). A "slower" worker has less than about 80 % of the top
-    speed, and skips steps. A "slow" worker has less than about 30 %, and also leaves the topology to swap with one fast
-    partner.
+    There are two speed classes (`weighting.py` has the thresholds). A "slower" worker has less than about 80 % of the
+    top speed, and skips steps. A "slow" worker has less than about 30 %, and also leaves the topology to swap with one
+    fast partner.
 
     A group of workers (`grouping.py`) counts as its leader, with the samples of all its members.
 

@@ -2,8 +2,8 @@
 
 Each worker publishes its number of samples and hashes of a few of them. Every worker derives the same sites from these,
 without a collective. Between sites only what `gossip/sharing/policy.py` lists is sent and nothing is unpickled, and
-every sample has the same weight (`pace.py`). A machine with `data="own"` publishes no hashes, and is a site of its own
-whatever the others say. With `site_per_worker=True` each of its workers is a site.
+every sample has the same weight (`weighting.py`). A machine with `data="own"` publishes no hashes, and is a site of its
+own whatever the others say. With `site_per_worker=True` each of its workers is a site.
 """
 
 from __future__ import annotations

@@ -16,8 +16,8 @@ from contextlib import contextmanager, suppress
 from typing import NoReturn
 
 from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.exit_codes import BAD_INPUT
 from lightning_decgan.launch.invitation import (
-    BAD_INPUT,
     Invitation,
     WrongKey,
     explain_failed_call,

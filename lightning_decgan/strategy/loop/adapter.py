@@ -36,7 +36,7 @@ _HYPERPARAMETER_KEYS = {f"{prefix}{name}" for prefix in ("", "datamodule_") for 
 
 
 class TrainerAdapter:
-    """Implements the protocol `gossip.joining.training.Training` for a Lightning Trainer.
+    """Implements the protocol `gossip.joining.front_end.Training` for a Lightning Trainer.
 
     Args:
         run: gives access to the Trainer.

@@ -38,8 +38,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.exchange import untrained
-from lightning_decgan.gossip.exchange.ledger import Ledger, Stamp
+from lightning_decgan.gossip.correction import untrained
+from lightning_decgan.gossip.correction.ledger import Ledger, Stamp
 from lightning_decgan.gossip.exchange.link import Link
 from lightning_decgan.gossip.optimizers.damping import Damping
 from lightning_decgan.gossip.optimizers.optimizers import held
