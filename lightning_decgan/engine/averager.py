@@ -91,7 +91,7 @@ class Averager:
         if is_new:
             correct_means(self._layout.codebooks.values(), self._consensus.means, self._peers.collectives)
         if world.moment == (LAST, LAST, 0) and (world.is_outside or {*world.workers} - {*world.present()}):
-            _log.warning("workers were disconnected during the last mean, so their final weights may differ")
+            _log.warning("workers were disconnected during the final average, so their final weights may differ")
         if not has_rounds:
             swaps.open(has_rounds)
         if world.is_first and is_new:

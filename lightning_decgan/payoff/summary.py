@@ -148,7 +148,7 @@ def _explain_slow_line(host: str, bits: float, mbit: float) -> str:
         return f"No gossip of {host} has reached another machine."
     factor = ENOUGH_BITS / bits
     return (
-        f"The line is too slow for this model: at {_number(mbit)} Mbit/s of gossip, little of what"
+        f"The network is too slow for this model: at {_number(mbit)} Mbit/s of gossip, little of what"
         f" {host} learns reaches the others. What would help: {_number(factor * mbit)} Mbit/s each way"
         f" (check max_mbit and gossip_every), a model {_number(factor)} times smaller, or steps that much longer"
         " (larger batches, or accumulated gradients)."

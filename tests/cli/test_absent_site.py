@@ -40,7 +40,7 @@ def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab
     kept = folder / "before-site-left-step-000030.ckpt"
     steps = {file: trained_steps(file) for file in folder.iterdir()}
     assert steps == {kept: 30, folder / "best.ckpt": 30, folder / "last.ckpt": 90}, "later scores lack Anna's site"
-    assert "(step 30); the last scores lack one of its sites" in lab.log(1).read_text()
+    assert "(batch 30); the last scores lack one of its sites" in lab.log(1).read_text()
     annas, bens = (
         load_trained(lab.folder / owner / "run/checkpoints/best.ckpt").model.generator for owner in ("anna", "ben")
     )

@@ -42,7 +42,7 @@ def test_a_run_takes_the_networks_and_weights_and_begins_all_else_anew(home, dec
     ended = decgan("train", "plain", "init_from=old (1)", *SHORT, "lr=1e-9", "hydra.run.dir=second", cwd=home)
     assert ended.code == 0, ended.err
     assert "took the generator (DCGANGenerator) and the discriminator (DCGANDiscriminator) from" in ended.out
-    assert re.search(r"best.ckpt \(step [12]\)", ended.out)
+    assert re.search(r"best.ckpt \(batch [12]\)", ended.out)
     assert "the samples score worse than real images that are blurred to 6 pixels" in ended.out
     assert contents(old) == before
 

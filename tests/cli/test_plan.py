@@ -71,7 +71,7 @@ def test_no_other_program_can_take_the_port_once_it_is_printed(decgan, tmp_path,
     monkeypatch.setattr("lightning_decgan.cli.commands.plan.print", print_and_take_the_port, raising=False)
     ended = decgan("plan", "--address", "127.0.0.1", "--port", port, "--wait", 1, cwd=tmp_path)
     assert f"--join 127.0.0.1:{port}/" in lines[1]
-    assert "waits for workers [1]" in ended.err
+    assert "waits for worker 1 to start" in ended.err
 
 
 def test_a_machine_that_forbids_listening_prints_no_line_to_join_by(refused, monkeypatch):

@@ -92,7 +92,7 @@ def test_the_last_words_are_where_the_results_are_and_how_good(trained):
     assert lines[-1] == f"report:     {run / 'report.html'}"
     assert f"samples:    {run / 'samples' / 'step-000004-consensus.png'}" in lines
     best = run / "checkpoints" / "best.ckpt"
-    assert f"best:       {best} (step {torch.load(best, weights_only=True)['batches_seen']})" in lines
+    assert f"best:       {best} (batch {torch.load(best, weights_only=True)['batches_seen']})" in lines
     (score,) = [line for line in lines if line.startswith("frechet_distance (features: digits_cnn): ")]
     assert " before, " in score
 

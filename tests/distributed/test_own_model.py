@@ -42,6 +42,6 @@ def test_each_site_writes_its_own_model_under_its_own_names(lab: Lab):  # noqa: 
         for checkpoint in map(torch.load, (ended, home / "final.ckpt", left)):
             assert (checkpoint["global_step"], checkpoint["hyper_parameters"]) == (12, {"owner": owner})
         assert torch.load(home / "fabric.pt")["owner"] == owner
-        assert f"newest checkpoint is {left} (step 12)" in log
+        assert f"newest checkpoint is {left} (batch 12)" in log
     anna, ben = (torch.load(file)["state_dict"] for file in lab.folder.glob("*/ended/*"))
     assert anna == ben

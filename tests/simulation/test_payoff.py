@@ -70,7 +70,7 @@ def test_a_slow_line_is_named_within_two_minutes_on_both_machines(lab):
     lab.until(lambda: all(climber.worker.said("Measured so far") for climber in climbers), 120)
     for climber in climbers:
         assert "not pay" in last_words(climber)
-        assert "The line is too slow" in last_words(climber)
+        assert "The network is too slow" in last_words(climber)
         assert "What would help: 0.15 Mbit/s" in last_words(climber)
         assert max(map(len, climber.worker.said("Measured")[0].splitlines())) <= 100
 

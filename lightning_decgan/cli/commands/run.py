@@ -189,7 +189,7 @@ def _name_checkpoint(journal: Journal, script: str, has_finished: bool) -> None:
     """Say where this machine's model is and, if the training has not finished, how to resume it."""
     if (newest := journal.newest()) is None:
         return
-    say(f"this machine's newest checkpoint is {newest.path} (step {newest.step})")
+    say(f"this machine's newest checkpoint is {newest.path} (batch {newest.step})")
     if not has_finished and (saved := journal.newest(to_resume=True)):
         how = f"trainer.fit(..., ckpt_path={saved.path!r})"
         if script == "train":

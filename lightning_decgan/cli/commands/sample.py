@@ -29,7 +29,7 @@ def main(argv: Sequence[str]) -> int:
         "-n", "--samples", type=integer(1, _MOST_SAMPLES), default=64, metavar="N", help="images (default: 64)"
     )
     what.add_argument("--by-class", action="store_true", help="a row for each class of a conditional GAN")
-    what.add_argument("--by-site", action="store_true", help="a row for each site that had pictures of its own")
+    what.add_argument("--by-site", action="store_true", help="a row for each site that had images of its own")
     what.add_argument(
         "--per-worker",
         action="store_true",

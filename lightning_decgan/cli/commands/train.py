@@ -326,7 +326,7 @@ def report(summary: dict[str, Any], run_dir: Path, verdict: str | None = None) -
             lines.append(f"{name + ':':<11} {path}")
             if name == "best":
                 with suppress(UsageError):  # it may hold only weights
-                    lines[-1] += f" (step {trained_steps(str(path))})"
+                    lines[-1] += f" (batch {trained_steps(str(path))})"
                 if summary.get("scores_lack_site"):
                     lines[-1] += "; the last scores lack one of its sites, so last.ckpt may be better for the others"
     return lines + _name_kept(run_dir)

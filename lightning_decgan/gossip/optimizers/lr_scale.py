@@ -56,8 +56,8 @@ _DAMPED = (
 )
 _WHY_NOT = {
     "proportional": "its steps grow with the gradient",
-    "own rate": "it chooses its own from one worker's gradients. That rate may rise later than under DDP",
-    "no rate": "its steps do not follow lr. It may learn more slowly than under DDP: give it a rate, if it takes one",
+    "own rate": "it chooses its own from one worker's gradients. That learning rate may rise later than under DDP",
+    "no rate": "its steps do not follow lr. It may learn more slowly than under DDP: set lr, if it takes one",
 }
 
 
@@ -128,7 +128,7 @@ class LearningRateScale:
             self.log_once(f"{name} {_RARE_ROWS}")
         if not self._wants_factor(optimizer):
             advice = "to scale it, set lr_scale='auto', and undo any rise that you have made by hand"
-            line = f"{name} has trained before at its plain rate, and keeps it: {advice}"
+            line = f"{name} has trained before without a factor on its learning rate, and goes on so: {advice}"
             return self._log_if_changed(optimizer, 1.0, line)
         self._log_if_changed(optimizer, root, f"the steps of {name} are scaled by {self._explain()}")
         if self.workers == 1:
@@ -153,7 +153,7 @@ class LearningRateScale:
         return math.sqrt(min(self.workers, MOST_WORKERS))
 
     def _explain(self) -> str:
-        why = f"the square root of the {self._root**2:.2g} models that gossip, to make up for their noisier gradients"
+        why = f"to move about as far as DDP, whose batch would be {self._root**2:.2g} times as large"
         return f"{self._root:.2g}, {why}; lr_scale=1 turns that off"
 
     def _wants_factor(self, optimizer: Optimizer) -> bool:

@@ -30,7 +30,7 @@ from lightning_decgan.utils.look_ahead import register_look_ahead_hook
 _WATCHED_STEP = 10  # in this step, optimizers in doubt are checked for overwriting their parameters
 _STARTS_PROPORTIONAL = (
     "acts like SGD at first and like Adam later, so the factor on its learning rate makes early steps larger than under"
-    " DDP. If the start is unstable, warm the rate up for longer, or set lr_scale=1"
+    " DDP. If the start is unstable, lengthen the warm-up, or set lr_scale=1"
 )
 _CLOSURES_DIFFER = (
     "LBFGS decides from each machine's own gradients how often it calls its closure, so a collective in the closure"

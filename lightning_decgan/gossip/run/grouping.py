@@ -209,7 +209,7 @@ class Grouping:
         """Tell the user if the workers of this machine, which `here` names, divide its line among them."""
         if len(here) > 1 and here[0] == self._mesh.members.own.name and len(here) < len(self._rows()):
             _log.info(
-                "the workers of this machine gossip separately and share its line, because %s. With"
-                " group_devices=True (--group-devices) they train as one, which learns more on a slow line",
+                "the workers of this machine gossip separately and share its uplink, because %s. With"
+                " group_devices=True (--group-devices) they train as one, which learns more on a slow network",
                 objection,
             )

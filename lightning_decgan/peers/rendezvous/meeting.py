@@ -108,7 +108,8 @@ def meet(
         if place.worker == 0:
             missing = [worker for worker in range(1, place.workers) if mesh.link_to(worker) is None]
             where = f" at {place.address}, port {place.port}" if place.address else ""
-            return f"worker 0 waits for workers {missing} of {place.workers} to come{where}" if missing else ""
+            who = f"worker{'s' * (len(missing) > 1)} {', '.join(map(str, missing))}"
+            return f"worker 0 waits for {who} to start and connect{where}" if missing else ""
         if find_founders(mesh):
             return ""
         for contact, problem in mesh.board.problems.items():

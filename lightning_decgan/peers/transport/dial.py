@@ -100,7 +100,7 @@ async def _open_stripes(address: str, port: int, kind: Key, key: str, token: str
                     other.close()
                 return
 
-    _log.info("the line to %s loses packets, so it gets up to %d more connections", address, len(stripes.NUMBERS))
+    _log.info("the link to %s loses packets, so it gets up to %d more connections", address, len(stripes.NUMBERS))
     await asyncio.gather(*(open_in_turn(stripes.NUMBERS[first::_STRIPES_AT_ONCE]) for first in range(_STRIPES_AT_ONCE)))
 
 

@@ -32,7 +32,7 @@ from lightning_decgan.strategy.elastic.loaders import GOLDEN, Loaders
 from lightning_decgan.strategy.elastic.promises import LEAD_STEPS, Promises
 from lightning_decgan.strategy.fit_state import Run
 
-_MEETING = "a meeting about the epoch's data"
+_MEETING = "the division of the epoch's data"
 _MEETING_STEPS = 16  # after a change, workers can meet only at every multiple of this many steps
 _CHANGE = 1.3  # the factor by which a pace must change before the data is divided again
 # An epoch counts as long if it has at least this many batches, and this many steps of the slowest worker.

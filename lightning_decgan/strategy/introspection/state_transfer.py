@@ -125,8 +125,8 @@ class StateTransfer:
         """Tell the user what this worker has got and what it lacks. `say` takes the kind of an event and its text."""
         copied = {path for path in self.copied - self.missing if not path.endswith(".training")}
         if copied:
-            advice = "If one should start afresh, such as a sum that workers add up, say --own-attribute NAME"
-            say("copied", f"this worker has copied {_names(copied)} from another. {advice}")
+            advice = "That is usually right. To keep this worker's own value instead, say --own-attribute NAME"
+            say("copied", f"on joining, this worker has copied {_names(copied)} from another. {advice}")
         if self.missing:
             detail = (
                 f"this worker did not get {_names(self.missing)}, except as a checkpoint has them. They are too large,"

@@ -85,7 +85,8 @@ def take_over(arguments: dict[str, Any], make_strategy: Callable[..., Any]) -> N
         gossip.cluster_environment = environment
     if os.environ.get("LOCAL_RANK") == "0":
         show_log()
-        _log.info("decgan run uses the strategy '%s' in the place of the script's %r", _NAME, names[0])
+        replaced = "Lightning's own choice" if is_single else f"the script's {names[0]!r}"
+        _log.info("decgan run uses the strategy '%s' in the place of %s", _NAME, replaced)
 
 
 def _listed(devices: Any) -> list[int]:
