@@ -5,7 +5,7 @@
 The GAN of `support/clothes_gan.py` trains in steps of 0.3 s, on one machine without the strategy and in four emulated
 homes. What a step takes longer by the wall clock is spent outside `training_step`. The parts are processor times of the
 training thread, which include the strategy's hooks inside `training_step`. CHECKOUT is the folder of another version of
-the package, which takes turns with this one.
+the package, which takes turns with this one. Its methods may have other names, so its parts are not timed.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from support.harness import (
 from support.homes import ALONE, GOSSIP, STRATEGIES, emulated_homes
 
 MACHINES, STEP_SECONDS, SETTLING_STEPS, TIMED_STEPS = 4, 0.3, 30, 100
-WHOLE = "a step is longer by"
+WHOLE, THIS_VERSION = "a step is longer by", "this version"
 PARTS = {
     "watching attributes": ["strategy.introspection.step_changes:StepChanges.look"],
     "watching for reloaded weights": ["gossip.model.reloads:Reloads._with_change"],
@@ -60,15 +60,15 @@ PARTS = {
 
 
 class Stopwatch(Callback):
-    """Times the steps after the run has settled, and the `PARTS` within them."""
+    """Times the steps after the run has settled, and some of the `PARTS` within them."""
 
     own_attributes = "_seconds", "_open", "_began", "milliseconds"
 
-    def __init__(self) -> None:
-        self._seconds, self._open = Counter[str](), [""]
+    def __init__(self, parts: Sequence[str]) -> None:
+        self._parts, self._seconds, self._open = parts, Counter[str](), [""]
         self.milliseconds: dict[str, float] = {}
-        for part, places in PARTS.items():
-            for place in places:
+        for part in parts:
+            for place in PARTS[part]:
                 owner, _, name = f"lightning_decgan.{place}".rpartition(".")
                 cls = pkgutil.resolve_name(owner)
                 setattr(cls, name, self._timed(part, getattr(cls, name)))
@@ -96,14 +96,14 @@ class Stopwatch(Callback):
             self._began = steps, time.perf_counter()
         elif steps <= SETTLING_STEPS + TIMED_STEPS:
             steps, seconds = steps - self._began[0], time.perf_counter() - self._began[1]
-            totals = {WHOLE: seconds - steps * STEP_SECONDS} | {part: self._seconds[part] for part in PARTS}
+            totals = {WHOLE: seconds - steps * STEP_SECONDS} | {part: self._seconds[part] for part in self._parts}
             self.milliseconds = {name: round(1e3 * total / steps, 2) for name, total in totals.items()}
 
 
-def fit(task: Clothes, form: str) -> dict[str, float]:
+def fit(task: Clothes, form: str, parts: Sequence[str]) -> dict[str, float]:
     """Be one machine, and return its times."""
     torch.manual_seed(0)
-    steps, stopwatch = SETTLING_STEPS + TIMED_STEPS + 2, Stopwatch()
+    steps, stopwatch = SETTLING_STEPS + TIMED_STEPS + 2, Stopwatch(parts)
     module = task.module(1e-3, steps)
     module.step_seconds = STEP_SECONDS
     with tempfile.TemporaryDirectory() as own_disk, chdir(own_disk):
@@ -111,27 +111,32 @@ def fit(task: Clothes, form: str) -> dict[str, float]:
     return stopwatch.milliseconds
 
 
-def mean_times(form: str) -> dict[str, float]:
+def mean_times(form: str, with_parts: bool) -> dict[str, float]:
     """Return the mean of all machines' times, with the version of the package that this process has imported."""
     task = Clothes(STEP_SECONDS)
     machines, homes = (MACHINES, emulated_homes(task, MACHINES)) if form == GOSSIP else (1, {})
-    times = run_workers(machines, fit, task, form, **homes).values()
-    return {name: round(statistics.fmean(each[name] for each in times), 2) for name in (WHOLE, *PARTS)}
+    times = run_workers(machines, fit, task, form, [*PARTS] if with_parts else [], **homes)
+    return {name: round(statistics.fmean(each[name] for each in times.values()), 2) for name in times[0]}
 
 
 def measure(case: Result, checkouts: dict[str, Path]) -> Result:
     """Measure in a new interpreter, which imports the case's version."""
-    code = f"import json, step_cost; print(json.dumps(step_cost.mean_times({case['form']!r})))"
+    arguments = case["form"], (case["form"], case["version"]) == (GOSSIP, THIS_VERSION)
+    code = f"import json, step_cost; print(json.dumps(step_cost.mean_times{arguments!r}))"
     paths = os.pathsep.join(map(str, [checkouts[case["version"]], ROOT / "benchmarks"]))
     command = [sys.executable, "-P", "-c", code]
     return json.loads(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": paths}).splitlines()[-1])
+
+
+def _cell(times: Sequence[float]) -> str:
+    return mean_and_range(times, 1) if times else ""
 
 
 def table(results: Sequence[Result]) -> str:
     """Return a column for each form and version."""
     columns = group(results, "form", "version")
     rows = [
-        [name, *(mean_and_range([run[name] for run in runs], 1) for runs in columns.values())]
+        [name, *(_cell([run[name] for run in runs if name in run]) for runs in columns.values())]
         for name in (WHOLE, *PARTS)
     ]
     return markdown_table(["milliseconds a step", *map(", ".join, columns)], rows)
@@ -143,8 +148,8 @@ def main() -> None:
     parser.add_argument("--beside", type=Path, metavar="CHECKOUT", help="named after its version")
     parser.add_argument("--turns", type=int, default=2)
     options = parser.parse_args()
-    checkouts = {"this version": ROOT} | ({options.beside.name: options.beside.resolve()} if options.beside else {})
-    forms = [(ALONE, "this version"), *((GOSSIP, version) for version in checkouts)]
+    checkouts = {THIS_VERSION: ROOT} | ({options.beside.name: options.beside.resolve()} if options.beside else {})
+    forms = [(ALONE, THIS_VERSION), *((GOSSIP, version) for version in checkouts)]
     cases = [{"form": form, "version": name, "turn": turn} for turn in range(options.turns) for form, name in forms]
     write_report(table(measure_all(cases, lambda case: measure(case, checkouts), options)), options)
 
