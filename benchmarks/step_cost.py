@@ -3,9 +3,12 @@
     sudo .venv/bin/python benchmarks/step_cost.py --beside CHECKOUT
 
 The GAN of `support/clothes_gan.py` trains in steps of 0.3 s, on one machine without the strategy and in four emulated
-homes. What a step takes longer by the wall clock is spent outside `training_step`. The parts are processor times of the
-training thread, which include the strategy's hooks inside `training_step`. CHECKOUT is the folder of another version of
-the package, which takes turns with this one. Its methods may have other names, so its parts are not timed.
+homes. The time outside `training_step` is taken by the wall clock, and as processor time of the training thread. The
+wall clock also counts that thread's waits for a core, which the four machines share. The parts are processor times,
+and include the strategy's hooks inside `training_step`.
+
+CHECKOUT is the folder of another version of the package, which takes turns with this one. Its methods may have other
+names, so its parts are not timed.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from lightning.pytorch import Callback, Trainer
+from lightning.pytorch import Callback, LightningModule
 from support.clothes_gan import Clothes
 from support.harness import (
     ROOT,
@@ -42,8 +45,9 @@ from support.harness import (
 )
 from support.homes import ALONE, GOSSIP, STRATEGIES, emulated_homes
 
-MACHINES, STEP_SECONDS, SETTLING_STEPS, TIMED_STEPS = 4, 0.3, 30, 100
-WHOLE, THIS_VERSION = "a step is longer by", "this version"
+MACHINES, STEP_SECONDS, SETTLING_STEPS, TIMED_STEPS = 4, 0.3, 30, 70
+THIS_VERSION = "this version"
+CLOCKS = {"outside the step, by the wall clock": time.perf_counter, "the same, as processor time": time.thread_time}
 PARTS = {
     "watching attributes": ["strategy.introspection.step_changes:StepChanges.look"],
     "watching for reloaded weights": ["gossip.model.reloads:Reloads._with_change"],
@@ -60,18 +64,31 @@ PARTS = {
 
 
 class Stopwatch(Callback):
-    """Times the steps after the run has settled, and some of the `PARTS` within them."""
+    """Times what lies between a module's steps after the run has settled, and some of the `PARTS`."""
 
-    own_attributes = "_seconds", "_open", "_began", "milliseconds"
+    own_attributes = "_seconds", "_open", "_ended", "_batches", "milliseconds"
 
-    def __init__(self, parts: Sequence[str]) -> None:
+    def __init__(self, module: LightningModule, parts: Sequence[str]) -> None:
         self._parts, self._seconds, self._open = parts, Counter[str](), [""]
+        self._ended, self._batches = dict.fromkeys(CLOCKS, 0.0), 0
+        type(module).training_step = self._between(type(module).training_step)
         self.milliseconds: dict[str, float] = {}
         for part in parts:
             for place in PARTS[part]:
                 owner, _, name = f"lightning_decgan.{place}".rpartition(".")
                 cls = pkgutil.resolve_name(owner)
                 setattr(cls, name, self._timed(part, getattr(cls, name)))
+
+    def _between(self, training_step: Callable[..., Any]) -> Callable[..., Any]:
+        seconds, ended = self._seconds, self._ended
+
+        @functools.wraps(training_step)
+        def step(*args: Any) -> None:
+            seconds.update({name: clock() - ended[name] for name, clock in CLOCKS.items()})
+            training_step(*args)
+            ended.update({name: clock() for name, clock in CLOCKS.items()})
+
+        return step
 
     def _timed(self, part: str, method: Callable[..., Any]) -> Callable[..., Any]:
         seconds, open_parts = self._seconds, self._open
@@ -89,23 +106,20 @@ class Stopwatch(Callback):
 
         return timed
 
-    def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
-        steps = trainer.fit_loop.total_batch_idx + 1
-        if steps <= SETTLING_STEPS:
+    def on_train_batch_end(self, *_: Any) -> None:
+        self._batches += 1
+        if self._batches <= SETTLING_STEPS:
             self._seconds.clear()
-            self._began = steps, time.perf_counter()
-        elif steps <= SETTLING_STEPS + TIMED_STEPS:
-            steps, seconds = steps - self._began[0], time.perf_counter() - self._began[1]
-            totals = {WHOLE: seconds - steps * STEP_SECONDS} | {part: self._seconds[part] for part in self._parts}
-            self.milliseconds = {name: round(1e3 * total / steps, 2) for name, total in totals.items()}
+        elif (steps := self._batches - SETTLING_STEPS) <= TIMED_STEPS:
+            self.milliseconds = {name: round(1e3 * self._seconds[name] / steps, 2) for name in (*CLOCKS, *self._parts)}
 
 
 def fit(task: Clothes, form: str, parts: Sequence[str]) -> dict[str, float]:
     """Be one machine, and return its times."""
     torch.manual_seed(0)
-    steps, stopwatch = SETTLING_STEPS + TIMED_STEPS + 2, Stopwatch(parts)
+    steps = SETTLING_STEPS + TIMED_STEPS + 2
     module = task.module(1e-3, steps)
-    module.step_seconds = STEP_SECONDS
+    module.step_seconds, stopwatch = STEP_SECONDS, Stopwatch(module, parts)
     with tempfile.TemporaryDirectory() as own_disk, chdir(own_disk):
         make_trainer(STRATEGIES[form], max_steps=2 * steps, callbacks=[stopwatch]).fit(module, task.loader())
     return stopwatch.milliseconds
@@ -137,7 +151,7 @@ def table(results: Sequence[Result]) -> str:
     columns = group(results, "form", "version")
     rows = [
         [name, *(_cell([run[name] for run in runs if name in run]) for runs in columns.values())]
-        for name in (WHOLE, *PARTS)
+        for name in (*CLOCKS, *PARTS)
     ]
     return markdown_table(["milliseconds a step", *map(", ".join, columns)], rows)
 
