@@ -3,9 +3,9 @@
     sudo .venv/bin/python benchmarks/four_homes.py --flowers FOLDER
 
 The photographs are the 1,360 flowers of Nilsback and Zisserman ("A Visual Vocabulary for Flower Classification", 2006).
-Each home types the command as a user would, and has a disk of its own and an emulated link with 20 Mbit/s up. Beside
+Each home types the command as a user would, and has a disk of its own and an emulated link with 5 Mbit/s up. Beside
 them, one machine runs `decgan train flowers` with one worker. All five share the cores equally, so each computes as
-fast as the others. The lone machine gets more steps, so that it trains for about as long as the homes.
+fast as the others. The lone machine spends nothing on gossip, and gets more steps so that it trains for about as long.
 
 The score is that of `photographs.py`: the Frechet distance of 500 samples, on the features of DINOv2-small.
 """
@@ -35,7 +35,8 @@ from torch import Tensor
 
 from lightning_decgan import load_generator
 
-HOMES, DEFAULT_STEPS, MORE_STEPS = 4, 10_000, 1.1
+HOMES, DEFAULT_STEPS, MORE_STEPS = 4, 10_000, 1.35
+LINK = HOME | {"mbit": 5.0, "down_mbit": 25.0}
 JOINS_AT, KILLED_AT, RETURNS_AT = 0.15, 0.4, 0.5  # parts of the run
 SAMPLES, SHOWN_ROWS, SHOWN_COLUMNS = 500, 3, 12
 TOGETHER, ALONE = "four homes", "one machine"
@@ -87,7 +88,7 @@ class Machine:
 def train(options: argparse.Namespace) -> dict[str, Path]:
     """Play the story, and return the runs of the first home and of the lone machine."""
     steps = [] if options.steps == DEFAULT_STEPS else [f"steps={options.steps}"]
-    with ShapedNetwork(HOMES, **HOME) as network, ExitStack() as stack:
+    with ShapedNetwork(HOMES, **LINK) as network, ExitStack() as stack:
         insides = (("ip", "netns", "exec", Path(network.namespace(home)).name) for home in range(HOMES))
         homes = [Machine(options.runs / f"home-{n}", options.flowers, inside) for n, inside in enumerate(insides, 1)]
         alone, (first, second, unlucky, late) = Machine(options.runs / "alone", options.flowers), homes
