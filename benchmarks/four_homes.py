@@ -37,7 +37,7 @@ from lightning_decgan import load_generator
 
 HOMES, DEFAULT_STEPS, MORE_STEPS = 4, 10_000, 1.35
 LINK = HOME | {"mbit": 5.0, "down_mbit": 25.0}
-JOINS_AT, KILLED_AT, RETURNS_AT = 0.15, 0.4, 0.5  # parts of the run
+JOINS_AT, KILLED_AT, RETURNS_AT = 0.35, 0.5, 0.6  # parts of the run
 SAMPLES, SHOWN_ROWS, SHOWN_COLUMNS = 500, 3, 12
 TOGETHER, ALONE = "four homes", "one machine"
 
@@ -96,7 +96,7 @@ def train(options: argparse.Namespace) -> dict[str, Path]:
             stack.callback(machine.kill)
 
         def wait_until(part: float, event: str) -> None:
-            step = first.wait_for(r"step (\d+): d_loss", lambda step: int(step) >= part * options.steps)
+            step = first.wait_for(r"step (\d+) of ", lambda step: int(step) >= part * options.steps)
             say(f"step {step}: {event}")
 
         first.type("run", "--address", network.address(0), "train", "flowers", *steps)
