@@ -8,7 +8,7 @@ import torch
 
 from lightning_decgan import Node
 from lightning_decgan.peers import WorkerLost
-from tests.simulation.climbers import Climber
+from tests.simulation.climbers import Climber, together
 from tests.simulation.runners import simulated
 
 
@@ -60,3 +60,20 @@ def test_progress_is_that_of_the_run_right_after_a_rejoin(lab):
     lab.finish(120)
     assert second.said("joins the others again")
     assert (first.has_succeeded, second.has_succeeded) == (True, True)
+
+
+@simulated
+def test_a_machine_that_was_killed_and_returns_keeps_its_links(lab):
+    first, second, killed = together(lab, 0.25, 0.25, 0.25, steps=200)
+    killed.worker.kill()
+    lab.wait(10)
+    returned = Climber(lab, steps=200).start(first, killed.machine)
+    lab.until(lambda: len(returned.batches) > 4)
+    links, connections = dict(returned.node.engine.peers.mesh.links), len(lab.network.sockets)
+    lab.wait(20)
+    assert len(links) == 2
+    assert returned.node.engine.peers.mesh.links == links
+    assert len(lab.network.sockets) == connections
+    assert not returned.worker.said("joining the run again")
+    lab.finish(120)
+    assert all(each.worker.has_succeeded for each in (first, second, returned))

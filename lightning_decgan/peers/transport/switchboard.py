@@ -101,7 +101,7 @@ class Switchboard:
 
         If the worker `has_answered` before, a closed port means that it is gone.
         """
-        if self._due.get(row.name) != math.inf:
+        if self._due.get(row.name) != math.inf and not self._is_replaced(row):
             self._due[row.name] = math.inf
             self.start(self._call_worker(row, has_answered))
 
@@ -119,15 +119,29 @@ class Switchboard:
 
     # ---- calling ----
 
+    def _address_of(self, row: Row) -> Address:
+        """Return where this worker calls another."""
+        is_local = row.endpoint.machine == self._members.own.endpoint.machine
+        return "127.0.0.1" if is_local else row.endpoint.address, row.endpoint.port
+
+    def _is_replaced(self, row: Row) -> bool:
+        """Whether a worker is lost, and a member listens at its address now, as after a restart of its machine.
+
+        Anybody may answer a call for a lost worker. That member would, and the new link would replace its working one.
+        """
+        members = self._members
+        return row.name in members.lost and self._address_of(row) in map(
+            self._address_of, (members.own, *members.living)
+        )
+
     async def _call_worker(self, row: Row, has_answered: bool) -> None:
         """Try to connect to a worker. If that fails, evict the worker or record that it is unreachable."""
         members = self._members
         is_local = row.endpoint.machine == members.own.endpoint.machine
-        host = "127.0.0.1" if is_local else row.endpoint.address
         problem: Exception | None = None
         for _ in range(_TRIES):
             try:
-                await self._call((host, row.endpoint.port), 0 if row.name in members.lost else row.name)
+                await self._call(self._address_of(row), 0 if row.name in members.lost else row.name)
                 problem = None
             except (*dial.FAILURES, PeerError) as error:
                 problem = error
