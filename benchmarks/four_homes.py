@@ -7,7 +7,8 @@ Each home types the command as a user would, and has a disk of its own and an em
 them, one machine runs `decgan train flowers` with one worker. All five share the cores equally, so each computes as
 fast as the others. The lone machine spends nothing on gossip, and gets more steps so that it trains for about as long.
 
-The score is that of `photographs.py`: the Frechet distance of 500 samples, on the features of DINOv2-small.
+The score is that of `photographs.py`: the Frechet distance of 500 samples, on the features of DINOv2-small. The images
+seen leave out those that the third home had trained on before it was killed.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from torch import Tensor
 
 from lightning_decgan import load_generator
 
-HOMES, DEFAULT_STEPS, MORE_STEPS = 4, 10_000, 1.35
+HOMES, DEFAULT_STEPS, MORE_STEPS = 4, 10_000, 1.5
 LINK = HOME | {"mbit": 5.0, "down_mbit": 25.0}
 JOINS_AT, KILLED_AT, RETURNS_AT = 0.35, 0.5, 0.6  # parts of the run
 SAMPLES, SHOWN_ROWS, SHOWN_COLUMNS = 500, 3, 12

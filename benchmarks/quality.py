@@ -6,7 +6,13 @@ Three tiny models train for 3,000 steps, at the learning rate that is best for o
 is the package's own exchange, codec and factor on learning rates, with their defaults; only the network is imitated
 (`support/quality_simulation.py`). A line is given in the bits that a worker may send for each weight and step. DDP is
 one model with all workers' batches. A run is "worth" 2 if one machine, at the same rate, needs twice the steps for its
-score.
+score. A message takes effect one step later, and has the size that a real run chooses. The tasks are:
+
+    transformer     34,000 weights, 6 x 8 letters of a dictionary in a worker's batch, AdamW with a warm-up and a decay
+                    to zero. Its score is the loss on held-out text.
+    DCGAN           10,000 weights, 8 images of Fashion-MNIST at 8 x 8 pixels, Adam in turns at a constant learning
+                    rate. Its score is a Frechet distance.
+    optimistic GAN  The same size and data, with WGAN-GP's loss and simultaneous optimistic Adam.
 
 Machines with several devices have one line for them all. They train in groups, or "separately" as with
 `group_devices=False`: the devices of a machine then divide its line, and swap whole models with each other.

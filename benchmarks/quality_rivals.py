@@ -10,6 +10,15 @@ that of the workers' mean weights.
 
 So small a model would get 640 bytes a step, and headers and heartbeats would decide the race. So the model carries
 ballast: copies of its weights, which every library has to send and the loss never reads. The line is as much faster.
+
+Each rival's settings were chosen from about a dozen simulated trials:
+
+    torchft 0.2.0    It sends one of 8 fragments every 50 steps, and applies it 49 steps later, with an outer momentum
+                     of 0.75. Its 8-bit messages need a GPU, so a second form imitates them: it sends a quarter of the
+                     bytes without any rounding error, every 14 steps.
+    hivemind 1.1.12  It averages the weights in 8 bits every 630 steps, at 1.33 times the learning rate. The overlapped
+                     form calls its `TrainingStateAverager` directly, every 120 steps. That can stall: two of five
+                     runs did, and the stored table leaves them out. Its averaging of gradients is not measured.
 """
 
 from __future__ import annotations

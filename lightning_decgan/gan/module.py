@@ -58,6 +58,7 @@ SCHEDULES = {
 }
 """How the two players take turns within a batch."""
 
+# These betas did better than (0.5, 0.9) with the hinge loss, the default loss, WGAN-GP and R3GAN.
 DEFAULT_OPTIMIZER = functools.partial(OptimisticAdam, betas=(0.0, 0.99))
 
 LOOK_EVERY = 50
