@@ -135,7 +135,7 @@ def test_the_log_tells_the_factor_and_tells_it_again_when_workers_have_come(work
     with caplog.at_level(logging.INFO):
         for one.watch.scale.workers in (1, 2, 2, 2.1, 4, 4):
             one.step()
-    assert [line.partition(", to make")[0] for line in caplog.messages] == [
+    assert [line.partition(";")[0] for line in caplog.messages] == [
         "the steps of Adam are scaled by 1.4, to move about as far as DDP, whose batch would be 2 times as large",
         "the steps of Adam are scaled by 2, to move about as far as DDP, whose batch would be 4 times as large",
     ]
