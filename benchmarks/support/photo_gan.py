@@ -70,11 +70,20 @@ class Photos(ConditionalGAN):
 
 @cache
 def cifar10(root: Path, side: int, is_test: bool = False) -> tuple[Tensor, Tensor]:
-    """Return the images as uint8, shrunk to this side, and their labels."""
-    data = CIFAR10(str(root), train=not is_test)
-    parts = torch.tensor(data.pixels).split(1000)
-    pixels = torch.cat([functional.avg_pool2d(part.float(), 32 // side).round().byte() for part in parts])
-    return pixels, torch.tensor(data.targets)
+    """Return the images as uint8, shrunk to this side, and their labels.
+
+    They are cached in one file. Workers would otherwise look through the folder in turn, and the first one's clock
+    would run while it waits for the last.
+    """
+
+    def read() -> dict[str, Tensor]:
+        data = CIFAR10(str(root), train=not is_test)
+        parts = torch.tensor(data.pixels).split(1000)
+        pixels = torch.cat([functional.avg_pool2d(part.float(), 32 // side).round().byte() for part in parts])
+        return {"pixels": pixels, "labels": torch.tensor(data.targets)}
+
+    found = cached(f"cifar10-{digest(str(root.resolve()), side, is_test)[:16]}", read)
+    return found["pixels"], found["labels"]
 
 
 @cache
