@@ -22,6 +22,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import chdir, contextmanager, nullcontext
 from dataclasses import dataclass
+from itertools import filterfalse
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -219,13 +220,18 @@ def measure_at_best_rate(
     def measure_lightning(_: Result) -> Result:
         return {"lightning_seconds": lightning_seconds(task)}
 
+    def measure_runs(runs: Sequence[Result]) -> list[Result]:
+        """Measure the timed runs one by one, and the others two at a time."""
+        measure_all([*filter(_is_timed, runs)], measure, options, "steps")
+        return measure_all([*filterfalse(_is_timed, runs)], measure, options, "steps", together=2)
+
     (own,) = group(measure_all([{"form": _LIGHTNING}], measure_lightning, options, "steps"), "form")[_LIGHTNING]
     cases = [case if case["form"] == GOSSIP else own | case for case in cases]
     options.resume = True
     trials = [case | {"rate": rate, "seed": 0} for case in cases for rate in rates]
-    best = _best_rates(measure_all(trials, measure, options, "steps"), score)
+    best = _best_rates(measure_runs(trials), score)
     seeds = [case | {"rate": best[case["form"]], "seed": seed} for seed in range(1, options.seeds) for case in cases]
-    return mark_best_rates(measure_all(seeds, measure, options, "steps"), score)
+    return mark_best_rates(measure_runs(seeds), score)
 
 
 def mark_best_rates(results: Sequence[Result], score: Callable[[Result], float]) -> list[Result]:
