@@ -84,7 +84,7 @@ def parse_options() -> argparse.Namespace:
     data = parser.add_mutually_exclusive_group(required=True)
     data.add_argument("--cifar", type=Path, help="the folder with CIFAR-10")
     data.add_argument("--clothes", action="store_true", help="train on Fashion-MNIST; give another --name too")
-    parser.add_argument("--steps", type=int, default=2000, help="of four machines; one machine trains longer")
+    parser.add_argument("--steps", type=int, default=1200, help="of four machines; one machine trains longer")
     parser.add_argument("--forms", nargs="+", default=FORMS, choices=FORMS, help="only gossip needs an idle machine")
     parser.add_argument("--step-seconds", type=float, default=0.3, help="the cores must manage four steps in this time")
     parser.add_argument("--rates", type=float, nargs="+", default=RATES)
