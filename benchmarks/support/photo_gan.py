@@ -1,8 +1,7 @@
 """The package's class-conditional DCGAN on CIFAR-10, and its judge.
 
 The data is that of Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009. The networks are those
-that `decgan train FOLDER` takes for small images (`model=dcgan_resize`), but so narrow that two cores manage the steps
-of four machines in time.
+that `decgan train FOLDER` takes for small images (`model=dcgan_resize`).
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ class Photos(ConditionalGAN):
 
     root: Path
     side: int = 32
-    width: int = 12
+    width: int = 16
     latent: int = 128
 
     def networks(self) -> tuple[nn.Module, nn.Module]:
