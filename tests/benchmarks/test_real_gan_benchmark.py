@@ -8,7 +8,7 @@ from support.real_gan_report import seconds_to, smoothed, speed_ups
 
 from lightning_decgan.payoff.worth import gain
 
-TABLES = [path.stem for path in harness.RESULTS.glob("real_gan*.json") if "sites" not in path.stem]
+TABLES = [path.stem for path in harness.RESULTS.glob("real_gan*.md") if "sites" not in path.stem]
 
 
 def stored(name):
