@@ -1,14 +1,18 @@
 """How do the three methods of the paper (arXiv:1910.12999) compare, against epochs and against time on a slow network?
 
-    sudo .venv/bin/python benchmarks/paper.py
+    sudo .venv/bin/python benchmarks/paper.py --cifar FOLDER
 
 CP-OAdam is DDP with optimistic Adam, DP-OAdam gossips on a ring, and Rand-DP-OAdam on a new random ring in every step.
-Each is one line of Hydra's multirun, which this script runs as docs/sweeps.md shows it; it only adds the folder
-of the sweep. Four workers train a small WGAN-GP on Fashion-MNIST. The score is the Frechet distance of the workers'
-mean, on the features of a small classifier; lower is better.
+Each is one line of Hydra's multirun, which this script runs as docs/sweeps.md shows it. Four workers train a small
+WGAN-GP on CIFAR-10 (Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009). One machine takes four
+times their steps, and so sees as many images.
+
+The curves show the run's own score: the Frechet distance of the workers' mean, on the features of a small classifier.
+The last generator is also scored with Inception, as `support/inception.py` describes. That needs the package `timm`.
 
 All four workers run in one network namespace, in which every packet to 127.0.0.1 is delayed by `--delay-ms`. The rate
-has no limit unless `--mbit` sets one, which all workers then share. They also share this machine's cores.
+has no limit unless `--mbit` sets one, which all workers then share. If they also have to share cores, one machine's
+time is charged as if it had a worker's part of a core.
 
 Scores and times are read from the runs' TensorBoard logs. The time leaves out the start, validations and checkpoints.
 """
@@ -19,46 +23,67 @@ import argparse
 import itertools
 import json
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
-from support.harness import (
-    Result,
-    WorkerFailed,
-    make_parser,
-    markdown_table,
-    mean_and_deviation,
-    measure_all,
-    write_report,
-)
+import torch
+from support import inception
+from support.harness import Result, WorkerFailed, make_parser, measure_all, write_report
+from support.paper_report import ALONE, REAL, SHOWN_IMAGES, draw, table
+from support.real_gan_report import as_text
 from support.shaped_network import ShapedLoopback
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from torch import Tensor
 
-SWEEP = "decgan train -m experiment=fashion_mnist_paper"
+from lightning_decgan import load_generator
+from lightning_decgan.malloc import keep_freed_memory
+
+SWEEP = "decgan train -m experiment=cifar10_paper data.root=FOLDER"
 LINES = {
     "CP-OAdam": f"{SWEEP} strategy=ddp strategy.find_unused_parameters=false",
     "DP-OAdam": f"{SWEEP} strategy=gossip_exact topology=ring",
     "Rand-DP-OAdam": f"{SWEEP} strategy=gossip_exact topology=random_ring",
 }
-COLORS = {"CP-OAdam": "#4878a8", "DP-OAdam": "#d9722e", "Rand-DP-OAdam": "#3d8f5f"}
-TRAINING_IMAGES = 55_000  # of Fashion-MNIST, without those that are held back for validation
+ALONE_LINE = f"{SWEEP} strategy=single steps=16000 validate_every_steps=1600 trainer.limit_val_batches=64"
+WORKERS, CORES = 4, os.cpu_count() or 1
+TRAINING_IMAGES = 45_000  # of CIFAR-10, without those that are held back for validation
 
 
 def measure(case: Result, options: argparse.Namespace) -> Result:
-    """Run one method's line on the slow network, and read the logs of each run in its sweep."""
-    with tempfile.TemporaryDirectory() as scratch, ShapedLoopback(options.mbit, options.delay_ms) as network:
-        sweep = (options.keep or Path(scratch)).absolute() / case["method"]
-        words = [*LINES[case["method"]].split()[1:], *options.overrides, f"hydra.sweep.dir={sweep}"]
+    """Train a method with a seed. Return its curves, and the scores and some images of its last generator."""
+    if case["method"] == REAL:
+        return inception.inception_scores(inception.real_images(options.cifar), options.cifar)
+    with tempfile.TemporaryDirectory() as scratch:
+        sweep = (options.keep or Path(scratch)).absolute() / f"{case['method']} {case['seed']}".replace(" ", "_")
+        train(case, sweep, options)
+        run, pixels = read_run(sweep / "0"), samples(sweep / "0" / "checkpoints" / "last.ckpt")
+    if case["method"] == ALONE:
+        run["seconds"] = [seconds * max(WORKERS / CORES, 1) for seconds in run["seconds"]]
+    return run | inception.inception_scores(pixels, options.cifar) | {"images": as_text(pixels[:SHOWN_IMAGES].numpy())}
+
+
+def train(case: Result, sweep: Path, options: argparse.Namespace) -> None:
+    """Run a method's line on the slow network."""
+    line = LINES.get(case["method"], ALONE_LINE).split()[1:]
+    words = [word.replace("FOLDER", str(options.cifar.absolute())) for word in line]
+    words += [f"seed={case['seed']}", *options.overrides, f"hydra.sweep.dir={sweep}"]
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    with ShapedLoopback(options.mbit, options.delay_ms) as network:
         command = network.command([sys.executable, "-m", "lightning_decgan.cli.main", *words])
-        environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
         ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-        if ended.returncode:
-            raise WorkerFailed(ended.stderr[-2000:])
-        return {"runs": [read_run(summary.parent) for summary in sorted(sweep.glob("*/summary.json"))]}
+    if ended.returncode:
+        raise WorkerFailed(ended.stderr[-2000:])
+
+
+def samples(checkpoint: Path) -> Tensor:
+    """The images that a checkpoint's averaged generator draws for Inception, as uint8."""
+    generator = load_generator(checkpoint)
+    latents = torch.randn(inception.SAMPLES, generator.latent_dim, generator=torch.Generator().manual_seed(0))
+    return torch.cat([*map(generator, latents.split(100))]).add(1).mul(127.5).round().byte()
 
 
 def read_run(folder: Path) -> Result:
@@ -93,65 +118,29 @@ def training_seconds(clock: Mapping[int, float], validations: Sequence[int]) -> 
     return [*itertools.accumulate(stretches)]
 
 
-def mean_curve(runs: Sequence[Result], name: str) -> list[float]:
-    """The mean over the runs of a sweep, at each validation."""
-    return [statistics.mean(values) for values in zip(*(run[name] for run in runs), strict=True)]
-
-
-def describe_network(options: argparse.Namespace) -> str:
-    """The emulated network in a few words."""
-    return f"a latency of {options.delay_ms:g} ms" + (f" and {options.mbit:g} Mbit/s in all" if options.mbit else "")
-
-
-def table(methods: Mapping[str, Sequence[Result]]) -> str:
-    """One row for each method."""
-    rows = []
-    for method, runs in methods.items():
-        steps, epochs, seconds = (mean_curve(runs, name)[-1] for name in ("steps", "epochs", "seconds"))
-        before, after = (mean_and_deviation([run["scores"][place] for run in runs], 1) for place in (0, -1))
-        times = [f"{seconds:.0f}", f"{1e3 * seconds / steps:.0f}"]
-        rows.append([method, str(len(runs)), f"{epochs:.2f}", before, after, *times])
-    heading = ["method", "runs", "epochs", "Frechet distance before", "after", "seconds", "a step (ms)"]
-    return markdown_table(heading, rows)
-
-
-def draw(methods: Mapping[str, Sequence[Result]], network: str, path: Path) -> None:
-    """Draw the score against epochs and against time."""
-    from matplotlib.figure import Figure
-    from matplotlib.ticker import LogLocator, NullFormatter, ScalarFormatter
-
-    figure = Figure(figsize=(8, 3.4), layout="constrained")
-    by_epochs, by_seconds = figure.subplots(1, 2, sharey=True)
-    for axis, name in ((by_epochs, "epochs"), (by_seconds, "seconds")):
-        for method, runs in methods.items():
-            style = {"label": method, "color": COLORS[method], "marker": "o", "markersize": 3}
-            axis.semilogy(mean_curve(runs, name), mean_curve(runs, "scores"), **style)
-        axis.spines[["top", "right"]].set_visible(False)
-    by_epochs.set(xlabel="epochs", ylabel="Frechet distance (lower is better)")
-    by_seconds.set(xlabel=f"seconds of training, with {network}")
-    by_epochs.yaxis.set_major_locator(LogLocator(subs=(1, 2, 3, 5)))
-    by_epochs.yaxis.set_major_formatter(ScalarFormatter())
-    by_epochs.yaxis.set_minor_formatter(NullFormatter())
-    by_seconds.legend(frameon=False)
-    figure.suptitle("A WGAN-GP on Fashion-MNIST", fontsize=11)
-    figure.savefig(path, dpi=150)
-
-
 def main() -> None:
-    """Run the three lines, write the table and draw the chart."""
+    """Train and score each method, write the table and draw the chart."""
     parser = make_parser(__doc__, "paper")
-    parser.add_argument("overrides", nargs="*", help="options that are added to each line, such as seed=0,1,2")
+    parser.add_argument("overrides", nargs="*", help="options that are added to each line, such as lr=1e-3")
+    parser.add_argument("--cifar", type=Path, required=True, help="the folder with CIFAR-10")
+    parser.add_argument("--seeds", type=int, default=2)
+    parser.add_argument("--methods", nargs="+", default=[*LINES, ALONE], choices=[*LINES, ALONE])
     parser.add_argument("--delay-ms", type=float, default=10.0, help="of every packet, one way")
     parser.add_argument("--mbit", type=float, help="the rate that all workers share; default: no limit")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="a new folder in which the runs are kept")
     options = parser.parse_args()
-    cases = [{"method": method} for method in LINES]
-    results = measure_all(cases, lambda case: measure(case, options), options, "overrides", "delay_ms", "mbit")
-    if len(results) < len(cases):
-        sys.exit("error: a method has failed; --resume keeps the results of the others")
-    methods, network = {result["method"]: result["runs"] for result in results}, describe_network(options)
-    draw(methods, network, options.output / f"{options.name}.png")
-    write_report(f"The workers' network has {network}.\n\n{table(methods)}", options)
+    keep_freed_memory()
+    torch.set_num_threads(CORES)
+    inception.network()  # if it cannot be had, fail before the training
+    measure_case, same = partial(measure, options=options), ("overrides", "delay_ms", "mbit")
+    cases = [{"method": method, "seed": seed} for seed in range(options.seeds) for method in options.methods]
+    measure_all([{"method": REAL}, *(case for case in cases if case["method"] != ALONE)], measure_case, options, *same)
+    options.resume = True
+    alone = [case for case in cases if case["method"] == ALONE]
+    results = measure_all(alone, measure_case, options, *same, together=CORES)
+    network = f"a latency of {options.delay_ms:g} ms" + (f" and {options.mbit:g} Mbit/s in all" if options.mbit else "")
+    draw(results, network, options.output / f"{options.name}.png")
+    write_report(f"The workers' network has {network}.\n\n{table(results)}", options)
 
 
 if __name__ == "__main__":

@@ -111,7 +111,7 @@ def draw(results: Sequence[Result], data: str, path: Path) -> None:
         minutes = seconds.mean(1) / 60 * (DDP_SLOWDOWN if form == SLOW_DDP else 1)
         chart.plot(minutes, scores.mean(1), line, color=color, label=label, linewidth=2 if form == GOSSIP else 1.4)
         chart.fill_between(minutes, scores.min(1), scores.max(1), color=color, alpha=0.2, linewidth=0)
-        row.imshow(_side_by_side(runs[0]["images"][form]), cmap="gray", vmin=0, vmax=255)
+        row.imshow(side_by_side(runs[0]["images"][form]), cmap="gray", vmin=0, vmax=255)
         row.set_title(f"After {ddp_minutes:.0f} minutes: {label}", fontsize=9, loc="left", pad=2)
         row.set_axis_off()
     chart.set(xlim=(0, alone_minutes), yscale="log", xlabel="minutes", ylabel="Frechet distance (lower is better)")
@@ -128,6 +128,7 @@ def as_text(images: np.ndarray) -> list[str | int]:
     return [base64.b64encode(images.tobytes()).decode(), *images.shape]
 
 
-def _side_by_side(stored: Sequence[str | int]) -> np.ndarray:
+def side_by_side(stored: Sequence[str | int]) -> np.ndarray:
+    """Return the images of `as_text` as one row."""
     text, *shape = stored
     return np.hstack(np.frombuffer(base64.b64decode(text), np.uint8).reshape(shape).transpose(0, 2, 3, 1))

@@ -1,7 +1,6 @@
 # @package _global_
 # The comparison of the DPOSG paper (Liu et al. 2020, arXiv:1910.12999) in a size for two cores: a narrow DCGAN with the loss
-# of WGAN-GP, whose players step at the same time with optimistic Adam. docs/sweeps.md has the line for each of the
-# three methods; benchmarks/paper.py runs them.
+# of WGAN-GP, whose players step at the same time with optimistic Adam. It is the short form of cifar10_paper.
 defaults:
   - override /data: fashion_mnist
   - override /loss: wgan_gp

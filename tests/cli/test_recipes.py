@@ -13,7 +13,7 @@ from lightning_decgan.cli.options.config import compose
 from tests.cli.options import options
 
 # Where the data of a recipe are is for the user to say; the networks do not depend on it.
-NEEDED = {name: ["data.root=/nowhere"] for name in ("cifar10_wgan_gp", "imagenet_sagan")}
+NEEDED = {name: ["data.root=/nowhere"] for name in ("cifar10_paper", "cifar10_wgan_gp", "imagenet_sagan")}
 NARROW = {"model": {"generator": {"width": 8}, "discriminator": {"width": 8}}}
 
 

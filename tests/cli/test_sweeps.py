@@ -9,15 +9,16 @@ import statistics
 import sys
 from pathlib import Path
 
+import numpy as np
 import optuna
 import pytest
 from omegaconf import OmegaConf
 
 from lightning_decgan.cli.commands import train
 from lightning_decgan.cli.run_folder.runs import claim_folder
+from tests.cifar_files import write_cifar
 from tests.cli.conftest import GOSSIP, SCORED
 from tests.cli.reports import SCORE, Page, change_summary, column
-from tests.idx_files import write_fashion_mnist
 
 PAGE = (Path(__file__).parents[2] / "docs" / "sweeps.md").read_text()
 SHORT = (*GOSSIP, SCORED, "steps=2", "logger=csv")
@@ -29,7 +30,7 @@ def blocks(language):
 
 
 COMMANDS = [line for block in blocks("bash") for line in block.splitlines()]
-MARKS = ("topology=ring,complete", "--config-dir", "joblib", "submitit", "optuna", "fashion_mnist_paper", "report")
+MARKS = ("topology=ring,complete", "--config-dir", "joblib", "submitit", "optuna", "cifar10_paper", "report")
 
 
 def command(mark, *overrides):
@@ -292,7 +293,7 @@ def test_optuna_without_scores_is_refused(decgan, tmp_path):
 
 
 def test_the_papers_three_methods_train_and_share_a_page(decgan, tmp_path):
-    write_fashion_mnist(tmp_path / "images", train=400)
+    write_cifar(tmp_path / "images", np.random.default_rng(0).integers(0, 256, (6, 80, 3072), dtype=np.uint8))
     for mark in ("strategy=ddp", "gossip_exact topology=ring", "topology=random_ring"):
         ended = decgan(*command(mark, *SHORT, "data.root=images"), cwd=tmp_path)
         assert ended.code == 0, ended.err

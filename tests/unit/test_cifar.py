@@ -11,8 +11,8 @@ import torch
 from PIL import Image
 
 from lightning_decgan.data import TorchvisionDataModule, cifar
+from tests.cifar_files import write_cifar
 
-NAMES = [*(f"data_batch_{number}" for number in range(1, 6)), "test_batch"]
 PIXELS = np.random.default_rng(0).integers(0, 256, (6, 10, 3072), dtype=np.uint8)
 
 
@@ -22,10 +22,7 @@ def own_cache(tmp_path, monkeypatch):
 
 
 def write_batches(root, protocol=2):
-    (folder := root / "cifar-10-batches-py").mkdir(parents=True)
-    for name, pixels in zip(NAMES, PIXELS, strict=True):
-        (folder / name).write_bytes(pickle.dumps({b"data": pixels, b"labels": [*range(10)]}, protocol))
-    return folder
+    return write_cifar(root, PIXELS, protocol)
 
 
 def write_archive(root):
