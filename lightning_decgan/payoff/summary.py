@@ -100,7 +100,10 @@ def estimated(machines: Sequence[Machine]) -> list[str]:
         f"Training together {found.verdict}: the model learns about {times} times as fast as on"
         f" {fastest.host} alone{with_ddp}."
     )
-    basis = "This rests on the speeds, the traffic and our runs of small models, and not on your loss."
+    basis = (
+        "This rests on the speeds, the traffic and our runs of small models, and not on your loss."
+        " It holds only if a larger batch helps your model."
+    )
     return [verdict, *([] if found.pays else found.advice), basis]
 
 

@@ -8,6 +8,9 @@ times one machine. The waste is 0 if they learn N times as fast, and 1 if nothin
 
 One machine means DDP over all its devices, which is also what a group of them computes. Devices that gossip separately
 learn less than that, so such a machine counts only in part, and two of them can be worth less than one.
+
+The estimate assumes that a larger batch saves steps. The GAN of benchmarks/results/real_gan.md hardly gains from one,
+and falls short of the low end even under DDP. So every estimate that a user reads must name this condition.
 """
 
 from __future__ import annotations

@@ -43,6 +43,7 @@ def test_both_machines_report_what_each_has_trained_and_warn_of_nothing(lab, epo
             assert machine.run_rate == pytest.approx(2 / SECONDS, rel=0.08)
             assert machine.models == pytest.approx(climber.node.engine.gossiper.totals.swaps, abs=2)
         assert "Training together pays" in last_words(climber)
+        assert "only if a larger batch helps" in last_words(climber)
     assert not warnings
 
 
