@@ -293,7 +293,7 @@ class Engine:
         This comes first: a member that has missed the step gets the others' weights here, before anything is sent.
         """
         if self.same_start is not None:
-            # Tell the others what this worker has loaded. A step does that too, but a scaler may have skipped it.
+            # Report any checkpoint that this worker has loaded. A step does too, but a GradScaler may have skipped it.
             self.same_start.tell(self._training.optimizers(), has_trained=True)
         # An optimizer's copies of the parameters are recognized by their values, so look before gossip changes any.
         self.optimizers.look_for_copies()
@@ -305,7 +305,7 @@ class Engine:
             self._note_gossiping_tensors()
         if not self.steps:  # the first batch may have initialized a VQ layer's codebook, differently on each worker
             start_together(self._layout.codebooks.values(), self.peers.collectives)
-        # The correction for different data learns from the next exchange, but only if its share is above 0 by then.
+        # The correction for different data learns from the next exchange, so it must have this batch's share first.
         self.correction.end_batch(share, self.peers.mesh.view.workers)
 
     def _exchange(self) -> None:
@@ -317,7 +317,8 @@ class Engine:
         self.exchanges.update_compression()
         self.freshness.count_step(self.optimizers.pace_factor)
 
-        self.gossiper.step()  # which counts the step too
+        # This is the gossip itself: it counts the step, adds the increments and takes the snapshot.
+        self.gossiper.step()
 
         # These only warn.
         self._stall_warning.see_step(self.gossiper, self.exchanges.may_use_auto)
