@@ -7,8 +7,7 @@ Each is one line of Hydra's multirun, which this script runs as docs/sweeps.md s
 WGAN-GP on CIFAR-10 (Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009). One machine takes four
 times their steps, and so sees as many images.
 
-The curves show the Frechet distance of the workers' mean, on the ResNet-18's features of `support/photo_gan.py`. They
-replace the recipe's small classifier, whose score hardly falls while the samples get visibly better.
+The curves show the run's own score: the Frechet distance of the workers' mean, on the features of a small classifier.
 The last generator is also scored with Inception, as `support/inception.py` describes. That needs the package `timm`.
 
 All four workers run in one network namespace, in which every packet to 127.0.0.1 is delayed by `--delay-ms`. The rate
@@ -33,7 +32,7 @@ from pathlib import Path
 
 import torch
 from support import inception
-from support.harness import ROOT, Result, WorkerFailed, make_parser, measure_all, write_report
+from support.harness import Result, WorkerFailed, make_parser, measure_all, write_report
 from support.paper_report import ALONE, REAL, SHOWN_IMAGES, draw, table
 from support.real_gan_report import as_text
 from support.shaped_network import ShapedLoopback
@@ -49,8 +48,7 @@ LINES = {
     "DP-OAdam": f"{SWEEP} strategy=gossip_exact topology=ring",
     "Rand-DP-OAdam": f"{SWEEP} strategy=gossip_exact topology=random_ring",
 }
-ALONE_LINE = f"{SWEEP} strategy=single steps=16000 validate_every_steps=1600 trainer.limit_val_batches=64"
-JUDGE = "callbacks.fidelity.features._target_=support.photo_gan.Judge", "~callbacks.fidelity.features.datamodule"
+ALONE_LINE = f"{SWEEP} strategy=single steps=16000 validate_every_steps=1600"
 WORKERS, CORES = 4, os.cpu_count() or 1
 TRAINING_IMAGES = 45_000  # of CIFAR-10, without those that are held back for validation
 
@@ -72,9 +70,8 @@ def train(case: Result, sweep: Path, options: argparse.Namespace) -> None:
     """Run a method's line on the slow network."""
     line = LINES.get(case["method"], ALONE_LINE).split()[1:]
     words = [word.replace("FOLDER", str(options.cifar.absolute())) for word in line]
-    words += [f"seed={case['seed']}", *JUDGE, *options.overrides, f"hydra.sweep.dir={sweep}"]
-    paths = os.pathsep.join(map(str, (ROOT, ROOT / "benchmarks")))
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": paths}
+    words += [f"seed={case['seed']}", *options.overrides, f"hydra.sweep.dir={sweep}"]
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     with ShapedLoopback(options.mbit, options.delay_ms) as network:
         command = network.command([sys.executable, "-m", "lightning_decgan.cli.main", *words])
         ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)

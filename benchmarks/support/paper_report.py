@@ -35,7 +35,7 @@ def table(results: Sequence[Result]) -> str:
         for method, runs in _runs_of(results).items()
     ]  # fmt: skip
     rows.append([REAL, "", "", "", "", *inception_cells(group(results, "method")[REAL])])
-    heading = ["method", "steps", "epochs", "minutes", "ResNet-18: distance", "Inception: distance", "Inception Score"]
+    heading = ["method", "steps", "epochs", "minutes", "own score", "Inception: distance", "Inception Score"]
     return (
         f"{markdown_table(heading, rows)}\n\nA cell has a figure for each seed. Inception has torchvision's weights,"
         f" and compares {SAMPLES:,} images with {TEST_IMAGES:,} test images, so its distance is not FID."

@@ -19,7 +19,7 @@ from torch.utils.data import Dataset
 from lightning_decgan.data import InMemoryImages
 from lightning_decgan.data.cifar import CIFAR10
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator
-from lightning_decgan.gan.networks.pretrained import WIDTHS, feature_maps
+from lightning_decgan.gan.networks.pretrained import feature_maps
 from lightning_decgan.metrics.cache import cached, digest
 from support.homes import ConditionalGAN
 
@@ -66,15 +66,6 @@ class Photos(ConditionalGAN):
         shared = torch.linalg.eigvals(real.cov() @ fake.cov()).sqrt().real.sum()
         spreads = real.var(1).sum() + fake.var(1).sum() - 2 * shared
         return round(float(real.mean(1).dist(fake.mean(1)) ** 2 + spreads), 2)
-
-
-class Judge(nn.Module):
-    """The features of `Photos`, as a feature network for the scores of `decgan train`."""
-
-    name, num_features = "resnet18", WIDTHS[-1]
-
-    def forward(self, images: Tensor) -> Tensor:
-        return _features(images)
 
 
 @cache

@@ -17,3 +17,5 @@ optim:
 model:
   generator:
     resize: true
+trainer:
+  limit_val_batches: 1.0  # all of them: folders are read class by class, so the first batches lack most classes
