@@ -18,4 +18,4 @@ model:
   generator:
     resize: true
 trainer:
-  limit_val_batches: 1.0  # all of them: folders are read class by class, so the first batches lack most classes
+  limit_val_batches: 1.0  # scores compare with all 5,000 validation images

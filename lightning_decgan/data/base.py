@@ -300,12 +300,20 @@ class ImageDataModule(LightningDataModule, ABC):
         return self._loader(self.train_dataset, train=True, sampler=ShardSampler(shards, worker, seed))
 
     def val_dataloader(self) -> EVAL_DATALOADERS:
-        """The validation images in order."""
-        return self._loader(self.val_dataset)
+        """The validation images in order, or in one fixed random order if ``limit_val_batches`` takes only a part."""
+        return self._evaluation_loader(self.val_dataset, getattr(self.trainer, "limit_val_batches", 1.0))
 
     def test_dataloader(self) -> EVAL_DATALOADERS:
-        """The test images in order; the validation images if there are none."""
-        return self._loader(self.load_test() or self.val_dataset)
+        """The test images, or the validation images if there are none, ordered as in :meth:`val_dataloader`."""
+        images = self.load_test() or self.val_dataset
+        return self._evaluation_loader(images, getattr(self.trainer, "limit_test_batches", 1.0))
+
+    def _evaluation_loader(self, images: Any, limit: float) -> DataLoader:
+        """Folders are read class by class, so the first batches would lack most classes if they were in order."""
+        if isinstance(limit, int) or limit < 1:  # for Lightning, 1 is one batch and 1.0 is all of them
+            order = torch.randperm(len(images), generator=torch.Generator().manual_seed(self.seed))
+            images = Subset(images, order.tolist())
+        return self._loader(images)
 
 
 def names_of_classes(datamodule: object) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import torch
+from lightning.pytorch import Trainer
 from PIL import Image
 
 from lightning_decgan.data import ImageFolderDataModule
@@ -45,6 +46,20 @@ def test_sub_folders_are_classes(classes, num_workers):
     for images, labels in data.train_dataloader():
         assert images.shape == (2, 3, 16, 16)
         torch.testing.assert_close(images[:, :, 8, 8], colours[labels])
+
+
+@pytest.mark.parametrize("limit", [1, 0.5])
+@pytest.mark.parametrize("stage", ["val", "test"])
+def test_an_evaluation_of_a_few_batches_sees_all_classes(tmp_path, stage, limit):
+    for number, pixels in enumerate(np.random.default_rng(0).integers(256, size=(60, 16, 16, 3), dtype=np.uint8)):
+        (folder := tmp_path / ("cats", "dogs")[number % 2]).mkdir(exist_ok=True)
+        Image.fromarray(pixels).save(folder / f"{number}.png")
+    data = ImageFolderDataModule(tmp_path, batch_size=8, image_size=16, validation_fraction=0.5)
+    data.setup()
+    data.trainer = Trainer(accelerator="cpu", logger=False, **{f"limit_{stage}_batches": limit})
+    first, again = (next(iter(getattr(data, f"{stage}_dataloader")()))[1].tolist() for _ in range(2))
+    assert set(first) == {0, 1}
+    assert first == again
 
 
 @pytest.mark.parametrize("form", ["NFC", "NFD"])
