@@ -14,6 +14,9 @@ from support.real_gan_report import side_by_side
 
 REAL, SHOWN_IMAGES = "real images", 16
 _COLORS = {"CP-OAdam": "#4878a8", "DP-OAdam": "#d9722e", "Rand-DP-OAdam": "#3d8f5f", ALONE: "#777777"}
+# The first entries of logs/CIFAR10 in POSTECH-CVLab/PyTorch-StudioGAN. WGAN-GP has none after fewer images.
+_PUBLISHED_HEADING = ["published by StudioGAN", "weights", "images seen", "FID", "Inception Score"]
+_PUBLISHED = [["DCGAN", "6.7 M", "256,000", "115", "3.4"], ["WGAN-GP", "5.4 M", "640,000", "61", "4.8"]]
 
 
 def _runs_of(results: Sequence[Result]) -> dict[str, list[Result]]:
@@ -22,7 +25,7 @@ def _runs_of(results: Sequence[Result]) -> dict[str, list[Result]]:
 
 
 def table(results: Sequence[Result]) -> str:
-    """Return a row for each method with a figure for each seed, and a row for real images."""
+    """Return a row for each method with a figure for each seed, a row for real images, and the published scores."""
 
     def inception_cells(runs: Sequence[Result]) -> list[str]:
         forms = {"frechet_distance": ".0f", "inception_score": ".1f"}
@@ -39,6 +42,8 @@ def table(results: Sequence[Result]) -> str:
     return (
         f"{markdown_table(heading, rows)}\n\nA cell has a figure for each seed. Inception has torchvision's weights,"
         f" and compares {SAMPLES:,} images with {TEST_IMAGES:,} test images, so its distance is not FID."
+        f"\n\n{markdown_table(_PUBLISHED_HEADING, _PUBLISHED)}\n\nThese are single runs with batches of 64, scored on"
+        " 10,000 samples with FID's own Inception weights, and without an average of the generator's weights."
     )
 
 
