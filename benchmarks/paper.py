@@ -3,9 +3,10 @@
     sudo .venv/bin/python benchmarks/paper.py --cifar FOLDER
 
 CP-OAdam is DDP with optimistic Adam, DP-OAdam gossips on a ring, and Rand-DP-OAdam on a new random ring in every step.
-Each is one line of Hydra's multirun, which this script runs as docs/sweeps.md shows it. Four workers train a small
-WGAN-GP on CIFAR-10 (Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009). One machine takes four
-times their steps, and so sees as many images.
+Each is one line of Hydra's multirun, which this script runs as docs/sweeps.md shows it. Four workers train a WGAN-GP
+of 0.13 M weights on CIFAR-10 (Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009). One machine
+takes four times their steps, and so sees as many images. All methods have the recipe's learning rates, which were not
+searched for each of them.
 
 The curves show the run's own score: the Frechet distance of the workers' mean, on the features of a small classifier.
 The last generator is also scored with Inception, as `support/inception.py` describes. That needs the package `timm`.
