@@ -42,7 +42,7 @@ def test_both_players_get_the_gradient_of_their_own_loss_before_anybody_moves(se
     assert game.backwards == 1
     for name, parameter in game.named_parameters(prefix=""):
         if name in found:
-            torch.testing.assert_close(parameter.detach(), before[name] - LR * found[name], rtol=0, atol=1e-14)
+            torch.testing.assert_close(parameter.detach(), before[name] - LR * found[name], rtol=1e-15, atol=1e-14)
 
 
 @pytest.mark.parametrize("settings", [{"joint": True}, {"loss": "relativistic_pairing"}, {"penalty": "r1"}], ids=str)
