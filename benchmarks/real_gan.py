@@ -3,8 +3,8 @@
     sudo .venv/bin/python benchmarks/real_gan.py --cifar FOLDER
 
 `DecentralizedGANModule` trains the class-conditional DCGAN of `support/photo_gan.py` on CIFAR-10: the hinge loss,
-spectral normalization, simultaneous steps of optimistic Adam at a constant learning rate, and 16 images in each
-machine's batch. `--clothes` takes the GAN of `support/clothes_gan.py` instead. `support/homes.py` says how the network
+spectral normalization, simultaneous steps of optimistic Adam at a constant learning rate, and the same batch size on
+every machine. `--clothes` takes the GAN of `support/clothes_gan.py` instead. `support/homes.py` says how the network
 is emulated and the time is counted. Each method tries the same learning rates on the first seed, and keeps the one that
 scores best over the second half of its run.
 
@@ -23,7 +23,7 @@ from pathlib import Path
 
 from support.clothes_gan import Clothes
 from support.harness import Result, group, make_parser, say, write_report
-from support.homes import ALONE, DDP, ConditionalGAN, Snapshot, measure_at_best_rate, train
+from support.homes import ALONE, BATCH_SIZE, DDP, ConditionalGAN, Snapshot, measure_at_best_rate, train
 from support.photo_gan import Photos
 from support.real_gan_report import (
     DDP_SLOWDOWN,
@@ -85,6 +85,7 @@ def parse_options() -> argparse.Namespace:
     data.add_argument("--cifar", type=Path, help="the folder with CIFAR-10")
     data.add_argument("--clothes", action="store_true", help="train on Fashion-MNIST; give another --name too")
     parser.add_argument("--steps", type=int, default=1500, help="of four machines; one machine trains longer")
+    parser.add_argument("--batch-size", type=int, default=BATCH_SIZE, help="of each machine; give another --name too")
     parser.add_argument("--forms", nargs="+", default=FORMS, choices=FORMS, help="only gossip needs an idle machine")
     parser.add_argument("--step-seconds", type=float, default=0.5, help="the cores must manage four steps in this time")
     parser.add_argument("--rates", type=float, nargs="+", default=RATES)
@@ -99,10 +100,10 @@ def main() -> None:
     """Measure, and write the table and the chart."""
     options = parse_options()
     keep_freed_memory()
-    task = Clothes(options.step_seconds) if options.clothes else Photos(options.step_seconds, root=options.cifar)
+    settings = {"step_seconds": options.step_seconds, "batch_size": options.batch_size}
+    task = Clothes(**settings) if options.clothes else Photos(**settings, root=options.cifar)
     cases = [
-        {"form": form, "steps": options.steps * (LONGER if form == ALONE else 1), "step_seconds": task.step_seconds}
-        for form in options.forms
+        {"form": form, "steps": options.steps * (LONGER if form == ALONE else 1), **settings} for form in options.forms
     ]
     measure_case = partial(measure, task=task, steps=options.steps)
     results = measure_at_best_rate(task, cases, options.rates, measure_case, options, late_score)

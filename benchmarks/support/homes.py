@@ -91,13 +91,14 @@ class ConditionalGAN(ABC):
     """A task: two class-conditional networks with the hinge loss, and the module's default optimizer."""
 
     step_seconds: float = 0.0
+    batch_size: int = BATCH_SIZE
     optimizers = 2
 
     def module(self, rate: float, steps: int) -> PacedGAN:
         return PacedGAN(*self.networks(), loss="hinge", ema_decay=0.995, generator_lr=rate, discriminator_lr=rate)
 
     def loader(self) -> DataLoader:
-        return DataLoader(self.images(), BATCH_SIZE, shuffle=True, drop_last=True)
+        return DataLoader(self.images(), self.batch_size, shuffle=True, drop_last=True)
 
     def result(self, module: Any) -> nn.Module:
         return module.ema_generator
