@@ -38,9 +38,7 @@ from support.paper_report import ALONE, REAL, SHOWN_IMAGES, draw, table
 from support.real_gan_report import as_text
 from support.shaped_network import ShapedLoopback
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-from torch import Tensor
 
-from lightning_decgan import load_generator
 from lightning_decgan.malloc import keep_freed_memory
 
 SWEEP = "decgan train -m experiment=cifar10_paper data.root=FOLDER"
@@ -61,7 +59,7 @@ def measure(case: Result, options: argparse.Namespace) -> Result:
     with tempfile.TemporaryDirectory() as scratch:
         sweep = (options.keep or Path(scratch)).absolute() / f"{case['method']} {case['seed']}".replace(" ", "_")
         train(case, sweep, options)
-        run, pixels = read_run(sweep / "0"), samples(sweep / "0" / "checkpoints" / "last.ckpt")
+        run, pixels = read_run(sweep / "0"), inception.samples(sweep / "0" / "checkpoints" / "last.ckpt")
     if case["method"] == ALONE:
         run["seconds"] = [seconds * max(WORKERS / CORES, 1) for seconds in run["seconds"]]
     return run | inception.inception_scores(pixels, options.cifar) | {"images": as_text(pixels[:SHOWN_IMAGES].numpy())}
@@ -78,13 +76,6 @@ def train(case: Result, sweep: Path, options: argparse.Namespace) -> None:
         ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     if ended.returncode:
         raise WorkerFailed(ended.stderr[-2000:])
-
-
-def samples(checkpoint: Path) -> Tensor:
-    """The images that a checkpoint's averaged generator draws for Inception, as uint8."""
-    generator = load_generator(checkpoint)
-    latents = torch.randn(inception.SAMPLES, generator.latent_dim, generator=torch.Generator().manual_seed(0))
-    return torch.cat([*map(generator, latents.split(100))]).add(1).mul(127.5).round().byte()
 
 
 def read_run(folder: Path) -> Result:

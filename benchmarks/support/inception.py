@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from lightning_decgan import load_generator
 from lightning_decgan.data.images import with_progress
 from lightning_decgan.metrics import ScoreSettings, extract, score
 from lightning_decgan.metrics.cache import cached, digest
@@ -49,6 +50,19 @@ def inception_scores(pixels: Tensor, root: Path) -> dict[str, float]:
         _features(_shuffled(root)[:TEST_IMAGES]), _features(pixels), network(), ScoreSettings(inception_splits=1)
     )
     return {name: round(found[name], 2) for name in ("frechet_distance", "inception_score")}
+
+
+def inception_score(pixels: Tensor) -> float:
+    """Return the Inception Score alone, which saves the minutes that the test images take."""
+    features = _features(pixels)
+    return round(score(features, features, network(), ScoreSettings(inception_splits=1))["inception_score"], 2)
+
+
+def samples(checkpoint: Path) -> Tensor:
+    """Return the images that a checkpoint's averaged generator draws, as uint8."""
+    generator = load_generator(checkpoint)
+    latents = torch.randn(SAMPLES, generator.latent_dim, generator=torch.Generator().manual_seed(0))
+    return torch.cat([*map(generator, latents.split(100))]).add(1).mul(127.5).round().byte()
 
 
 def real_images(root: Path) -> Tensor:
