@@ -1,7 +1,7 @@
 """The package's class-conditional DCGAN on CIFAR-10, and its judge.
 
 The data is that of Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009. The networks are those
-that `decgan train FOLDER` takes for small images (`model=dcgan_resize`).
+that `decgan train FOLDER` takes for small images (`model=dcgan_resize`), here with 0.56 M weights.
 """
 
 from __future__ import annotations
