@@ -85,7 +85,7 @@ def parse_options() -> argparse.Namespace:
     data.add_argument("--cifar", type=Path, help="the folder with CIFAR-10")
     data.add_argument("--clothes", action="store_true", help="train on Fashion-MNIST; give another --name too")
     parser.add_argument("--steps", type=int, default=1500, help="of four machines; one machine trains longer")
-    parser.add_argument("--batch-size", type=int, default=BATCH_SIZE, help="of each machine; give another --name too")
+    parser.add_argument("--batch-size", type=int, default=BATCH_SIZE, help="of each machine")
     parser.add_argument("--forms", nargs="+", default=FORMS, choices=FORMS, help="only gossip needs an idle machine")
     parser.add_argument("--step-seconds", type=float, default=0.5, help="the cores must manage four steps in this time")
     parser.add_argument("--rates", type=float, nargs="+", default=RATES)
@@ -103,10 +103,13 @@ def main() -> None:
     settings = {"step_seconds": options.step_seconds, "batch_size": options.batch_size}
     task = Clothes(**settings) if options.clothes else Photos(**settings, root=options.cifar)
     cases = [
-        {"form": form, "steps": options.steps * (LONGER if form == ALONE else 1), **settings} for form in options.forms
+        {"form": form, "steps": options.steps * (LONGER if form == ALONE else 1), "step_seconds": task.step_seconds}
+        for form in options.forms
     ]
     measure_case = partial(measure, task=task, steps=options.steps)
-    results = measure_at_best_rate(task, cases, options.rates, measure_case, options, late_score)
+    results = measure_at_best_rate(
+        task, cases, options.rates, measure_case, options, late_score, ("steps", "batch_size")
+    )
     if len(group(results, "form")) < len(FORMS):
         say("the report needs all methods: add the others with --resume")
         return

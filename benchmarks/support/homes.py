@@ -212,10 +212,12 @@ def measure_at_best_rate(
     measure: Callable[[Result], Result],
     options: argparse.Namespace,
     score: Callable[[Result], float] = itemgetter("score"),
+    same: Sequence[str] = ("steps",),
 ) -> list[Result]:
     """Try each rate on each case with seed 0, and measure the other seeds at the rate whose `score` was lowest.
 
-    First Lightning's own time is measured, which the cases that are not timed are charged with.
+    First Lightning's own time is measured, which the cases that are not timed are charged with. `same` names the
+    options that a resumed run must keep.
     """
 
     def measure_lightning(_: Result) -> Result:
@@ -223,10 +225,10 @@ def measure_at_best_rate(
 
     def measure_runs(runs: Sequence[Result]) -> list[Result]:
         """Measure the timed runs one by one, and the others two at a time."""
-        measure_all([*filter(_is_timed, runs)], measure, options, "steps")
-        return measure_all([*filterfalse(_is_timed, runs)], measure, options, "steps", together=2)
+        measure_all([*filter(_is_timed, runs)], measure, options, *same)
+        return measure_all([*filterfalse(_is_timed, runs)], measure, options, *same, together=2)
 
-    (own,) = group(measure_all([{"form": _LIGHTNING}], measure_lightning, options, "steps"), "form")[_LIGHTNING]
+    (own,) = group(measure_all([{"form": _LIGHTNING}], measure_lightning, options, *same), "form")[_LIGHTNING]
     cases = [case if case["form"] == GOSSIP else own | case for case in cases]
     options.resume = True
     trials = [case | {"rate": rate, "seed": 0} for case in cases for rate in rates]
