@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from lightning_decgan.gossip import OuterNesterov
     from lightning_decgan.gossip.compression import PowerGossip, Sparse
     from lightning_decgan.node import Node
-    from lightning_decgan.optim import OptimisticAdam, OptimisticSGD
+    from lightning_decgan.optim import OptimisticAdam, OptimisticSGD, OptimisticSOAP
     from lightning_decgan.strategy import DecentralizedGossipStrategy
     from lightning_decgan.topology import build_topology
 
@@ -32,6 +32,7 @@ _HOMES = {
     "Node": "node",
     "OptimisticAdam": "optim",
     "OptimisticSGD": "optim",
+    "OptimisticSOAP": "optim",
     "OuterNesterov": "gossip",
     "PowerGossip": "gossip.compression",
     "Sparse": "gossip.compression",
@@ -45,6 +46,7 @@ __all__ = [
     "Node",
     "OptimisticAdam",
     "OptimisticSGD",
+    "OptimisticSOAP",
     "OuterNesterov",
     "PowerGossip",
     "Sparse",

@@ -12,8 +12,17 @@ from lightning_decgan.optim.adam import OptimisticAdam
 from lightning_decgan.optim.extragradient import ExtraAdam, ExtraSGD
 from lightning_decgan.optim.optimistic import OptimisticOptimizer
 from lightning_decgan.optim.sgd import OptimisticSGD
+from lightning_decgan.optim.soap import OptimisticSOAP
 
-__all__ = ["ExtraAdam", "ExtraSGD", "OptimisticAdam", "OptimisticOptimizer", "OptimisticSGD", "get_optimizer"]
+__all__ = [
+    "ExtraAdam",
+    "ExtraSGD",
+    "OptimisticAdam",
+    "OptimisticOptimizer",
+    "OptimisticSGD",
+    "OptimisticSOAP",
+    "get_optimizer",
+]
 
 
 def get_optimizer(optimizer: str | Callable[..., Optimizer]) -> Callable[..., Optimizer]:

@@ -27,6 +27,7 @@ _VALID = {
     "momentum": "[0, inf)",
     "dampening": "(-inf, inf)",
     "betas": "[0, 1)",
+    "covariance_beta": "[0, 1)",
     "eps": "[0, inf)",
     "weight_decay": "[0, inf)",
 }
@@ -50,7 +51,7 @@ class Bucket:
 
 
 class OptimisticOptimizer(Optimizer):
-    """What :class:`OptimisticSGD` and :class:`OptimisticAdam` share; a subclass says what its update `u_k` is.
+    """What the optimistic optimizers share; a subclass says what its update `u_k` is.
 
     As in `torch.optim`, a parameter whose gradient is None keeps its value and its state, and state has the parameter's
     dtype. Sparse gradients and CUDA graphs are refused.

@@ -20,7 +20,7 @@ from lightning_decgan import DecentralizedGossipStrategy, PowerGossip
 from lightning_decgan.cli.commands.check import check, report
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.losses import LOSSES
-from lightning_decgan.optim import OptimisticAdam
+from lightning_decgan.optim import OptimisticAdam, OptimisticSOAP
 from lightning_decgan.peers.protocols.swaps import Swaps
 from tests.accelerators import needs_gpu
 from tests.distributed.workers import run_workers
@@ -132,6 +132,21 @@ def test_adam_in_one_kernel_steps_as_in_many_and_waits_for_nothing(amsgrad: bool
     torch.testing.assert_close(weights[0], weights[1], rtol=1e-9, atol=1e-12)
     unfused.load_state_dict(fused.state_dict())
     assert unfused.state[weights[1]]["step"].item() == 20
+
+
+def test_soap_steps_as_on_a_cpu_and_waits_only_for_new_bases() -> None:
+    gradients = torch.randn(40, 8, 6, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    weights = [torch.nn.Parameter(torch.zeros_like(gradients[0], device=device)) for device in ("cpu", "cuda")]
+    for weight in weights:
+        optimizer = OptimisticSOAP([weight], eps=1e-3)
+        try:
+            for step, gradient in enumerate(gradients.to(weight.device), 1):
+                weight.grad = gradient
+                optimizer.step()
+                torch.cuda.set_sync_debug_mode("error" if step >= 21 else "default")
+        finally:
+            torch.cuda.set_sync_debug_mode("default")
+    torch.testing.assert_close(weights[1].cpu(), weights[0], rtol=0, atol=1e-9)
 
 
 FORMS: dict[str, dict[str, Any]] = {

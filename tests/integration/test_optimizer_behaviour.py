@@ -16,7 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from lightning_decgan import Node
 from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.tensors.vector import FlatVector
-from lightning_decgan.optim import ExtraAdam, OptimisticSGD
+from lightning_decgan.optim import ExtraAdam, OptimisticSGD, OptimisticSOAP
 from tests.simulation.runners import run_workers
 from tests.unit.scaled_optimizers import RATE, adam, needs_decoupled_adam, worker  # noqa: F401
 
@@ -76,6 +76,8 @@ class PullsBack(optim.Optimizer):
         ([optim.SGD, partial(optim.SGD, momentum=0.9), optim.ASGD, OptimisticSGD], "proportional", False),
         ([optim.Adam, optim.RAdam, optim.RMSprop, optim.Adagrad, optim.SparseAdam, ExtraAdam], "normalized", False),
         ([optim.AdamW, partial(optim.AdamW, fused=True), optim.Adafactor], "normalized", True),
+        ([OptimisticSOAP], "normalized", False),
+        ([partial(OptimisticSOAP, decoupled_weight_decay=True)], "normalized", True),
     ],
 )
 def test_well_known_optimizers_are_recognized(kinds, step, is_decoupled):

@@ -370,7 +370,8 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
   }
   for (auto name : {"_foreach_add_.List", "_foreach_addcdiv_.Scalar", "_foreach_copy_", "_foreach_div_.ScalarList",
                     "_foreach_maximum_.List", "_foreach_mul.Scalar", "_foreach_mul_.ScalarList", "_foreach_mul_.Tensor",
-                    "_foreach_norm.Scalar"}) {
+                    "_foreach_norm.Scalar", "_foreach_add_.Scalar", "_foreach_addcmul_.Scalar", "_foreach_div.List",
+                    "_foreach_mul_.Scalar", "_foreach_sqrt", "_foreach_sub_.List"}) {
     library.impl(name, torch::CppFunction::makeFromBoxedFunction<&run_for_each>());
   }
 }

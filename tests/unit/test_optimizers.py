@@ -16,6 +16,7 @@ from lightning.pytorch.core.optimizer import LightningOptimizer
 from omegaconf import OmegaConf
 from torch import Tensor
 from torch.nn import Parameter
+from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.optim import (
     ExtraAdam,
@@ -23,6 +24,7 @@ from lightning_decgan.optim import (
     OptimisticAdam,
     OptimisticOptimizer,
     OptimisticSGD,
+    OptimisticSOAP,
     get_optimizer,
 )
 from tests.unit.scaled_optimizers import needs_decoupled_adam
@@ -54,8 +56,13 @@ SETTINGS: dict[str, tuple[type[OptimisticOptimizer], dict[str, Any]]] = {
         for fused in (True, False)
     },
 }
+WITH_EQUATIONS = [*SETTINGS]  # SOAP's are in test_soap.py
+SETTINGS |= {
+    "OptimisticSOAP plain": (OptimisticSOAP, {}),
+    "OptimisticSOAP momentum": (OptimisticSOAP, {"betas": (0.5, 0.9), "weight_decay": 0.1, "refresh_every_steps": 2}),
+}
 every_setting = pytest.mark.parametrize("name", SETTINGS)
-both = pytest.mark.parametrize("make", [OptimisticSGD, OptimisticAdam])
+each_optimizer = pytest.mark.parametrize("make", [OptimisticSGD, OptimisticAdam, OptimisticSOAP])
 lists_or_loop = pytest.mark.parametrize("foreach", [False, True], ids=["loop", "lists"])
 
 
@@ -136,12 +143,16 @@ def anchor(optimizer: OptimisticOptimizer, parameter: Parameter) -> Tensor:
     return parameter.detach() if ahead is None else parameter.detach() + ahead
 
 
+def tensors_in(state: Any) -> list[Tensor]:
+    return [torch.as_tensor(leaf) for leaf in tree_leaves(state) if leaf is not None]
+
+
 def same(these: Any, those: Any) -> bool:
     return all(torch.equal(a, b) for a, b in zip(these, those, strict=True))
 
 
 @lists_or_loop
-@every_setting
+@pytest.mark.parametrize("name", WITH_EQUATIONS)
 def test_every_step_is_that_of_the_equations(name: str, foreach: bool) -> None:
     params = parameters()
     cls, options = SETTINGS[name]
@@ -258,7 +269,7 @@ def test_gossip_on_the_anchors_makes_dposg(overlap: bool) -> None:
 # --- what others get wrong ---------------------------------------------------------------------------------------
 
 
-@both
+@each_optimizer
 @lists_or_loop
 def test_a_parameter_without_gradient_keeps_value_and_state_and_the_others_move(make: Any, foreach: bool) -> None:
     params = parameters()
@@ -270,7 +281,7 @@ def test_a_parameter_without_gradient_keeps_value_and_state_and_the_others_move(
     objective(params[1:], 3).backward()
     optimizer.step()
     assert [torch.equal(p, old) for p, old in zip(params, before, strict=True)] == [True, False, False]
-    assert all(torch.equal(optimizer.state[params[0]][key], value) for key, value in state.items())
+    assert same(tensors_in(optimizer.state[params[0]]), tensors_in(state))
 
 
 def test_bias_correction_counts_the_steps_of_each_parameter() -> None:
@@ -284,7 +295,7 @@ def test_bias_correction_counts_the_steps_of_each_parameter() -> None:
     torch.testing.assert_close(optimizer.anchor_offset(late), 0.1 * late.grad.sign(), rtol=1e-12, atol=0)
 
 
-@both
+@each_optimizer
 @lists_or_loop
 def test_a_gradient_is_neither_kept_nor_written_into(make: Any, foreach: bool) -> None:
     runs = []
@@ -304,7 +315,7 @@ def test_a_gradient_is_neither_kept_nor_written_into(make: Any, foreach: bool) -
     assert same(*runs)
 
 
-@both
+@pytest.mark.parametrize("make", [OptimisticSGD, OptimisticAdam])  # SOAP replaces its moments with its bases
 def test_storages_are_never_replaced_nor_shared(make: Any) -> None:
     params = parameters()
     optimizer = make(params, foreach=True)
@@ -316,7 +327,7 @@ def test_storages_are_never_replaced_nor_shared(make: Any) -> None:
     assert len(set(addresses)) == len(addresses)
 
 
-@both
+@each_optimizer
 def test_stepping_one_player_before_the_other_has_its_gradient_is_an_error(make: Any) -> None:
     """Autograd sees the writes, so the generator's gradient cannot silently be that at the new discriminator."""
     generator, discriminator = (Parameter(torch.ones(3)) for _ in range(2))
@@ -327,7 +338,7 @@ def test_stepping_one_player_before_the_other_has_its_gradient_is_an_error(make:
         fake_score.backward()
 
 
-@both
+@each_optimizer
 def test_a_batch_that_the_gradient_scaler_skips_leaves_no_trace(make: Any) -> None:
     runs = []
     for overflow in (True, False):
@@ -399,7 +410,7 @@ def test_a_resumed_run_equals_a_straight_one_bit_for_bit(name: str, dtype: torch
 
 
 @pytest.mark.parametrize("clone", [lambda pair: pickle.loads(pickle.dumps(pair)), copy.deepcopy, None])
-@pytest.mark.parametrize("make", [OptimisticSGD, OptimisticAdam, ExtraAdam])
+@pytest.mark.parametrize("make", [OptimisticSGD, OptimisticAdam, OptimisticSOAP, ExtraAdam])
 def test_a_copied_optimizer_goes_on_alone_and_alike(make: Any, clone: Any) -> None:
     params = parameters()
     optimizer = make(params)
@@ -444,7 +455,7 @@ def test_a_state_that_does_not_say_how_it_decays_is_not_loaded_in_silence() -> N
         OptimisticAdam(parameters()).load_state_dict(state)
 
 
-@both
+@each_optimizer
 def test_the_look_ahead_is_the_stored_update_also_through_lightnings_wrapper(make: Any) -> None:
     params = parameters()
     optimizer = make(params)
@@ -454,7 +465,7 @@ def test_the_look_ahead_is_the_stored_update_also_through_lightnings_wrapper(mak
     assert LightningOptimizer(optimizer).anchor_offset(params[0]) is optimizer.anchor_offset(params[0]) is not None
 
 
-@both
+@each_optimizer
 def test_a_closure_runs_with_gradients_and_its_loss_comes_back(make: Any) -> None:
     params = parameters()
     optimizer = make(params)
@@ -471,7 +482,7 @@ def test_a_closure_runs_with_gradients_and_its_loss_comes_back(make: Any) -> Non
     assert not same(params, parameters())
 
 
-@both
+@each_optimizer
 def test_groups_have_settings_of_their_own_and_a_learning_rate_may_be_a_tensor(make: Any) -> None:
     params, others, lr = parameters(), parameters(), torch.tensor(0.25)
     optimizer = make([{"params": params[:1], "lr": lr}])
@@ -489,7 +500,7 @@ def test_groups_have_settings_of_their_own_and_a_learning_rate_may_be_a_tensor(m
     assert same(params, others)
 
 
-@both
+@each_optimizer
 def test_a_sparse_gradient_is_refused_before_anything_moves(make: Any) -> None:
     dense, table = Parameter(torch.ones(2)), Parameter(torch.ones(4, 2))
     dense.grad = torch.ones(2)
@@ -535,6 +546,9 @@ def test_hooks_run_once_an_extragradient_step() -> None:
         (OptimisticSGD, {"weight_decay": -1e-9}, ValueError, "weight_decay must be .* found -1e-09"),
         (OptimisticAdam, {"betas": (0.5, 1.0)}, ValueError, r"betas must be a number in \[0, 1\), found 1.0"),
         (OptimisticAdam, {"eps": -1.0}, ValueError, "eps must be .* found -1.0"),
+        (OptimisticSOAP, {"covariance_beta": 1}, ValueError, r"covariance_beta must be a number in \[0, 1\), found 1"),
+        (OptimisticSOAP, {"refresh_every_steps": 0}, ValueError, "refresh_every_steps must be .* found 0"),
+        (OptimisticSOAP, {"max_side": "all"}, TypeError, "max_side must be .* found 'all'"),
     ],
 )
 def test_bad_settings_are_refused_by_name(cls: Any, options: Any, error: type[Exception], text: str) -> None:

@@ -1,0 +1,249 @@
+"""Optimistic SOAP."""
+
+from __future__ import annotations
+
+import copy
+import math
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, TypedDict
+
+import torch
+from torch import Tensor
+from torch.optim.optimizer import ParamsT
+from torch.utils._pytree import tree_map_only
+
+from lightning_decgan.optim.eigenbases import eigenbasis, new_covariances, rotate, rotate_back
+from lightning_decgan.optim.optimistic import Bucket, OptimisticOptimizer, TensorList
+from lightning_decgan.utils.casting import convert
+from lightning_decgan.utils.checks import check_integer
+from lightning_decgan.utils.local_state import LOCAL_KEY
+
+_EARLY_REFRESHES = 3, 6, 11  # the first bases come from a single gradient, so they are replaced soon
+_YOUNG_STEPS = 20  # so many gradients all enter the covariances,
+_COVARIANCE_STEPS = 3  # and then one in so many. This is odd, because lazy penalties come every 2, 4 or 16 steps
+_ROUNDING_ERRORS = 16  # a rotated number is noise below so many rounding errors of the gradient's norm
+
+
+class _Local(TypedDict):
+    """What a worker learns about a parameter from its own gradients, in single precision at least.
+
+    Attributes:
+        step: the number of gradients that it holds.
+        exp_avg: the first moment in the coordinates of `bases`; None as long as its beta is 0.
+        exp_avg_sq: the second moment in those coordinates.
+        covariances: one for each side of the parameter; empty if no side is rotated.
+        bases: their eigenvectors, as of the last refresh.
+    """
+
+    step: int
+    exp_avg: Tensor | None
+    exp_avg_sq: Tensor
+    covariances: list[Tensor | None]
+    bases: list[Tensor | None]
+
+
+class OptimisticSOAP(OptimisticOptimizer):
+    r"""Optimistic Adam in the eigenbases of the gradients' covariances. A GAN often needs far fewer steps with it.
+
+    For a matrix with the gradient `G_k` at the live parameters `Z_k` (maximize: `-G_k`):
+
+    .. math::
+        R_k &= Q_L^\top G_k Q_R \\
+        m_k &= \beta_1 m_{k-1} + (1 - \beta_1)\, R_k, \qquad v_k = \beta_2 v_{k-1} + (1 - \beta_2)\, R_k^2 \\
+        u_k &= \gamma_k\, Q_L \frac{\hat m_k}{\sqrt{\hat v_k} + \epsilon} Q_R^\top \\
+        Z_{k+1} &= Z_k + u_{k-1} - 2 u_k, \qquad u_0 = 0
+
+    Bias corrections and weight decay are those of :class:`OptimisticAdam`. `Q_L` and `Q_R` hold the eigenvectors of
+    moving averages of `G G^T` and `G^T G`, which take the first 20 gradients and then every third. A convolution has a
+    third basis, for the positions in its kernel. Vectors, such as biases, get the steps of optimistic Adam.
+
+    The first gradient gives the first bases. They are computed anew before the steps 3, 6 and 11, and after every
+    `refresh_every_steps`. Only those steps wait for a GPU. Both moments are then carried over into the new bases, the
+    second as if its entries were uncorrelated. If a decomposition fails, that side keeps its basis.
+
+    The state has two numbers for each weight, three if `betas[0]` is not 0, and `2 n^2` for each rotated side of length
+    `n`. Moments, covariances and bases are in single precision at least, and are never sent to another machine. A
+    worker that joins a run learns its own, as does one that loads the state of another optimizer.
+
+    Args:
+        params: Parameters, named parameters, or dictionaries of parameters with settings of their own.
+        lr: Learning rate :math:`\gamma`; a tensor of one element is read at each step. Begin with that of Adam.
+        betas: Decay rates of the first and second moment, each in [0, 1). The default suits GANs.
+        eps: Added to the denominator. So are 16 rounding errors of a rotated gradient's norm, or directions without a
+            gradient would follow the noise of the rotation.
+        weight_decay: Weight decay.
+        covariance_beta: Decay rate of the covariances, for each gradient that they take.
+        refresh_every_steps: Steps between two decompositions of the covariances.
+        max_side: Longer sides are not rotated, which bounds memory and time. With 1 this is optimistic Adam. It is read
+            at a parameter's first step.
+        foreach: Update parameters by lists (more memory, fewer kernels) or one by one; None: by lists on GPUs. The
+            results are the same bit for bit.
+        maximize: Ascend instead of descend.
+        decoupled_weight_decay: Weight decay as in AdamW instead of L2.
+
+    Raises:
+        TypeError: A setting is not a number.
+        ValueError: A setting is out of range.
+
+    Example:
+        >>> weight = torch.nn.Parameter(torch.zeros(2, 2, dtype=torch.float64))
+        >>> optimizer = OptimisticSOAP([weight], lr=0.1)
+        >>> weight.grad = torch.tensor([[3.0, -8.0], [4.0, 6.0]], dtype=torch.float64)
+        >>> optimizer.step()
+        >>> optimizer.anchor_offset(weight)  # the first update is the nearest orthogonal matrix, times lr
+        tensor([[ 0.0600, -0.0800],
+                [ 0.0800,  0.0600]], dtype=torch.float64)
+
+    Sources:
+        N. Vyas et al., "SOAP: Improving and Stabilizing Shampoo using Adam", arXiv:2409.11321. The optimistic step:
+        C. Daskalakis, A. Ilyas, V. Syrgkanis, H. Zeng, "Training GANs with Optimism", ICLR 2018, arXiv:1711.00141.
+    """
+
+    def __init__(
+        self,
+        params: ParamsT,
+        lr: float | Tensor = 1e-3,
+        betas: tuple[float, float] = (0.0, 0.99),
+        eps: float = 1e-8,
+        weight_decay: float = 0,
+        *,
+        covariance_beta: float = 0.95,
+        refresh_every_steps: int = 20,
+        max_side: int = 512,
+        foreach: bool | None = None,
+        maximize: bool = False,
+        decoupled_weight_decay: bool = False,
+    ) -> None:
+        defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay, "maximize": maximize}
+        defaults |= {"covariance_beta": covariance_beta, "refresh_every_steps": refresh_every_steps}
+        defaults |= {"max_side": max_side, "decoupled_weight_decay": decoupled_weight_decay, "foreach": foreach}
+        super().__init__(params, defaults)
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add parameters with settings of their own.
+
+        Raises:
+            TypeError: A setting is not a number.
+            ValueError: A setting is out of range.
+        """
+        group = {**self.defaults, **param_group}
+        for name in ("refresh_every_steps", "max_side"):
+            group[name] = check_integer(name, group[name], 1)
+        super().add_param_group(group)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load the state of an optimizer of this class. Of Adam's, it takes the settings and learns its own moments."""
+        super().load_state_dict(state_dict)
+        indices = (index for group in state_dict["param_groups"] for index in group["params"])
+        parameters = (parameter for group in self.param_groups for parameter in group["params"])
+        for index, parameter in zip(indices, parameters, strict=True):
+            state = self.state.get(parameter, {})
+            for name in state.keys() - {"step", "previous_update"}:
+                del state[name]
+            if saved := state_dict["state"].get(index, {}).get(LOCAL_KEY):  # torch has rounded it to half precision
+                state[LOCAL_KEY] = _copy_for(parameter, saved)
+
+    @torch.compiler.disable  # steps differ by their count, and each kind would be compiled anew
+    def _updates(self, group: dict[str, Any], bucket: Bucket) -> TensorList:
+        with _without_autocast(bucket.points[0].device):  # a GAN's `training_step` takes its steps under autocast
+            gradients = [gradient.to(_precision_for(gradient)) for gradient in bucket.gradients]
+            rotated = [_observe(*each, group) for each in zip(gradients, bucket.states, strict=True)]
+            directions = _adam(rotated, bucket.states, group)
+            all_bases = [state[LOCAL_KEY]["bases"] for state in bucket.states]
+            updates = [*map(rotate_back, directions, all_bases)]
+        if group["weight_decay"] and group["decoupled_weight_decay"]:
+            torch._foreach_add_(updates, bucket.points, alpha=float(group["lr"]) * group["weight_decay"])
+        return [update.to(point.dtype) for update, point in zip(updates, bucket.points, strict=True)]
+
+
+def _observe(gradient: Tensor, state: dict[str, Any], group: dict[str, Any]) -> Tensor:
+    """Count a step, bring the bases and covariances up to date, and return the gradient's coordinates in the bases."""
+    if LOCAL_KEY not in state:
+        state[LOCAL_KEY] = _begin(gradient, group)
+    local: _Local = state[LOCAL_KEY]
+    state["step"] = int(state.get("step", 0)) + 1
+    local["step"] += 1
+    steps = local["step"]
+    if steps in _EARLY_REFRESHES or (steps > 1 and (steps - 1) % group["refresh_every_steps"] == 0):
+        _refresh(local)
+    if steps > 1 and (steps <= _YOUNG_STEPS or steps % _COVARIANCE_STEPS == 0):
+        return rotate(gradient, local["bases"], local["covariances"], group["covariance_beta"])
+    return rotate(gradient, local["bases"])
+
+
+def _begin(gradient: Tensor, group: dict[str, Any]) -> _Local:
+    """Return moments of zero, and the covariances and bases of one gradient."""
+    covariances = new_covariances(gradient, group["max_side"])
+    units = [None if each is None else torch.eye(len(each), out=torch.empty_like(each)) for each in covariances]
+    rotate(gradient, [None] * len(covariances), covariances, group["covariance_beta"])
+    local = _Local(
+        step=0, exp_avg=None, exp_avg_sq=gradient.new_zeros(gradient.shape), covariances=covariances, bases=units
+    )
+    _refresh(local)
+    return local
+
+
+def _refresh(local: _Local) -> None:
+    """Replace the bases by the present eigenvectors of the covariances, and express both moments in them."""
+    turns: list[Tensor | None] = [None] * len(local["bases"])  # the new bases, in the coordinates of the old ones
+    for side, (covariance, old) in enumerate(zip(local["covariances"], local["bases"], strict=True)):
+        if covariance is None or old is None:
+            continue
+        new = eigenbasis(covariance)
+        if new is None:
+            covariance.zero_()  # an overflow would otherwise stay in it for good
+        else:
+            turns[side], local["bases"][side] = old.T @ new, new
+    if local["exp_avg"] is not None:
+        local["exp_avg"] = rotate(local["exp_avg"], turns)
+    local["exp_avg_sq"] = rotate(local["exp_avg_sq"], [None if turn is None else turn.square() for turn in turns])
+
+
+def _adam(gradients: list[Tensor], states: list[dict[str, Any]], group: dict[str, Any]) -> list[Tensor]:
+    """Advance the moments by these rotated gradients, and return Adam's updates in the same coordinates."""
+    first_beta, second_beta = map(float, group["betas"])
+    locals_: list[_Local] = [state[LOCAL_KEY] for state in states]
+    seconds = [local["exp_avg_sq"] for local in locals_]
+    torch._foreach_mul_(seconds, second_beta)
+    torch._foreach_addcmul_(seconds, gradients, gradients, 1 - second_beta)
+    firsts = gradients
+    if first_beta:
+        firsts = [_first_moment(local) for local in locals_]
+        torch._foreach_lerp_(firsts, gradients, 1 - first_beta)
+
+    # The second moment is corrected by the gradients that it holds. The first is corrected by the steps of the whole
+    # run: where a worker has joined, it then rises from zero, and does not jump to the size of a single gradient.
+    roots = [math.sqrt(1 - second_beta ** local["step"]) for local in locals_]
+    rates = [float(group["lr"]) / (1 - first_beta ** state["step"]) for state in states]
+    noise = _ROUNDING_ERRORS * torch.finfo(gradients[0].dtype).eps
+    floors = torch._foreach_norm(gradients)
+    torch._foreach_mul_(floors, [noise * bool(local["bases"]) for local in locals_])
+    torch._foreach_add_(floors, group["eps"])
+    torch._foreach_mul_(floors, roots)
+    divisors = torch._foreach_sqrt(seconds)
+    torch._foreach_add_(divisors, floors)
+    updates = torch._foreach_div(firsts, divisors)
+    torch._foreach_mul_(updates, [rate * root for rate, root in zip(rates, roots, strict=True)])
+    return [*updates]
+
+
+def _first_moment(local: _Local) -> Tensor:
+    if local["exp_avg"] is None:
+        local["exp_avg"] = torch.zeros_like(local["exp_avg_sq"])
+    return local["exp_avg"]
+
+
+def _precision_for(tensor: Tensor) -> torch.dtype:
+    """Return the dtype in which the state of a tensor is kept: real, and single precision at least."""
+    return torch.promote_types(tensor.dtype.to_real(), torch.float32)
+
+
+def _copy_for(parameter: Tensor, saved: _Local) -> _Local:
+    """Return a copy of a saved state on a parameter's device."""
+    dtype = _precision_for(parameter)
+    return tree_map_only(Tensor, lambda tensor: convert(tensor, parameter.device, dtype), copy.deepcopy(saved))
+
+
+def _without_autocast(device: torch.device) -> AbstractContextManager[object]:
+    is_on = torch.amp.is_autocast_available(device.type) and torch.is_autocast_enabled(device.type)
+    return torch.autocast(device.type, enabled=False) if is_on else nullcontext()
