@@ -18,6 +18,7 @@ from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.place import Place
+from lightning_decgan.utils.local_state import without_local_state
 
 
 def connect(settings: Settings) -> Peers:
@@ -79,6 +80,7 @@ class PlainLoop:
     def copy(self) -> dict[str, Any]:
         """Return the part of `state_dict` that a joining worker may get."""
         state = self.state_dict()
+        state["optimizers"] = [*map(without_local_state, state["optimizers"])]
         if self._sharing is not None:
             state["state_dict"] = self._sharing.select(state["state_dict"])
         return state

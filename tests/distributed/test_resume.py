@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler
 
 from lightning_decgan import OuterNesterov, PowerGossip, Sparse
 from lightning_decgan.data import DigitsDataModule
-from lightning_decgan.optim import OptimisticAdam
+from lightning_decgan.optim import OptimisticAdam, OptimisticSOAP
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, CheckpointError
 from lightning_decgan.strategy.fit_state import Run
@@ -81,6 +81,7 @@ FORMS: dict[str, tuple[dict[str, Any], int]] = {  # settings, and batches in an 
     "saved in a validation": ({"evaluate": "consensus"}, 3),
     "outer step": ({"gossip_every": 4, "outer": OuterNesterov(0.7, 0.5)}, 4),
     "merged rounds": ({"topology": "ring", "rounds": 3}, 4),
+    "SOAP": ({}, 4),
 }  # fmt: skip
 
 
@@ -99,8 +100,9 @@ def train_form(folder: str, form: str, resume: bool = False) -> dict[str, Any]:
     """A GAN with a checkpoint after batch 6; returns this worker's own state."""
     settings, per_epoch = FORMS[form]
     make, save_every = (Counting, None) if "validation" in form else (UsersGAN, 12)
+    optimizer = OptimisticSOAP if form == "SOAP" else OptimisticAdam
     trainer, model = train(
-        lambda: make(optimizer=OptimisticAdam), f"{folder}/{form}{'/again' if resume else ''}", 22, save_every,
+        lambda: make(optimizer=optimizer), f"{folder}/{form}{'/again' if resume else ''}", 22, save_every,
         DecentralizedGossipStrategy(**({"evaluate": "local"} | settings)),
         f"{folder}/{form}/step=12.ckpt" if resume else None, limit_train_batches=per_epoch,
         limit_val_batches=int(form.startswith(("overlapped", "exact", "saved"))),
@@ -139,6 +141,11 @@ def test_a_resumed_run_equals_the_uninterrupted_one_bit_for_bit(forms: Outcomes,
     if FORMS[form][0].get("evaluate") != "consensus":  # evaluated locally, so that each ends with its own model
         weights = [worker["model"]["generator.0.weight"] for worker in forms[form]]
         assert not torch.equal(weights[0], weights[1])
+
+
+def test_the_file_which_other_machines_may_get_lacks_the_bases_of_soap(forms: Outcomes, folder: Path) -> None:
+    saved = torch.load(folder / "SOAP" / "step=12.ckpt")["optimizer_states"]
+    assert {name for each in saved for state in each["state"].values() for name in state} == {"step", "previous_update"}
 
 
 def start_from(checkpoint: str) -> dict[str, Any]:

@@ -17,9 +17,10 @@ from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.gossip.averaging import consensus
-from lightning_decgan.optim import OptimisticAdam
+from lightning_decgan.optim import OptimisticAdam, OptimisticSOAP
 from lightning_decgan.peers.transport.link import Link
 from lightning_decgan.strategy.checkpoints import sending
+from lightning_decgan.utils.local_state import LOCAL_KEY
 from tests.distributed.models import make_trainer
 from tests.simulation import network
 from tests.simulation.runners import simulated
@@ -130,6 +131,16 @@ def test_a_slow_line_carries_six_bits_for_each_number_that_training_changes(lab,
     assert torch.allclose(got["exp_avg_sq"], state["exp_avg_sq"], rtol=1e-3, atol=0)
     assert friend.node.engine.freshness.is_stale
     assert friend.node.engine.clock.furthest.steps >= first.node.engine.steps - 1
+
+
+@pytest.mark.parametrize(("has_trainer", "mbit"), [(False, 1.0), (True, 1.0), (True, 1000.0)])
+@simulated
+def test_no_copy_has_the_bases_or_moments_of_soap(lab, has_trainer, mbit):
+    program = {"optimizer": OptimisticSOAP, "has_trainer": has_trainer, "mbit": mbit}
+    first, copied, sent = begin(lab, **program)
+    got, (state,) = first_state(lab, Tuner(lab, first, **program)), copied
+    assert sent[first.machine] / NUMBERS < (1.7 if mbit == 1 else 12.1), "a weight, its average and the last update"
+    assert (LOCAL_KEY in state, LOCAL_KEY in got, got["step"]) == (True, False, state["step"])
 
 
 @simulated

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.data.partition import ShardSampler
 from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
-from lightning_decgan.optim import ExtraSGD, OptimisticAdam
+from lightning_decgan.optim import ExtraSGD, OptimisticAdam, OptimisticSOAP
 from tests.distributed.models import make_trainer
 from tests.simulation.lab import Lab
 from tests.simulation.runners import run_workers, simulate, simulated
@@ -52,7 +52,7 @@ class Site:
     steps: int = 120
     weight: float = 1.0
     seconds: float = 0.02
-    size: int = 300
+    size: int | tuple = 300
     dtype: torch.dtype = torch.float64
     optimizer: object = SGD
     rate_falls: bool = False
@@ -176,6 +176,15 @@ def test_optimizers_reach_the_pooled_optimum_with_a_rate_that_falls_to_zero(lab,
     program = {"optimizer": OPTIMIZERS[name], "rate_falls": True, "settings": {"min_workers": 2}}
     steps = 400 if "adam" in name else 240
     sites = start(lab, Site(lab, steps, **program), Site(lab, steps, weight=2, **program))
+    assert error(sites) < 1e-3
+    assert_sum_is_zero(sites)
+
+
+@simulated
+def test_soap_reaches_the_pooled_optimum_although_each_site_has_bases_of_its_own(lab):
+    soap = partial(OptimisticSOAP, lr=0.2, betas=(0.0, 0.9))
+    program = {"optimizer": soap, "size": (8, 6), "rate_falls": True, "settings": {"min_workers": 2}}
+    sites = start(lab, Site(lab, 300, **program), Site(lab, 300, weight=2, **program))
     assert error(sites) < 1e-3
     assert_sum_is_zero(sites)
 

@@ -13,7 +13,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader
 
-from lightning_decgan import DecentralizedGossipStrategy, Node
+from lightning_decgan import DecentralizedGossipStrategy, Node, OptimisticSOAP
 from lightning_decgan.ddp import hooks, worker
 from lightning_decgan.ddp.wrapper import DistributedDataParallel
 from lightning_decgan.engine.replicas import END_OF_STEP
@@ -170,6 +170,13 @@ def adds_noise_to_its_weights(model, optimizer, number, rank):
 @simulated
 def test_members_keep_the_same_weights(lab, step):
     assert_grouped(on_machines(lab, partial(loop, step, 7)))
+    assert not any(each.said("keep getting different") for each in lab.workers)
+
+
+@pytest.mark.parametrize("step", [usual_step, leaves_out_steps])
+@simulated
+def test_members_keep_the_same_bases_of_soap(lab, step):
+    assert_grouped(on_machines(lab, partial(loop, step, 7, make_optimizer=OptimisticSOAP)))
     assert not any(each.said("keep getting different") for each in lab.workers)
 
 

@@ -2,6 +2,7 @@
 
 That is the learning rate for plain SGD, and the learning rate over the root of the second moment for Adam. The
 correction for sites (`correction/correction.py`) needs it to turn a distance between two workers back into a gradient.
+SOAP's second moment is in rotated coordinates, which belong to no block, so all blocks of a parameter get its mean.
 
 All that touches tensors takes many parameters at once, because each operation on a GPU costs the host time.
 """
@@ -20,6 +21,7 @@ from torch.optim import Optimizer
 from lightning_decgan.gossip.optimizers.profile import DIVISORS, SECOND_MOMENTS
 from lightning_decgan.gossip.tensors.device import CPU, bundles
 from lightning_decgan.gossip.tensors.fragments import BLOCK, read_elements
+from lightning_decgan.utils.local_state import LOCAL_KEY, has_local_state
 
 # When a learning rate falls, workers are still apart by earlier steps and by rounding. So the rate that is assumed
 # falls by at most this factor in a batch, and not below this fraction of its peak.
@@ -106,14 +108,14 @@ class Response:
     def see_step(self, optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, is_linear: bool) -> None:
         """Record the step that an optimizer is about to take; `is_linear` if that is proportional to the gradient."""
         state = getattr(optimizer, "state", {}).get(parameter, {})
-        divisor = next((name for name in DIVISORS if name in state and _is_like(state[name], parameter)), None)
+        divisor = _divisor_in(state, parameter)
         if group.get("lr") is None or not (divisor or is_linear):
             return
         self._state, self._divisor = state, divisor
         momentum = min(float(group.get("momentum") or 0.0), 0.999)
         first_beta, second_beta, *_ = group.get("betas") or (momentum, 0.0)
         self.lag_steps = float(first_beta / (1 - first_beta))
-        self._beta = float(second_beta) if divisor in SECOND_MOMENTS else 0.0
+        self._beta = float(second_beta) if divisor in (*SECOND_MOMENTS, LOCAL_KEY) else 0.0
         self._eps = eps if isinstance(eps := group.get("eps"), float) else 0.0
         self.sign = -1 if group.get("maximize") else 1
         self._batch_rate += float(group["lr"]) / (1 - momentum)
@@ -143,7 +145,8 @@ class Response:
     @staticmethod
     def _source(piece: Piece) -> Tensor:
         """Return the largest tensor that is touched for a piece: the divisor in the optimizer's state, if any."""
-        source: Tensor = piece.response._state.get(piece.response._divisor or "", piece.target)
+        divisor = piece.response._state.get(piece.response._divisor or "", piece.target)
+        source: Tensor = divisor["exp_avg_sq"] if isinstance(divisor, Mapping) else divisor
         return source
 
     @property
@@ -155,7 +158,7 @@ class Response:
     @property
     def _step(self) -> Any:
         """The optimizer's count of steps. It stays a tensor on a device, where reading it would wait for the batch."""
-        step = self._state.get("step", self._steps)
+        step = self._state.get(LOCAL_KEY, self._state).get("step", self._steps)
         return float(step) if isinstance(step, Tensor) and step.is_cpu else step
 
     def _of_blocks(self, pieces: Sequence[Piece]) -> Tensor | float:
@@ -168,8 +171,13 @@ class Response:
         def for_each_block(numbers: Iterable[Any]) -> Tensor:
             return torch.cat([each.expand(len(piece.target)) for each, piece in zip(numbers, pieces, strict=True)])
 
-        moments = [read_elements(self._source(piece), piece.elements) for piece in pieces]
-        divisors = _block_means(moments, DIVISORS[self._divisor]).to(self._size.device)
+        if self._divisor == LOCAL_KEY:
+            means = torch._foreach_norm([*map(self._source, pieces)], 1)  # the moments are not negative
+            torch._foreach_div_(means, [self._source(piece).numel() for piece in pieces])
+            divisors = for_each_block(means).sqrt_().to(self._size)
+        else:
+            moments = [read_elements(self._source(piece), piece.elements) for piece in pieces]
+            divisors = _block_means(moments, DIVISORS[self._divisor]).to(self._size.device)
         if isinstance(step := self._step, Tensor):
             step = for_each_block(piece.response._step for piece in pieces)
         divisors /= (1 - self._beta**step) ** 0.5  # Adam's bias correction
@@ -208,6 +216,13 @@ def _block_means(tensors: Sequence[Tensor], power: float) -> Tensor:
 
 def _on_device(state: Mapping[str, Any], device: torch.device) -> dict[str, Any]:
     return {name: value.to(device, copy=True) if isinstance(value, Tensor) else value for name, value in state.items()}
+
+
+def _divisor_in(state: Mapping[str, Any], parameter: Tensor) -> str | None:
+    """Return the entry of a parameter's state by which its optimizer divides the steps, if it is a known one."""
+    if has_local_state(state):
+        return LOCAL_KEY
+    return next((name for name in DIVISORS if name in state and _is_like(state[name], parameter)), None)
 
 
 def _is_like(value: object, parameter: Tensor) -> bool:

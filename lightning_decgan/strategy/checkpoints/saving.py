@@ -18,7 +18,7 @@ from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.checkpoints import best_model, own_files, own_state
+from lightning_decgan.strategy.checkpoints import best_model, own_files, own_state, site_filter
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints.agreement import Agreement, Inquiry, agree, inquire
 from lightning_decgan.strategy.checkpoints.catalog import Catalog, Record, renamed
@@ -165,6 +165,8 @@ class Checkpoints:
             shards, make_manifest = self._write_shards(checkpoint, file, together, options)
             outdated = self._replace_shards(file, shards) if run.is_first_of_machine else []
             names = [shard["file"] for shard in shards]
+            if len(run.peers.world.workers) > 1:  # other machines may get the file; shards have the whole state
+                site_filter.leave_out_local_state(checkpoint)
 
             def write_file() -> None:
                 try:

@@ -22,6 +22,7 @@ from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, with_plai
 from lightning_decgan.strategy.checkpoints.own_state import SITES_KEY
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.utils.local_state import without_local_state
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -38,7 +39,15 @@ _BY_NAME = "callbacks_by_name"  # replaces "callbacks" between sites, as a `stat
 
 def for_others(checkpoint: Mapping[str, Any], run: Run) -> dict[str, Any]:
     """Return the part of a checkpoint that other workers may get."""
-    return _select(checkpoint, run, run.sharing.between_sites(run.sites.is_private))
+    sent = _select(checkpoint, run, run.sharing.between_sites(run.sites.is_private))
+    leave_out_local_state(sent)
+    return sent
+
+
+def leave_out_local_state(checkpoint: dict[str, Any]) -> None:
+    """Take out of a checkpoint what its optimizers learn anew on each machine. Their own state does not change."""
+    if isinstance(states := checkpoint.get("optimizer_states"), list):
+        checkpoint["optimizer_states"] = [*map(without_local_state, states)]
 
 
 def from_other(checkpoint: dict[str, Any], run: Run) -> dict[str, Any]:
