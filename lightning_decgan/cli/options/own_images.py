@@ -16,7 +16,7 @@ from omegaconf import OmegaConf
 from lightning_decgan.cli.arguments import UsageError, as_usage_error, usable_cores
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.joining import ALL_LAYERS, SHARED, RunOffer
-from lightning_decgan.cli.options.recipe import PATCHES, Folder, choose, size_for
+from lightning_decgan.cli.options.recipe import Folder, choose, size_for
 from lightning_decgan.cli.options.words import asks_for_sweep, nearest, own_folders
 from lightning_decgan.cli.run_folder.runs import holds_run, leaves, path_option
 from lightning_decgan.launch.invitation import is_open_run
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from lightning_decgan.data.folder.contents import Contents
 
 RECIPE = "own_images"
+PATCHES = "model.discriminator.patches"
 LEAST_IMAGES, LEAST_IMAGES_A_CLASS = 64, 20
 _MOST_CLASSIFIED_IMAGES = 15_000  # with more, training the classifier for the scores would delay the run
 _SCORED_IMAGES = 1000  # a score on fewer real images cannot tell which checkpoint is the best

@@ -1,4 +1,4 @@
-"""Chooses the networks and the training that suit a folder of images and a machine."""
+"""Fits a row of `presets.py` to a folder of images and a machine."""
 
 from __future__ import annotations
 
@@ -6,16 +6,15 @@ import os
 from dataclasses import dataclass
 from typing import Any
 
+from lightning_decgan.cli.options.presets import TRANSLATE, find_preset
 from lightning_decgan.launch.invitation import is_open_run
 
 MOST_GROUPS, LEAST_IMAGES_A_GROUP = 32, 100
 AUGMENTED_PASSES = 40
 """A run that sees each image at least so often is augmented, or the discriminator would learn the images by heart."""
 
-PATCHES = "model.discriminator.patches"
-
-_TINY_PIXELS, _SMALL_PIXELS = 32, 64
-_IMAGES_SEEN_ON_GPUS = 2_000_000  # by all workers together, if the images are large
+_SMALL_PIXELS = 64
+_IMAGES_SEEN_ON_GPUS = 2_000_000  # by all workers together, if the preset has no steps
 
 
 @dataclass(frozen=True)
@@ -54,37 +53,45 @@ def choose(
         >>> options["image_size"], options["model"], options["workers"], options["batch_size"]
         (64, 'dcgan_resize', 2, 8)
     """
-    from lightning_decgan.data.folder.cache import MOST_PREPARED_BYTES
-
+    device = "gpu" if gpus else "cpu"
     image_size = image_size or size_for(folder.side_pixels)
     workers = workers or gpus or min(cores, 4)
     channels = 1 if folder.is_grey else 3
-    groups = 0 if model == "projected" else min(MOST_GROUPS, folder.images // LEAST_IMAGES_A_GROUP)
-    loaders = 0
-    if folder.images * channels * image_size**2 > MOST_PREPARED_BYTES:  # a GPU would wait while photographs are decoded
-        loaders = max(2, min(cores // workers, 8)) if gpus else 2
-    all_workers = workers
-    if is_open_run():  # `decgan run` starts this machine's other workers
-        all_workers = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    model = model or _model_for(image_size, gpus)
+    preset = find_preset(model, device, image_size)
 
-    options = {
+    def at_this_size(value: Any) -> Any:
+        return value(image_size) if callable(value) else value
+
+    if not batch_size:
+        wanted = max(1, at_this_size(preset.batch_size) // (workers if preset.shares_batch else 1))
+        batch_size = min(wanted, folder.images * 4 // 5 // workers)
+    # `decgan run` starts this machine's other workers.
+    all_workers = int(os.environ.get("LOCAL_WORLD_SIZE", "1")) if is_open_run() else workers
+    images_a_step = max(batch_size * all_workers, 1)
+    steps = steps or preset.steps or _IMAGES_SEEN_ON_GPUS // images_a_step
+    passes = steps * images_a_step / folder.images
+    generator_width, discriminator_width = map(at_this_size, preset.widths)
+    return {
         "image_size": image_size,
         "channels": channels,
-        "num_classes": folder.classes or (groups if groups > 1 else None),
-        **_training(model or _model_for(image_size, gpus), image_size, workers, bool(gpus)),
-        "lr_scale": 1,  # the rates here were chosen with gossip
+        "num_classes": folder.classes or (None if model == "projected" else _groups_for(folder)),
+        "model": model,
+        "model.generator.width": generator_width,
+        "model.discriminator.width": discriminator_width,
+        "model.ema_decay": 0.998 if gpus else 0.995,
+        "model.augment": TRANSLATE if passes >= AUGMENTED_PASSES else None,
+        **{name: at_this_size(value) for name, value in preset.options.items()},
+        "batch_size": batch_size,
+        "steps": steps,
+        "lr": preset.lr,
+        "lr_scale": 1,  # the presets' rates were chosen with gossip
         "lr_schedule": "linear",
-        "data.num_workers": loaders,
+        "data.num_workers": _loaders_for(folder.images * channels * image_size**2, cores // workers, gpus),
         "data.validation_fraction": 0.1 if folder.images < 100_000 else 0.01,  # each validation reads all of them
-        "trainer": "gpu" if gpus else "cpu",
+        "trainer": device,
         "workers": workers,
     }
-    options["batch_size"] = batch_size or min(options["batch_size"], folder.images * 4 // 5 // workers)
-    images_a_step = max(options["batch_size"] * all_workers, 1)
-    options["steps"] = steps or options["steps"] or _IMAGES_SEEN_ON_GPUS // images_a_step
-    passes = options["steps"] * images_a_step / folder.images
-    options.setdefault("model.augment", "translation" if passes >= AUGMENTED_PASSES else None)
-    return options
 
 
 def size_for(side_pixels: int) -> int:
@@ -99,45 +106,16 @@ def _model_for(image_size: int, gpus: int) -> str:
     return "r3gan" if gpus else "r3gan_small"
 
 
-def _training(model: str, image_size: int, workers: int, has_gpus: bool) -> dict[str, Any]:
-    """Return the options that belong to a choice of networks. `steps` is None if it depends on the batch size."""
-    is_large = image_size > _SMALL_PIXELS
-    sharing = 1 if has_gpus else workers  # the workers of a CPU share one batch
-    width = (64 if has_gpus else 16) // (2 if is_large else 1)
-    options: dict[str, Any] = {
-        "model.ema_decay": 0.998 if has_gpus else 0.995,
-        "batch_size": max(1, 64 // sharing),
-        "steps": 20_000 if has_gpus else 4000,
-    }
-    if model in ("dcgan_resize", "projected"):  # many small steps with the hinge loss get furthest in the same time
-        options |= {"loss": "hinge", "lr": 1e-3}
-        if not has_gpus:
-            options |= {"batch_size": 8, "steps": 10_000}
-        if not has_gpus and _TINY_PIXELS < image_size <= _SMALL_PIXELS:
-            width = 8
-            options |= {"lr": 2e-3, "model.augment": "translation"}  # without it, these narrow networks draw smears
-        if model == "projected":  # it learns from far fewer images, which cost more and need a wider generator
-            options |= {PATCHES: True, "model.augment": ["color", "translation", "cutout"]}
-            if not has_gpus:
-                options |= {"steps": 2500, "validate_every_steps": 250, "model.generator.width": 16}
-    elif model.startswith("r3gan") and is_large:
-        options |= {
-            "loss": "relativistic_pairing",
-            "model.penalty_weight": round(image_size**2 / 2048),  # the squared slope falls with the number of pixels
-            "model.penalty_every_steps": 4,
-            "lr": 1e-3,
-            "batch_size": max(1, 2048 // image_size // sharing),
-        }
-        if model == "r3gan" and has_gpus:
-            # The depth and the rate are the published ones. The large feature maps are narrower, to fit into 8 GB.
-            width = 8 * max(1, 1024 // image_size)
-            options |= {
-                "lr": 2e-4,
-                "model.ema_decay": 0.9995,
-                "batch_size": max(1, 1024 // image_size),
-                "steps": None,
-                "validate_every_steps": 5000,
-            }
-    else:
-        options |= {"loss": "r1", "model.penalty_every_steps": 4, "lr": 5e-4}
-    return {"model": model, "model.generator.width": width, "model.discriminator.width": width} | options
+def _groups_for(folder: Folder) -> int | None:
+    """Return how many groups of similar images can take the place of classes."""
+    groups = min(MOST_GROUPS, folder.images // LEAST_IMAGES_A_GROUP)
+    return groups if groups > 1 else None
+
+
+def _loaders_for(prepared_bytes: int, cores_a_worker: int, gpus: int) -> int:
+    """Return each worker's loader processes. Without them, a GPU would wait while photographs are decoded."""
+    from lightning_decgan.data.folder.cache import MOST_PREPARED_BYTES
+
+    if prepared_bytes <= MOST_PREPARED_BYTES:  # all pixels are kept
+        return 0
+    return max(2, min(cores_a_worker, 8)) if gpus else 2

@@ -1,0 +1,94 @@
+"""The table of settings from which `decgan train FOLDER` takes one row. `recipe.py` fits it to folder and machine."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import Any
+
+TRANSLATE, ALL_THREE = "translation", ["color", "translation", "cutout"]
+
+BySize = int | Callable[[int], int]
+"""A number, or a function of the images' size in pixels."""
+
+
+@dataclass(frozen=True)
+class Preset:
+    """The settings for some networks, on one kind of device, for images of up to some size.
+
+    Attributes:
+        model: a pattern for options of the group `model`.
+        device: `"cpu"` or `"gpu"`.
+        most_pixels: the largest `image_size`.
+        optim: an option of the group `optim`.
+        lr: the learning rate of both players.
+        widths: of the generator and of the discriminator.
+        batch_size: of each worker.
+        steps: the length of the run; None for two million images, on all workers together.
+        options: all others, as the command line names them.
+        shares_batch: whether `batch_size` is that of all workers together instead.
+    """
+
+    model: str
+    device: str
+    most_pixels: float
+    optim: str
+    lr: float
+    widths: tuple[BySize, BySize]
+    batch_size: BySize
+    steps: int | None
+    options: Mapping[str, Any] = field(default_factory=dict)
+    shares_batch: bool = False
+
+
+def _over_size(total: int, unit: int = 1) -> Callable[[int], int]:
+    """Return a number that halves when the images' size doubles, in multiples of `unit`."""
+    return lambda size: unit * max(1, total // size)
+
+
+_HINGE = {"loss": "hinge"}
+_NARROW = _HINGE | {"model.augment": TRANSLATE}  # without it, these narrow networks draw smears
+_PROJECTED = _HINGE | {"model.augment": ALL_THREE, "model.discriminator.patches": True}
+_PROJECTED_CPU = _PROJECTED | {"validate_every_steps": 250}
+_R1 = {"loss": "r1", "model.penalty_every_steps": 4}
+_R3GAN = {
+    "loss": "relativistic_pairing",
+    "model.penalty_weight": lambda size: round(size**2 / 2048),  # the squared slope falls with the number of pixels
+    "model.penalty_every_steps": 4,
+}
+# The depth and the rate of this R3GAN are the published ones. Its large feature maps are narrower, to fit into 8 GB.
+_FULL_R3GAN = _R3GAN | {"model.ema_decay": 0.9995, "validate_every_steps": 5000}
+_FULL_WIDTHS = _over_size(1024, unit=8), _over_size(1024, unit=8)
+_ANY = math.inf
+
+# fmt: off
+PRESETS = (
+    #      model           device pixels optim    lr    widths        batch             steps   options
+    Preset("dcgan_resize", "cpu", 32,    "oadam", 1e-3, (16, 16),     8,                10_000, _HINGE),
+    Preset("dcgan_resize", "cpu", 64,    "oadam", 2e-3, (8, 8),       8,                10_000, _NARROW),
+    Preset("dcgan_resize", "cpu", _ANY,  "oadam", 1e-3, (8, 8),       8,                10_000, _HINGE),
+    Preset("dcgan_resize", "gpu", 64,    "oadam", 1e-3, (64, 64),     64,               20_000, _HINGE),
+    Preset("dcgan_resize", "gpu", _ANY,  "oadam", 1e-3, (32, 32),     64,               20_000, _HINGE),
+    Preset("projected",    "cpu", 32,    "oadam", 1e-3, (16, 16),     8,                2500,   _PROJECTED_CPU),
+    Preset("projected",    "cpu", 64,    "oadam", 2e-3, (16, 8),      8,                2500,   _PROJECTED_CPU),
+    Preset("projected",    "cpu", _ANY,  "oadam", 1e-3, (16, 8),      8,                2500,   _PROJECTED_CPU),
+    Preset("projected",    "gpu", 64,    "oadam", 1e-3, (64, 64),     64,               20_000, _PROJECTED),
+    Preset("projected",    "gpu", _ANY,  "oadam", 1e-3, (32, 32),     64,               20_000, _PROJECTED),
+    Preset("*",            "cpu", 64,    "oadam", 5e-4, (16, 16),     64,               4000,   _R1, shares_batch=True),
+    Preset("*",            "gpu", 64,    "oadam", 5e-4, (64, 64),     64,               20_000, _R1),
+    Preset("r3gan*",       "cpu", _ANY,  "oadam", 1e-3, (8, 8),       _over_size(2048), 4000,   _R3GAN, shares_batch=True),
+    Preset("r3gan",        "gpu", _ANY,  "oadam", 2e-4, _FULL_WIDTHS, _over_size(1024), None,   _FULL_R3GAN),
+    Preset("r3gan*",       "gpu", _ANY,  "oadam", 1e-3, (32, 32),     _over_size(2048), 20_000, _R3GAN),
+    Preset("*",            "cpu", _ANY,  "oadam", 5e-4, (8, 8),       64,               4000,   _R1, shares_batch=True),
+    Preset("*",            "gpu", _ANY,  "oadam", 5e-4, (32, 32),     64,               20_000, _R1),
+)
+"""The first row that fits counts."""
+# fmt: on
+
+
+def find_preset(model: str, device: str, image_size: int) -> Preset:
+    """Return the first preset that fits."""
+    fitting = (each for each in PRESETS if each.device == device and image_size <= each.most_pixels)
+    return next(each for each in fitting if fnmatchcase(model, each.model))
