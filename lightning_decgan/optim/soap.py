@@ -58,8 +58,8 @@ class OptimisticSOAP(OptimisticOptimizer):
     third basis, for the positions in its kernel. Vectors, such as biases, get the steps of optimistic Adam.
 
     The first gradient gives the first bases. They are computed anew before the steps 3, 6 and 11, and after every
-    `refresh_every_steps`. Only those steps wait for a GPU. Both moments are then carried over into the new bases, the
-    second as if its entries were uncorrelated. If a decomposition fails, that side keeps its basis.
+    `refresh_every_steps`. Only those steps wait for a GPU. The first moment is then rotated into the new bases. The
+    second stays as it is, since eigenvectors keep their order. If a decomposition fails, that side keeps its basis.
 
     The state has two numbers for each weight, three if `betas[0]` is not 0, and `2 n^2` for each rotated side of length
     `n`. Moments, covariances and bases are in single precision at least, and are never sent to another machine. A
@@ -76,8 +76,8 @@ class OptimisticSOAP(OptimisticOptimizer):
         refresh_every_steps: Steps between two decompositions of the covariances.
         max_side: Longer sides are not rotated, which bounds memory and time. With 1 this is optimistic Adam. It is read
             at a parameter's first step.
-        foreach: Update parameters by lists (more memory, fewer kernels) or one by one; None: by lists on GPUs. The
-            results are the same bit for bit.
+        foreach: Update parameters by lists (more memory, fewer kernels) or one by one. The results are the same bit
+            for bit.
         maximize: Ascend instead of descend.
         decoupled_weight_decay: Weight decay as in AdamW instead of L2.
 
@@ -110,7 +110,7 @@ class OptimisticSOAP(OptimisticOptimizer):
         covariance_beta: float = 0.95,
         refresh_every_steps: int = 20,
         max_side: int = 512,
-        foreach: bool | None = None,
+        foreach: bool = True,
         maximize: bool = False,
         decoupled_weight_decay: bool = False,
     ) -> None:
@@ -184,19 +184,17 @@ def _begin(gradient: Tensor, group: dict[str, Any]) -> _Local:
 
 
 def _refresh(local: _Local) -> None:
-    """Replace the bases by the present eigenvectors of the covariances, and express both moments in them."""
-    turns: list[Tensor | None] = [None] * len(local["bases"])  # the new bases, in the coordinates of the old ones
-    for side, (covariance, old) in enumerate(zip(local["covariances"], local["bases"], strict=True)):
-        if covariance is None or old is None:
+    """Replace the bases by the present eigenvectors of the covariances, in the order of their eigenvalues."""
+    old_bases = [*local["bases"]]
+    for side, covariance in enumerate(local["covariances"]):
+        if covariance is None:
             continue
-        new = eigenbasis(covariance)
-        if new is None:
+        if (basis := eigenbasis(covariance)) is None:
             covariance.zero_()  # an overflow would otherwise stay in it for good
         else:
-            turns[side], local["bases"][side] = old.T @ new, new
+            local["bases"][side] = basis
     if local["exp_avg"] is not None:
-        local["exp_avg"] = rotate(local["exp_avg"], turns)
-    local["exp_avg_sq"] = rotate(local["exp_avg_sq"], [None if turn is None else turn.square() for turn in turns])
+        local["exp_avg"] = rotate(rotate_back(local["exp_avg"], old_bases), local["bases"])
 
 
 def _adam(gradients: list[Tensor], states: list[dict[str, Any]], group: dict[str, Any]) -> list[Tensor]:

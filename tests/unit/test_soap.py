@@ -101,8 +101,7 @@ def test_every_step_is_that_of_the_equations(foreach):
         taken = beta * left + (1 - beta) * gradient @ gradient.T, beta * right + (1 - beta) * gradient.T @ gradient
         if k in (1, 3, 6, 11, 16, 31, 46):
             new_left, new_right = (np.linalg.eigh(each)[1] for each in (taken if k == 1 else (left, right)))
-            left_turn, right_turn = new_left.T @ left_basis, right_basis.T @ new_right
-            first, second = left_turn @ first @ right_turn, left_turn**2 @ second @ right_turn**2
+            first = new_left.T @ left_basis @ first @ right_basis.T @ new_right
             left_basis, right_basis = new_left, new_right
         if k <= 20 or k % 3 == 0:
             left, right = taken
