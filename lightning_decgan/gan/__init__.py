@@ -15,6 +15,7 @@ from lightning_decgan.gan.module import DecentralizedGANModule
 from lightning_decgan.gan.networks import (
     DCGANDiscriminator,
     DCGANGenerator,
+    PatchDiscriminator,
     ProjectedDiscriminator,
     R3GANDiscriminator,
     R3GANGenerator,
@@ -40,6 +41,7 @@ __all__ = [
     "LazyPenalty",
     "LeastSquares",
     "NonSaturating",
+    "PatchDiscriminator",
     "ProjectedDiscriminator",
     "R3GANDiscriminator",
     "R3GANGenerator",

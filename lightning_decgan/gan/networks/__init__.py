@@ -10,6 +10,7 @@ from lightning_decgan.gan.networks.layers import (
     SpectralNorm,
     normalize_spectra,
 )
+from lightning_decgan.gan.networks.patches import PatchDiscriminator
 from lightning_decgan.gan.networks.projected import ProjectedDiscriminator
 from lightning_decgan.gan.networks.r3gan import R3GANDiscriminator, R3GANGenerator
 from lightning_decgan.gan.networks.resnet import ResNetDiscriminator, ResNetGenerator
@@ -22,6 +23,7 @@ __all__ = [
     "ImageDiscriminator",
     "ImageGenerator",
     "LabelledSequential",
+    "PatchDiscriminator",
     "ProjectedDiscriminator",
     "ProjectionHead",
     "R3GANDiscriminator",

@@ -64,11 +64,14 @@ class ImageDiscriminator(_ImageNetwork):
 
     @override
     def forward(self, images: Tensor, labels: Tensor | None = None) -> Tensor:
+        self._check_input(images, labels)
+        return self.head(self.layers(images), labels)
+
+    def _check_input(self, images: Tensor, labels: Tensor | None) -> None:
         self._check_labels(labels)
         if images.shape[1:] != (self.channels, self.image_size, self.image_size):  # pooling would take any size
             valid = f"(n, {self.channels}, {self.image_size}, {self.image_size})"
             raise ValueError(f"images must be {valid}, found {tuple(images.shape)}")
-        return self.head(self.layers(images), labels)
 
 
 def draw_weights(layer: nn.Module, draw: Callable[[Tensor], Tensor]) -> None:

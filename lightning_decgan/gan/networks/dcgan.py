@@ -21,12 +21,16 @@ from typing_extensions import override
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator, draw_weights, halved_sizes
 from lightning_decgan.gan.networks.layers import (
     LabelledSequential,
+    Modulation,
     ProjectionHead,
     ResizeConv2d,
+    Styles,
     batch_norm,
     normalize_spectra,
 )
 from lightning_decgan.utils.checks import check_integer
+
+_STYLE_FEATURES = 64
 
 
 class DCGANGenerator(ImageGenerator):
@@ -40,6 +44,8 @@ class DCGANGenerator(ImageGenerator):
         norm: Batch normalisation after each layer but the last.
         num_classes: Classes of the batch normalisation, which is conditional then; None: called without classes.
         resize: Double the size by repeating pixels and a convolution of 3 x 3, which draws no checkerboard pattern.
+        modulate: Let the latent and the class scale and shift the channels after each layer but the last
+            (self-modulation, arXiv:1810.01365). The images then vary more in their colours.
 
     Example:
         >>> DCGANGenerator(latent_dim=16, channels=3, image_size=28)(torch.randn(2, 16)).shape
@@ -55,17 +61,21 @@ class DCGANGenerator(ImageGenerator):
         norm: bool = True,
         num_classes: int | None = None,
         resize: bool = False,
+        modulate: bool = False,
     ) -> None:
         sizes = halved_sizes(image_size)[::-1]
         super().__init__(latent_dim, channels, image_size, num_classes)
-        if num_classes is not None and not norm:
+        if num_classes is not None and not (norm or modulate):
             raise ValueError("norm must be True with num_classes: the normalisation is where the classes come in")
 
         def activation(features: int) -> list[nn.Module]:
-            return [batch_norm(features, num_classes), nn.ReLU()] if norm else [nn.ReLU()]
+            layers = [batch_norm(features, None if modulate else num_classes)] if norm else []
+            if modulate:
+                layers.append(Modulation(features, _STYLE_FEATURES))
+            return [*layers, nn.ReLU()]
 
         double: Any = ResizeConv2d if resize else partial(nn.ConvTranspose2d, kernel_size=4, stride=2, padding=1)
-        widths = _widths(width, len(sizes))[::-1]
+        widths = stage_widths(width, len(sizes))[::-1]
         layers = [
             nn.Linear(latent_dim, widths[0] * sizes[0] ** 2, bias=not norm),
             _ToMaps(1, (widths[0], sizes[0], sizes[0])),
@@ -74,7 +84,16 @@ class DCGANGenerator(ImageGenerator):
         for size, (before, after) in zip(sizes[1:], itertools.pairwise(widths), strict=True):
             layers += [double(before, after, output_padding=size % 2, bias=not norm), *activation(after)]
         self.layers = LabelledSequential(*layers, nn.Conv2d(widths[-1], channels, 3, padding=1), nn.Tanh())
-        self.apply(_initialize)
+        self.apply(initialize)
+        self.styles = Styles(latent_dim, _STYLE_FEATURES, num_classes) if modulate else None
+
+    @override
+    def forward(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
+        styles = getattr(self, "styles", None)  # a generator that an earlier release has pickled lacks it
+        if styles is None:
+            return super().forward(latent, labels)
+        self._check_labels(labels)
+        return self.layers(latent, styles(latent, labels)).contiguous()
 
 
 class DCGANDiscriminator(ImageDiscriminator):
@@ -103,7 +122,7 @@ class DCGANDiscriminator(ImageDiscriminator):
         num_classes: int | None = None,
     ) -> None:
         sizes = halved_sizes(image_size)
-        widths = _widths(width, len(sizes))
+        widths = stage_widths(width, len(sizes))
         super().__init__(channels, image_size, num_classes)
         layers: list[nn.Module] = [nn.Conv2d(channels, widths[0], 3, padding=1), nn.LeakyReLU(0.2)]
         for before, after in itertools.pairwise(widths):
@@ -111,22 +130,22 @@ class DCGANDiscriminator(ImageDiscriminator):
             layers += [down, *([nn.BatchNorm2d(after)] if norm else []), nn.LeakyReLU(0.2)]
         self.layers = nn.Sequential(*layers, nn.Flatten())
         self.head = ProjectionHead(widths[-1] * sizes[-1] ** 2, num_classes)
-        self.apply(_initialize)
+        self.apply(initialize)
         if spectral_norm:
             normalize_spectra(self)
 
     @override
     def forward(self, images: Tensor, labels: Tensor | None = None) -> Tensor:
-        return super().forward(_laid_out(images, self.training), labels)
+        return super().forward(laid_out(images, self.training), labels)
 
 
 class _ToMaps(nn.Unflatten):
     @override
     def forward(self, input: Tensor) -> Tensor:
-        return _laid_out(super().forward(input), self.training)
+        return laid_out(super().forward(input), self.training)
 
 
-def _laid_out(maps: Tensor, is_training: bool) -> Tensor:
+def laid_out(maps: Tensor, is_training: bool) -> Tensor:
     """Put the channels last in memory, which makes a step on a CPU about a tenth faster. Later layers keep that layout.
 
     Evaluation keeps the usual layout, so that a checkpoint always draws the same bits and exports need no special care.
@@ -135,13 +154,13 @@ def _laid_out(maps: Tensor, is_training: bool) -> Tensor:
     return maps.contiguous(memory_format=torch.channels_last) if is_worth_it else maps
 
 
-def _widths(width: int, stages: int) -> list[int]:
+def stage_widths(width: int, stages: int) -> list[int]:
     """The channels of the feature maps, from the largest on."""
     width = check_integer("width", width, 1)
     return [width * min(2**stage, 16) for stage in range(stages)]
 
 
 @torch.no_grad()
-def _initialize(layer: nn.Module) -> None:
+def initialize(layer: nn.Module) -> None:
     """Weights from N(0, 0.02^2), as in the paper (section 4); biases at 0."""
     draw_weights(layer, lambda weight: nn.init.normal_(weight, 0.0, 0.02))

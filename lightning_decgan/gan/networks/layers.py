@@ -54,6 +54,44 @@ class ConditionalBatchNorm2d(LabelledModule):
         return torch.addcmul(normalized + bias, normalized, gain)
 
 
+class Modulation(LabelledModule):
+    r"""A gain and a bias for each channel, computed from a style vector that takes the place of the sample's class.
+
+    .. math::
+        y_i = (1 + G s_i) \, x_i + B s_i
+
+    :math:`G` and :math:`B` begin at zero.
+
+    Source: Chen, Lucic, Houlsby & Gelly 2019, "On Self Modulation for Generative Adversarial Networks"
+    (arXiv:1810.01365).
+    """
+
+    def __init__(self, features: int, style_features: int) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(2 * features, style_features))
+
+    @override
+    def forward(self, maps: Tensor, styles: Tensor) -> Tensor:
+        gain, bias = F.linear(styles, self.weight).to(maps.dtype)[..., None, None].chunk(2, 1)
+        return torch.addcmul(bias, maps, 1 + gain)
+
+
+class Styles(LabelledModule):
+    """Latents and classes to the style vectors of :class:`Modulation`."""
+
+    def __init__(self, latent_dim: int, features: int, num_classes: int | None) -> None:
+        super().__init__()
+        self.linear = nn.Linear(latent_dim, features)
+        self.embedding = None if num_classes is None else nn.Embedding(num_classes, features)
+        if self.embedding is not None:
+            nn.init.normal_(self.embedding.weight, std=0.5)  # about what a latent adds
+
+    @override
+    def forward(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
+        hidden = self.linear(latent)
+        return F.relu(hidden if self.embedding is None else hidden + self.embedding(labels))
+
+
 def batch_norm(features: int, num_classes: int | None) -> nn.Module:
     """A batch normalisation for a :class:`LabelledSequential`: conditional if there are classes."""
     return nn.BatchNorm2d(features) if num_classes is None else ConditionalBatchNorm2d(features, num_classes)

@@ -79,17 +79,24 @@ def _layers(file: str | None, device: torch.device, dtype: torch.dtype) -> dict[
 
 
 def _read(file: str | None) -> dict[str, Tensor]:
+    from safetensors.torch import load_file
+
     try:
-        from huggingface_hub import hf_hub_download, try_to_load_from_cache
-        from safetensors.torch import load_file
-    except ImportError as error:
-        raise ImportError(f"a pretrained ResNet needs more ({error}): pip install 'lightning-decgan[hub]'") from error
-    try:
-        here = file or try_to_load_from_cache(*_ON_THE_HUB)  # without asking the hub, which may never answer
-        return load_file(here if isinstance(here, str) else hf_hub_download(*_ON_THE_HUB))
+        return load_file(file or _download())
     except Exception as error:  # a network has errors of its own
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
         raise ValueError(
             f"weights must be a .safetensors file with a ResNet-18, or None to download {_ON_THE_HUB[0]}, found"
             f" {file} ({reason})"
         ) from error
+
+
+def _download() -> str:
+    """Return the path of the hub's file on this machine."""
+    import huggingface_hub as hub
+
+    if isinstance(cached := hub.try_to_load_from_cache(*_ON_THE_HUB), str):  # the hub may never answer
+        return cached
+    # Without a network this fails at once, whereas the download would try again for half a minute.
+    hub.get_hf_file_metadata(hub.hf_hub_url(*_ON_THE_HUB), timeout=hub.constants.HF_HUB_ETAG_TIMEOUT)
+    return hub.hf_hub_download(*_ON_THE_HUB)

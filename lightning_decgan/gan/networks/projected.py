@@ -14,6 +14,7 @@ from typing_extensions import override
 
 from lightning_decgan.gan.networks.dcgan import DCGANDiscriminator
 from lightning_decgan.gan.networks.layers import LabelledSequential, ProjectionHead, normalize_spectra
+from lightning_decgan.gan.networks.patches import PatchDiscriminator
 from lightning_decgan.gan.networks.pretrained import MIXED_WIDTH, WIDTHS, feature_maps, mix
 from lightning_decgan.utils.checks import check_choice, check_integer
 
@@ -29,12 +30,15 @@ class ProjectedDiscriminator(nn.Module):
     Args:
         channels: Channels of an image, 1 or 3.
         image_size: Height and width of an image, 8 or more.
-        width: Of the DCGAN that judges the pixels. The networks that judge the features are twice as wide.
+        width: The networks that judge the features are twice as wide. A DCGAN of this width judges the pixels.
         num_classes: Classes of the projections; None: called without classes.
         weights: A ``.safetensors`` file with a ResNet-18 in timm's or torchvision's names. None downloads
-            ``timm/resnet18.a1_in1k`` (47 MB) once from the Hugging Face hub. Both need the extra ``[hub]``.
+            ``timm/resnet18.a1_in1k`` (47 MB) once from the Hugging Face hub.
         patches: Judge as the paper does: the features are mixed at random, and each judge gives a logit for each of
-            at least 4 x 4 places. The result is then ``(n, 4, places)``. It has learned badly with classes.
+            at least 4 x 4 places. The result is then ``(n, 4, places)``. With classes, give ``pixel_width``.
+        pixel_width: Judge the pixels by a :class:`PatchDiscriminator` of this width, which alone is told the classes.
+            The ResNet's features say little about colours, and against a weaker judge of the pixels the generator drops
+            the rare ones. The result is then ``(n, all logits)``.
 
     Example:
         >>> ProjectedDiscriminator(channels=3, image_size=64)(torch.randn(2, 3, 64, 64)).shape  # doctest: +SKIP
@@ -49,16 +53,24 @@ class ProjectedDiscriminator(nn.Module):
         num_classes: int | None = None,
         weights: str | None = None,
         patches: bool = False,
+        pixel_width: int | None = None,
     ) -> None:
         super().__init__()
         check_choice("channels", check_integer("channels", channels, 1), (1, 3))
-        self.pixels = DCGANDiscriminator(channels, image_size, width, spectral_norm=True, num_classes=num_classes)
+        self.pixels: nn.Module
+        if pixel_width is None:
+            self.pixels = DCGANDiscriminator(channels, image_size, width, spectral_norm=True, num_classes=num_classes)
+        else:
+            check_integer("width", width, 1)
+            check_integer("pixel_width", pixel_width, 1)
+            self.pixels = PatchDiscriminator(channels, image_size, pixel_width, num_classes)
         self.channels, self.image_size, self.num_classes, self.weights = channels, image_size, num_classes, weights
         self.patches = patches
         self._size = max(_LEAST_SIZE, image_size - image_size % 16)
+        judged_classes = num_classes if pixel_width is None else None
         self.judges = nn.ModuleList(
             _judge(
-                MIXED_WIDTH if patches else features, self._size // 2 ** (stage + 2), 2 * width, num_classes, patches
+                MIXED_WIDTH if patches else features, self._size // 2 ** (stage + 2), 2 * width, judged_classes, patches
             )
             for stage, features in enumerate(WIDTHS)
         )
@@ -72,6 +84,8 @@ class ProjectedDiscriminator(nn.Module):
         maps = feature_maps(images.expand(-1, 3, -1, -1), self.weights)
         maps = mix(maps) if self.patches else maps
         of_features = [judge(each, labels) for judge, each in zip(self.judges, maps, strict=True)]
+        if isinstance(self.pixels, PatchDiscriminator):
+            return torch.cat([logits.reshape(len(images), -1) for logits in (of_pixels, *of_features)], 1)
         if self.patches:  # in a mean of all logits, the pixels count as much as each stage
             of_pixels = of_pixels.unsqueeze(1).expand_as(of_features[0])
         return torch.stack([of_pixels, *of_features], 1)
