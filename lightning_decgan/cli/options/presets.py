@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Any
 
-TRANSLATE, ALL_THREE = "translation", ["color", "translation", "cutout"]
+SOAP, ADAM = "osoap", "oadam"
+TRANSLATE = "translation"
 
 BySize = int | Callable[[int], int]
 """A number, or a function of the images' size in pixels."""
@@ -28,7 +29,7 @@ class Preset:
         batch_size: of each worker.
         steps: the length of the run; None for two million images, on all workers together.
         options: all others, as the command line names them.
-        shares_batch: whether `batch_size` is that of all workers together instead.
+        is_shared: whether `batch_size` is that of all workers together instead.
     """
 
     model: str
@@ -40,7 +41,7 @@ class Preset:
     batch_size: BySize
     steps: int | None
     options: Mapping[str, Any] = field(default_factory=dict)
-    shares_batch: bool = False
+    is_shared: bool = False
 
 
 def _over_size(total: int, unit: int = 1) -> Callable[[int], int]:
@@ -49,9 +50,14 @@ def _over_size(total: int, unit: int = 1) -> Callable[[int], int]:
 
 
 _HINGE = {"loss": "hinge"}
-_NARROW = _HINGE | {"model.augment": TRANSLATE}  # without it, these narrow networks draw smears
-_PROJECTED = _HINGE | {"model.augment": ALL_THREE, "model.discriminator.patches": True}
-_PROJECTED_CPU = _PROJECTED | {"validate_every_steps": 250}
+_NARROW = _HINGE | {"model.augment": TRANSLATE}  # without it, narrow networks draw smears
+# DiffAugment's changes of colour are left out: with them, the generator draws fewer of the rare colours.
+_PROJECTED = _NARROW | {
+    "model.generator.modulate": True,
+    "model.discriminator.patches": True,
+    "model.discriminator.pixel_width": 8,
+}
+_SHORT_PROJECTED = _PROJECTED | {"validate_every_steps": 250}
 _R1 = {"loss": "r1", "model.penalty_every_steps": 4}
 _R3GAN = {
     "loss": "relativistic_pairing",
@@ -65,24 +71,23 @@ _ANY = math.inf
 
 # fmt: off
 PRESETS = (
-    #      model           device pixels optim    lr    widths        batch             steps   options
-    Preset("dcgan_resize", "cpu", 32,    "oadam", 1e-3, (16, 16),     8,                10_000, _HINGE),
-    Preset("dcgan_resize", "cpu", 64,    "oadam", 2e-3, (8, 8),       8,                10_000, _NARROW),
-    Preset("dcgan_resize", "cpu", _ANY,  "oadam", 1e-3, (8, 8),       8,                10_000, _HINGE),
-    Preset("dcgan_resize", "gpu", 64,    "oadam", 1e-3, (64, 64),     64,               20_000, _HINGE),
-    Preset("dcgan_resize", "gpu", _ANY,  "oadam", 1e-3, (32, 32),     64,               20_000, _HINGE),
-    Preset("projected",    "cpu", 32,    "oadam", 1e-3, (16, 16),     8,                2500,   _PROJECTED_CPU),
-    Preset("projected",    "cpu", 64,    "oadam", 2e-3, (16, 8),      8,                2500,   _PROJECTED_CPU),
-    Preset("projected",    "cpu", _ANY,  "oadam", 1e-3, (16, 8),      8,                2500,   _PROJECTED_CPU),
-    Preset("projected",    "gpu", 64,    "oadam", 1e-3, (64, 64),     64,               20_000, _PROJECTED),
-    Preset("projected",    "gpu", _ANY,  "oadam", 1e-3, (32, 32),     64,               20_000, _PROJECTED),
-    Preset("*",            "cpu", 64,    "oadam", 5e-4, (16, 16),     64,               4000,   _R1, shares_batch=True),
-    Preset("*",            "gpu", 64,    "oadam", 5e-4, (64, 64),     64,               20_000, _R1),
-    Preset("r3gan*",       "cpu", _ANY,  "oadam", 1e-3, (8, 8),       _over_size(2048), 4000,   _R3GAN, shares_batch=True),
-    Preset("r3gan",        "gpu", _ANY,  "oadam", 2e-4, _FULL_WIDTHS, _over_size(1024), None,   _FULL_R3GAN),
-    Preset("r3gan*",       "gpu", _ANY,  "oadam", 1e-3, (32, 32),     _over_size(2048), 20_000, _R3GAN),
-    Preset("*",            "cpu", _ANY,  "oadam", 5e-4, (8, 8),       64,               4000,   _R1, shares_batch=True),
-    Preset("*",            "gpu", _ANY,  "oadam", 5e-4, (32, 32),     64,               20_000, _R1),
+    #      model           device pixels optim lr      widths        batch             steps   options
+    Preset("projected",    "cpu", _ANY,  SOAP, 2.5e-3, (16, 32),     8,                2250,   _SHORT_PROJECTED),
+    Preset("projected",    "gpu", _ANY,  SOAP, 2e-3,   (32, 32),     16,               20_000, _PROJECTED),
+    Preset("patches",      "cpu", _ANY,  SOAP, 2.5e-3, (8, 8),       8,                8000,   _NARROW),
+    Preset("patches",      "gpu", _ANY,  SOAP, 2e-3,   (16, 16),     16,               20_000, _NARROW),
+    Preset("dcgan_resize", "cpu", 32,    ADAM, 1e-3,   (16, 16),     8,                10_000, _HINGE),
+    Preset("dcgan_resize", "cpu", 64,    ADAM, 2e-3,   (8, 8),       8,                10_000, _NARROW),
+    Preset("dcgan_resize", "cpu", _ANY,  ADAM, 1e-3,   (8, 8),       8,                10_000, _HINGE),
+    Preset("dcgan_resize", "gpu", 64,    ADAM, 1e-3,   (64, 64),     64,               20_000, _HINGE),
+    Preset("dcgan_resize", "gpu", _ANY,  ADAM, 1e-3,   (32, 32),     64,               20_000, _HINGE),
+    Preset("*",            "cpu", 64,    ADAM, 5e-4,   (16, 16),     64,               4000,   _R1, is_shared=True),
+    Preset("*",            "gpu", 64,    ADAM, 5e-4,   (64, 64),     64,               20_000, _R1),
+    Preset("r3gan*",       "cpu", _ANY,  ADAM, 1e-3,   (8, 8),       _over_size(2048), 4000,   _R3GAN, is_shared=True),
+    Preset("r3gan",        "gpu", _ANY,  ADAM, 2e-4,   _FULL_WIDTHS, _over_size(1024), None,   _FULL_R3GAN),
+    Preset("r3gan*",       "gpu", _ANY,  ADAM, 1e-3,   (32, 32),     _over_size(2048), 20_000, _R3GAN),
+    Preset("*",            "cpu", _ANY,  ADAM, 5e-4,   (8, 8),       64,               4000,   _R1, is_shared=True),
+    Preset("*",            "gpu", _ANY,  ADAM, 5e-4,   (32, 32),     64,               20_000, _R1),
 )
 """The first row that fits counts."""
 # fmt: on

@@ -72,16 +72,6 @@ class Pretrained:
         """Whether the networks are class-conditional."""
         return self.networks["generator"].get("num_classes") is not None
 
-    @property
-    def similar_model(self) -> str:
-        """The option of the group `model` whose loss and learning rate suit these networks."""
-        generator = self.networks["generator"]
-        if str(generator["_target_"]).endswith("R3GANGenerator"):
-            return "r3gan_small" if generator.get("blocks") == 1 else "r3gan"
-        if str(self.networks["discriminator"]["_target_"]).endswith("ProjectedDiscriminator"):
-            return "projected"
-        return "dcgan_resize" if generator.get("resize") else "dcgan_spectral"
-
     def take_networks(self, config: DictConfig, typed: Collection[str]) -> None:
         """Put these networks into a configuration; raises a UsageError if its data or a typed option does not fit."""
         for name, value in self.shape.items():

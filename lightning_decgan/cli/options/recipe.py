@@ -3,17 +3,32 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from lightning_decgan.cli.options.presets import TRANSLATE, find_preset
+from lightning_decgan.cli.options.presets import SOAP, TRANSLATE, find_preset
 from lightning_decgan.launch.invitation import is_open_run
 
 MOST_GROUPS, LEAST_IMAGES_A_GROUP = 32, 100
 AUGMENTED_PASSES = 40
 """A run that sees each image at least so often is augmented, or the discriminator would learn the images by heart."""
 
-_SMALL_PIXELS = 64
+_TINY_PIXELS, _SMALL_PIXELS = 32, 64
+# A command with one of these options was written for the plain DCGAN, or with Adam in mind.
+_OF_THE_DCGAN = (
+    "model.generator._target_",
+    "model.discriminator._target_",
+    "model.discriminator.norm",
+    "model.discriminator.spectral_norm",
+    "model.joint",
+    "model.loss",
+    "model.penalty",
+    "model.optimizer",
+    "optim._target_",
+    "optim.amsgrad",
+    "optim.fused",
+)
 _IMAGES_SEEN_ON_GPUS = 2_000_000  # by all workers together, if the preset has no steps
 
 
@@ -43,6 +58,7 @@ def choose(
     model: str = "",
     batch_size: int | None = None,
     steps: int | None = None,
+    optim: str = "",
 ) -> dict[str, Any]:
     """Return the options for a folder and a machine with these `cores` and `gpus`, as the command line names them.
 
@@ -51,20 +67,22 @@ def choose(
     Example:
         >>> options = choose(Folder(images=1448, side_pixels=64, is_grey=False, classes=None), cores=2, gpus=0)
         >>> options["image_size"], options["model"], options["workers"], options["batch_size"]
-        (64, 'dcgan_resize', 2, 8)
+        (64, 'projected', 2, 8)
     """
     device = "gpu" if gpus else "cpu"
     image_size = image_size or size_for(folder.side_pixels)
     workers = workers or gpus or min(cores, 4)
     channels = 1 if folder.is_grey else 3
-    model = model or _model_for(image_size, gpus)
+    model = model or default_model(folder, gpus, image_size, {"optim": optim} if optim else {})
     preset = find_preset(model, device, image_size)
+    optim = optim or preset.optim
+    needs_groups = SOAP not in (optim, preset.optim)  # without classes, the other networks learn little under Adam
 
     def at_this_size(value: Any) -> Any:
         return value(image_size) if callable(value) else value
 
     if not batch_size:
-        wanted = max(1, at_this_size(preset.batch_size) // (workers if preset.shares_batch else 1))
+        wanted = max(1, at_this_size(preset.batch_size) // (workers if preset.is_shared else 1))
         batch_size = min(wanted, folder.images * 4 // 5 // workers)
     # `decgan run` starts this machine's other workers.
     all_workers = int(os.environ.get("LOCAL_WORLD_SIZE", "1")) if is_open_run() else workers
@@ -75,7 +93,7 @@ def choose(
     return {
         "image_size": image_size,
         "channels": channels,
-        "num_classes": folder.classes or (None if model == "projected" else _groups_for(folder)),
+        "num_classes": folder.classes or (_groups_for(folder) if needs_groups else None),
         "model": model,
         "model.generator.width": generator_width,
         "model.discriminator.width": discriminator_width,
@@ -84,6 +102,7 @@ def choose(
         **{name: at_this_size(value) for name, value in preset.options.items()},
         "batch_size": batch_size,
         "steps": steps,
+        "optim": optim,
         "lr": preset.lr,
         "lr_scale": 1,  # the presets' rates were chosen with gossip
         "lr_schedule": "linear",
@@ -99,11 +118,14 @@ def size_for(side_pixels: int) -> int:
     return min(max(side_pixels, 8), _SMALL_PIXELS)
 
 
-def _model_for(image_size: int, gpus: int) -> str:
-    """Return the default networks. On large images R3GAN draws better than the DCGAN after the same time."""
-    if image_size <= _SMALL_PIXELS:
+def default_model(folder: Folder, gpus: int, image_size: int, typed: Mapping[str, str]) -> str:
+    """Return the networks that draw best after the same time, among those that the typed options go with."""
+    if image_size > _SMALL_PIXELS:
+        return "r3gan" if gpus else "r3gan_small"
+    has_other_training = typed.get("optim", SOAP) != SOAP or typed.get("loss", "hinge") != "hinge"
+    if image_size <= _TINY_PIXELS or has_other_training or any(name.startswith(_OF_THE_DCGAN) for name in typed):
         return "dcgan_resize"
-    return "r3gan" if gpus else "r3gan_small"
+    return "patches" if folder.is_grey else "projected"
 
 
 def _groups_for(folder: Folder) -> int | None:
