@@ -1,15 +1,17 @@
-"""How soon does `decgan train FOLDER` draw good photographs, beside what people would pick instead?
+"""How soon does `decgan train FOLDER` draw good photographs, and in which colours?
 
-    python benchmarks/photographs.py --flowers FOLDER --mountains FOLDER --lightweight-python PYTHON
+    python benchmarks/photographs.py --flowers FOLDER --mountains FOLDER
 
 The photographs are the 1,360 flowers of Nilsback and Zisserman ("A Visual Vocabulary for Flower Classification", 2006)
-and the 2,512 training images of mountains of the Intel Image Classification Challenge, at 64 pixels. PYTHON is that of
-an environment with `pip install lightweight-gan`. The judge needs the extra `[hub]`.
+and the 2,512 training images of mountains of the Intel Image Classification Challenge, at 64 pixels. The judge needs
+the extra `[hub]`.
 
 Every run has one core. This package's runs are `decgan train FOLDER strategy=single`, with one worker in the place of
 the two that share a batch on two cores. Their time is that of training and validating. On the flowers they have their
-default length, and on the mountains about eight minutes. The score is the Frechet distance between 500 samples and all
-real images, on the features of DINOv2-small at 70 pixels; lower is better. No contestant trains with that network.
+default length, and on the mountains about a third of it. `--tutorial` adds the DCGAN of PyTorch's tutorial.
+
+The score is the Frechet distance between 500 samples and all real images, on the features of DINOv2-small at 70 pixels;
+lower is better. No contestant trains with that network. `support/colours.py` says how colours are counted.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from PIL import Image
+from support.colours import shares
 from support.harness import Result, WorkerFailed, current_commit, group, make_parser, measure_all, write_report
 from support.photographs_report import draw, table
 from support.photographs_snapshots import BATCH_SIZE
@@ -35,33 +38,28 @@ from torch.nn import functional
 from lightning_decgan.data import ImageFolderDataModule
 from lightning_decgan.metrics import ScoreSettings, extract, score, train_classifier_features
 
-SIDE, JUDGED_SIDE, JUDGED_SNAPSHOTS = 64, 70, 10
+SIDE, JUDGED_SIDE, JUDGED_SNAPSHOTS = 64, 70, 4
 FOLDER = Path(__file__).parent.resolve()
 OURS = {
-    "default": [],
-    "projected": ["model=projected"],
-    "plain": ["model.augment=null"],
-    "wide": ["model.generator.width=16", "model.discriminator.width=16", "lr=1e-3", "model.augment=null"],
-    "fine-tuned": ["init_from=../flowers-default-0/run"],
+    "projected": [],
+    "patches": ["model=patches"],
+    "dcgan": ["model=dcgan_resize"],
+    "fine-tuned": ["init_from=../flowers-projected-0/run"],
 }
 """The options of this package's runs."""
 
-RIVALS = "tutorial", "lightweight"
-RIVAL_MINUTES = {"flowers": 20, "mountains": 8}
-MOUNTAIN_STEPS = {"default": 2400, "plain": 2400, "projected": 800, "wide": 1200, "fine-tuned": 2400}
-"""So many steps take about as long as the rivals get."""
+TUTORIAL_MINUTES = {"flowers": 12, "mountains": 4}
+MOUNTAIN_STEPS = {"dcgan": 3200, "patches": 2400, "projected": 720, "fine-tuned": 720}
+"""So many steps take about the same time."""
 
 
 def cases_of(options: argparse.Namespace) -> list[Result]:
-    """Return the runs. The two best forms have a second seed, and fine-tuning comes last."""
-    runs = [("flowers", form, seed) for seed in (0, 1) for form in ("default", "projected")]
-    runs += [("flowers", form, 0) for form in ("wide", *RIVALS)]
-    runs += [("mountains", form, 0) for form in ("tutorial", *OURS)]  # lightweight-gan would make only a few steps
-    return [
-        {"data": data, "form": form, "seed": seed}
-        for data, form, seed in runs
-        if getattr(options, data) and (form != "lightweight" or options.lightweight_python)
-    ]
+    """Return the runs. On the flowers, the two default forms have a second seed."""
+    runs = [("flowers", form, 0) for form in ("projected", "dcgan", "patches")]
+    runs += [("mountains", form, 0) for form in OURS]
+    runs += [("flowers", form, 1) for form in ("projected", "patches")]
+    runs += [(data, "tutorial", 0) for data in TUTORIAL_MINUTES if options.tutorial]
+    return [{"data": data, "form": form, "seed": seed} for data, form, seed in runs if getattr(options, data)]
 
 
 def train(case: Result, folder: Path, options: argparse.Namespace) -> None:
@@ -74,9 +72,9 @@ def train(case: Result, folder: Path, options: argparse.Namespace) -> None:
         if data == "mountains":
             command += [f"steps={MOUNTAIN_STEPS[form]}", f"validate_every_steps={MOUNTAIN_STEPS[form] // 4}"]
     else:
-        python = options.lightweight_python if form == "lightweight" else sys.executable
-        seconds = 60 * RIVAL_MINUTES[data]
-        command = [python, "-m", "support.photographs_rivals", form, options.runs / data, seconds, case["seed"]]
+        seconds = 60 * TUTORIAL_MINUTES[data]
+        write_small_images(getattr(options, data), options.runs / data)
+        command = [sys.executable, "-m", "support.photographs_tutorial", options.runs / data, seconds, case["seed"]]
     shutil.rmtree(folder, ignore_errors=True)  # of a run that was ended early
     folder.mkdir(parents=True)
     paths = os.pathsep.join([str(FOLDER), str(FOLDER.parent)])
@@ -94,7 +92,7 @@ def real_pixels(root: Path) -> Tensor:
 
 
 def write_small_images(root: Path, folder: Path) -> None:
-    """Write the real images as PNG files for the rivals, unless they are there."""
+    """Write the real images as PNG files for the tutorial's DCGAN, unless they are there."""
     folder.mkdir(parents=True, exist_ok=True)
     for number, pixels in enumerate(real_pixels(root)):
         if not (file := folder / f"{number:05}.png").exists():
@@ -157,15 +155,13 @@ def main() -> None:
     parser = make_parser(__doc__, "photographs")
     parser.add_argument("--flowers", type=_absolute, required=True, help="their folder")
     parser.add_argument("--mountains", type=_absolute, help="their folder; without it, they are left out")
-    parser.add_argument("--lightweight-python", type=os.path.abspath, help="without it, that rival is left out")
+    parser.add_argument("--tutorial", action="store_true", help="also train the DCGAN of PyTorch's tutorial")
     parser.add_argument("--together", type=int, default=1, choices=(1, 2), help="runs at a time")
     parser.add_argument("--runs", type=_absolute, default="outputs/photographs")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    roots = {data: root for data in RIVAL_MINUTES if (root := getattr(options, data))}
+    roots = {data: root for data in TUTORIAL_MINUTES if (root := getattr(options, data))}
     judges = {data: judges_of(root) for data, root in roots.items()}
-    for data, root in roots.items():
-        write_small_images(root, options.runs / data)
 
     def measure(case: Result) -> Result:
         folder = options.runs / "{data}-{form}-{seed}".format(**case)
@@ -173,10 +169,11 @@ def main() -> None:
             commit = current_commit()
             train(case, folder, options)
             done.write_text(json.dumps({"commit": commit}))
-        return json.loads(done.read_text()) | {"curve": curve(folder, judges[case["data"]])}
+        last = torch.tensor(np.load(max(folder.glob("*.npz")))["pixels"])
+        return json.loads(done.read_text()) | {"curve": curve(folder, judges[case["data"]]), "colours": shares(last)}
 
     results = measure_all(cases_of(options), measure, options, together=options.together)
-    write_report(table(results, RIVAL_MINUTES), options)
+    write_report(table(results, {data: shares(real_pixels(root)) for data, root in roots.items()}), options)
     for data, runs in group(results, "data").items():
         draw(runs, options.runs, options.output / f"{options.name}_{data}.png")
 

@@ -7,32 +7,31 @@ from pathlib import Path
 
 import numpy as np
 
+from support.colours import HUES
 from support.harness import Result, group, markdown_table
 
 FORMS = {
-    "projected": ("#2e8b57", "model=projected"),
-    "default": ("#d9722e", "the default"),
-    "fine-tuned": ("#a8459a", "the default, begun with the networks of the flowers"),
-    "plain": ("#b59a3c", "the default, not augmented"),
-    "wide": ("#444444", "twice as wide, not augmented"),
+    "projected": ("#2e8b57", "the default, model=projected"),
+    "fine-tuned": ("#a8459a", "the same, begun with the networks of the flowers"),
+    "patches": ("#d9722e", "model=patches"),
+    "dcgan": ("#444444", "model=dcgan_resize, with Adam"),
     "tutorial": ("#3b6ea5", "the DCGAN of PyTorch's tutorial"),
-    "lightweight": ("#8fb0d4", "lightweight-gan"),
 }
 SHOWN = 14
 
 
-def table(results: Sequence[Result], minutes: Mapping[str, float]) -> str:
-    """Return a row for each run. The score after the rivals' `minutes` is interpolated."""
-    heading = ["data", "form", "seed", "images seen", "processor minutes", "after the rivals' time", "last", "lowest"]
-    heading += ["where the run's own score is lowest", "rank correlation with the run's own", "trained at commit"]
+def table(results: Sequence[Result], real_colours: Mapping[str, Sequence[int]]) -> str:
+    """Return a row for each run, and one with the colours of each data set."""
+    heading = ["data", "form", "seed", "images seen", "processor minutes", "last", "lowest"]
+    heading += ["where the run's own score is lowest", f"{', '.join(HUES)} in %"]
     rows = []
-    for run in sorted(results, key=lambda run: (run["data"], [*FORMS].index(run["form"]), run["seed"])):
-        images, seconds, scores, own = np.array(run["curve"], float).T
-        row = [run["data"], FORMS[run["form"]][1], str(run["seed"]), f"{images[-1]:,.0f}", f"{seconds[-1] / 60:.0f}"]
-        in_time = np.interp(60 * minutes[run["data"]], seconds, scores)
-        row += [f"{found:.0f}" for found in (in_time, scores[-1], scores.min(), scores[own.argmin()])]
-        correlation = np.corrcoef(scores.argsort().argsort(), own.argsort().argsort())[0, 1]
-        rows.append([*row, f"{correlation:.2f}", run["commit"]])
+    for data, runs in group(results, "data").items():
+        for run in sorted(runs, key=lambda run: ([*FORMS].index(run["form"]), run["seed"])):
+            images, seconds, scores, own = np.array(run["curve"], float).T
+            row = [data, FORMS[run["form"]][1], str(run["seed"]), f"{images[-1]:,.0f}", f"{seconds[-1] / 60:.1f}"]
+            row += [f"{found:.0f}" for found in (scores[-1], scores.min(), scores[own.argmin()])]
+            rows.append([*row, ", ".join(map(str, run["colours"]))])
+        rows.append([data, "real images", *[""] * 6, ", ".join(map(str, real_colours[data]))])
     return markdown_table(heading, rows)
 
 
@@ -53,7 +52,7 @@ def draw(results: Sequence[Result], runs: Path, path: Path) -> None:
             axes["images"].plot(images / 1000, scores, ".-", color=color)
         last = np.load(max((runs / f"{results[0]['data']}-{form}-0").glob("*.npz")))
         axes[form].imshow(np.hstack(last["pixels"][:SHOWN].transpose(0, 2, 3, 1)))
-        axes[form].set_title(f"After {last['seconds'] / 60:.0f} minutes: {label}", fontsize=9, loc="left", pad=2)
+        axes[form].set_title(f"After {last['seconds'] / 60:.1f} minutes: {label}", fontsize=9, loc="left", pad=2)
         axes[form].set_axis_off()
     axes["time"].set(xlabel="processor minutes", ylabel="DINOv2 distance (lower is better)", xlim=0, ylim=0)
     axes["images"].set(xlabel="thousands of images seen", xlim=0, ylim=0)

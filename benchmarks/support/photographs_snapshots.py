@@ -1,4 +1,4 @@
-"""The samples that every contestant of `photographs.py` leaves for the judge. It needs only NumPy and torch."""
+"""The samples that every contestant of `photographs.py` leaves for the judge."""
 
 from __future__ import annotations
 

@@ -1,14 +1,13 @@
-"""The rivals of `photographs.py`, which starts this file, for lightweight-gan with the Python of its own environment.
+"""The rival of `photographs.py`, which starts this file: the DCGAN of PyTorch's tutorial.
 
-    python -m support.photographs_rivals RIVAL IMAGES SECONDS SEED
+    python -m support.photographs_tutorial IMAGES SECONDS SEED
 
-IMAGES is a folder of PNG files of 64 pixels, so that no rival pays for decoding large photographs. Both rivals take
-batches of 16 images: with their usual 128 and 40, a processor would make few steps in the time.
+IMAGES is a folder of PNG files of 64 pixels, so that it does not pay for decoding large photographs. It takes batches
+of 16 images: with its usual 128, a processor would make few steps in the time.
 """
 
 from __future__ import annotations
 
-import functools
 import itertools
 import sys
 from pathlib import Path
@@ -61,34 +60,11 @@ def _descend(optimizer: torch.optim.Optimizer, losses: Tensor) -> None:
     optimizer.step()
 
 
-class Lightweight:
-    """The package lightweight-gan, with the defaults of its command but without attention, which is slow on a CPU."""
-
-    def __init__(self, images: Path) -> None:
-        # It insists on CUDA, so everything that it sends there stays where it is.
-        is_available, torch.cuda.is_available = torch.cuda.is_available, lambda: True
-        from lightweight_gan import Trainer
-
-        torch.cuda.is_available = is_available
-        torch.Tensor.cuda = nn.Module.cuda = lambda self, *_: self
-        torch.zeros = functools.partial(lambda zeros, *shape, device=None, **more: zeros(*shape, **more), torch.zeros)
-        Trainer.save = Trainer.evaluate = lambda *_, **__: None  # it is not charged for its own files
-        self._trainer = Trainer(image_size=64, batch_size=BATCH_SIZE, disc_output_size=1, num_workers=0, use_aim=False)
-        self._trainer.set_data_src(images)
-
-    def step(self) -> None:
-        self._trainer.train()
-
-    def draw(self, count: int) -> Tensor:
-        # Its moving average begins only after 20,000 steps.
-        return 2 * self._trainer.GAN.G(torch.randn(count, self._trainer.latent_dim)) - 1
-
-
-def main(name: str, images: str, seconds: str, seed: str) -> None:
-    """Train a rival for so much processor time."""
+def main(images: str, seconds: str, seed: str) -> None:
+    """Train for so much processor time."""
     torch.set_flush_denormal(True)
     torch.manual_seed(int(seed))
-    rival = {"tutorial": Tutorial, "lightweight": Lightweight}[name](Path(images))
+    rival = Tutorial(Path(images))
     snapshots, images_seen = Snapshots(), 0
     for number in range(1, SNAPSHOTS + 1):
         while snapshots.seconds < float(seconds) * number / SNAPSHOTS:
