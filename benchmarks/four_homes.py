@@ -37,6 +37,7 @@ from torch import Tensor
 from lightning_decgan import load_generator
 
 HOMES, DEFAULT_STEPS, MORE_STEPS = 4, 10_000, 1.5
+MODEL = "model=dcgan_resize"  # the stored table has these networks, in the homes with room for 96 more classes
 LINK = HOME | {"mbit": 5.0, "down_mbit": 25.0}
 JOINS_AT, KILLED_AT, RETURNS_AT = 0.35, 0.5, 0.6  # parts of the run
 SAMPLES, SHOWN_ROWS, SHOWN_COLUMNS = 500, 3, 12
@@ -100,8 +101,8 @@ def train(options: argparse.Namespace) -> dict[str, Path]:
             step = first.wait_for(r"step (\d+) of ", lambda step: int(step) >= part * options.steps)
             say(f"step {step}: {event}")
 
-        first.type("run", "--address", network.address(0), "train", "flowers", *steps)
-        alone.type("train", "flowers", "strategy=single", f"steps={round(MORE_STEPS * options.steps)}")
+        first.type("run", "--address", network.address(0), "train", "flowers", MODEL, "class_slots=109", *steps)
+        alone.type("train", "flowers", MODEL, "strategy=single", f"steps={round(MORE_STEPS * options.steps)}")
         joining = "run", "--join", first.wait_for(r"--join (\S+)"), "train", "flowers"
         second.type(*joining)
         unlucky.type(*joining)

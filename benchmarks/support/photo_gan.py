@@ -31,7 +31,7 @@ class Photos(ConditionalGAN):
     """The task. Its score is the Frechet distance between 2,000 samples and the 10,000 test images.
 
     The features are the means of the third stage of a ResNet-18 that has learnt ImageNet, for images that are enlarged
-    to twice their side. That needs the extra `[hub]`.
+    to twice their side.
     """
 
     root: Path

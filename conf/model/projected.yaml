@@ -1,4 +1,4 @@
-# The discriminator judges the features of a pretrained ResNet too. It downloads 47 MB, and needs the extra [hub].
+# The discriminator judges the features of a pretrained ResNet too. It downloads 47 MB once.
 defaults:
   - dcgan
 

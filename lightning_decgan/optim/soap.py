@@ -48,9 +48,9 @@ class OptimisticSOAP(OptimisticOptimizer):
     For a matrix with the gradient `G_k` at the live parameters `Z_k` (maximize: `-G_k`):
 
     .. math::
-        R_k &= Q_L^\top G_k Q_R \\
+        R_k &= Q_L^T G_k Q_R \\
         m_k &= \beta_1 m_{k-1} + (1 - \beta_1)\, R_k, \qquad v_k = \beta_2 v_{k-1} + (1 - \beta_2)\, R_k^2 \\
-        u_k &= \gamma_k\, Q_L \frac{\hat m_k}{\sqrt{\hat v_k} + \epsilon} Q_R^\top \\
+        u_k &= \gamma_k\, Q_L \frac{\hat m_k}{\sqrt{\hat v_k} + \epsilon} Q_R^T \\
         Z_{k+1} &= Z_k + u_{k-1} - 2 u_k, \qquad u_0 = 0
 
     Bias corrections and weight decay are those of :class:`OptimisticAdam`. `Q_L` and `Q_R` hold the eigenvectors of

@@ -109,5 +109,19 @@ def test_a_checkpoint_goes_on_with_the_recipe_that_it_was_begun_with(home, tmp_p
     words = [f"data={home / 'plain'}", "model=projected", f"ckpt_path={tmp_path / 'old.ckpt'}"]
     config = compose(words)
     assert (config.lr, config.model.generator.width, config.model.discriminator.patches) == (0.0007, 3, False)
-    assert config.model.augment == ["color", "translation", "cutout"], "a checkpoint cannot name code to run"
+    assert (config.model.discriminator.pixel_width, config.model.generator.modulate) == (None, False)
+    assert config.optim._target_.endswith("OptimisticAdam")
+    assert config.model.augment == "translation", "a checkpoint cannot name code to run"
     assert compose([*words, "lr=0.1"]).lr == 0.1
+
+
+@pytest.mark.parametrize(
+    "words", [["model=dcgan_resize"], ["model=patches"], ["model=dcgan_resize", "class_slots=7"]], ids=str
+)
+def test_a_checkpoint_of_other_networks_than_todays_default_goes_on_without_naming_them(home, decgan, tmp_path, words):
+    same = "train", home / "plain", "image_size=40", *SHORT[:2], "callbacks=no_scores"
+    assert decgan(*same, *words, "steps=1", "hydra.run.dir=old", cwd=tmp_path).code == 0
+    ended = decgan(*same, "steps=2", "ckpt_path=old/checkpoints/last.ckpt", "hydra.run.dir=on", cwd=tmp_path)
+    assert ended.code == 0, ended.err
+    old, on = (OmegaConf.load(tmp_path / name / "config.yaml") for name in ("old", "on"))
+    assert (on.optim, on.lr, on.model.discriminator) == (old.optim, old.lr, old.model.discriminator)

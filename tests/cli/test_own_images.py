@@ -7,6 +7,7 @@ import sys
 
 import numpy as np
 import pytest
+from omegaconf import OmegaConf
 from PIL import Image
 
 from lightning_decgan.cli.arguments import usable_cores
@@ -39,6 +40,18 @@ def classes(tmp_path_factory):
     return folder
 
 
+@pytest.fixture(autouse=True)
+def resnet(monkeypatch):
+    """Stands for the pretrained ResNet where a recipe looks whether it can be had. No test here trains with it."""
+    monkeypatch.setattr("lightning_decgan.gan.networks.pretrained.feature_maps", lambda *_: [])
+    return monkeypatch
+
+
+@pytest.fixture(scope="module")
+def photos(tmp_path_factory):
+    return paint(tmp_path_factory.mktemp("own") / "photos", 200, size=(40, 40))
+
+
 @pytest.mark.parametrize(("side", "size"), [(5, 8), (31, 31), (64, 64), (3000, 64)])
 def test_the_size_is_that_of_the_images_as_far_as_the_networks_can(side, size):
     assert choose(Folder(1000, side, False, None), cores=2, gpus=0)["image_size"] == size
@@ -60,7 +73,7 @@ def test_a_sweep_is_scored_on_the_same_groups_whatever_classes_its_runs_have(tmp
     assert network_digest(first) == network_digest(second)
 
 
-@pytest.mark.parametrize(("size", "gpus"), [(16, 0), (64, 0), (128, 0), (128, 2)])
+@pytest.mark.parametrize(("size", "gpus"), [(16, 0), (64, 0), (64, 1), (128, 0), (128, 2)])
 def test_typing_the_options_that_are_shown_changes_nothing(classes, monkeypatch, size, gpus):
     monkeypatch.setattr("torch.cuda.device_count", lambda: gpus)
     words = [f"data={classes}", f"image_size={size}"]
@@ -129,14 +142,57 @@ def test_small_images_are_drawn_by_resizing_with_any_optimizer(classes, words):
     assert gan.configure_optimizers()[0][0].defaults.get("betas") == (None if "optim=osgd" in words else [0.0, 0.99])
 
 
-def test_the_projected_discriminator_judges_patches_only_without_classes(classes, tmp_path):
-    def chosen(*words):
-        config = compose([*words, "model=projected"])
-        return config.num_classes, config.model.discriminator.get("patches", False)
+@pytest.mark.parametrize(
+    ("words", "discriminator", "optimizer", "groups"),
+    [
+        ([], "Projected", "OptimisticSOAP", None),
+        (["model.discriminator.width=4", "optim.betas=[0.5,0.9]"], "Projected", "OptimisticSOAP", None),
+        (["model=patches"], "Patch", "OptimisticSOAP", None),
+        (["model=dcgan_resize", "optim=osoap"], "DCGAN", "OptimisticSOAP", None),
+        (["image_size=32"], "DCGAN", "OptimisticAdam", 2),
+        (["optim=adam"], "DCGAN", "Adam", 2),
+        (["optim.amsgrad=true"], "DCGAN", "OptimisticAdam", 2),
+        (["loss=wgan_gp"], "DCGAN", "OptimisticAdam", 2),
+        (["model.discriminator.spectral_norm=false"], "DCGAN", "OptimisticAdam", 2),
+    ],
+    ids=str,
+)
+def test_photographs_get_the_best_networks_that_the_typed_options_go_with(
+    photos, words, discriminator, optimizer, groups
+):
+    gan = make(compose([f"data={photos}", *words]), "model")
+    (chosen, _), _ = gan.configure_optimizers()
+    found = type(gan.discriminator).__name__, type(chosen).__name__, gan.num_classes
+    assert found == (f"{discriminator}Discriminator", optimizer, groups)
 
-    plain = f"data={paint(tmp_path, 300)}"
-    assert (chosen(plain), chosen(plain, "num_classes=3")) == ((None, True), (3, False))
-    assert (chosen(f"data={classes}"), chosen(f"data={classes}", "num_classes=null")) == ((3, False), (None, True))
+
+def test_grey_images_need_no_download():
+    assert choose(Folder(1000, 64, True, None), cores=2, gpus=0)["model"] == "patches"
+
+
+def test_without_the_resnet_one_line_says_that_the_other_networks_train(photos, resnet):
+    def fail(*_):
+        raise ValueError("weights must be a .safetensors file with a ResNet-18, or None to download it")
+
+    resnet.setattr("lightning_decgan.gan.networks.pretrained.feature_maps", fail)
+    (line,) = [line for line in with_recipe([f"data={photos}"])[1].splitlines() if "ResNet" in line]
+    assert "cannot be downloaded, so model=patches trains" in line
+    assert compose([f"data={photos}"]).model == compose([f"data={photos}", "model=patches"]).model
+    for word in ("model=projected", "model.discriminator.weights=mine.safetensors"):  # what was asked for stays
+        assert compose([f"data={photos}", word]).model.discriminator._target_.endswith("ProjectedDiscriminator")
+
+
+@pytest.mark.parametrize("words", [[], ["model=dcgan_resize"], ["num_classes=5"]], ids=str)
+def test_decgan_run_trains_the_same_networks_on_a_folder_without_classes(photos, words, monkeypatch):
+    alone = OmegaConf.to_container(compose([f"data={photos}", *words]).model, resolve=True)
+    monkeypatch.setenv("DECGAN_INVITATIONS", "a file")
+    assert OmegaConf.to_container(compose([f"data={photos}", *words]).model, resolve=True) == alone
+
+
+def test_decgan_run_keeps_room_for_classes_if_the_folder_has_some_or_the_user_asks(photos, classes, monkeypatch):
+    monkeypatch.setenv("DECGAN_INVITATIONS", "a file")
+    assert compose([f"data={classes}"]).model.generator.num_classes == 3 + 96
+    assert compose([f"data={photos}", "class_slots=20"]).model.generator.num_classes == 20
 
 
 def test_groups_take_the_place_of_classes_where_there_are_images_enough(tmp_path):

@@ -26,6 +26,7 @@ from lightning_decgan.cli.options.config import compose
 from lightning_decgan.cli.options.own_images import with_recipe
 from lightning_decgan.cli.options.words import options_in
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
+from lightning_decgan.utils.local_state import LOCAL_KEY
 from tests.distributed.workers import free_port
 from tests.pictures import fill
 
@@ -146,6 +147,13 @@ def test_a_run_cannot_undo_own_data_or_declare_what_a_machine_shares(folders, in
 def test_a_single_class_that_the_run_knows_is_kept(folders, in_run):
     config = join(offer_of(f"data={folders / 'annas_photos'}"), f"data={folders / 'only_cats'}")
     assert make(config, "data").class_names == ("cats",)
+
+
+def test_a_machine_with_classes_can_join_a_run_without_and_is_told_how_to_keep_them(folders, in_run):
+    offer, words = offer_of(f"data={folders / 'only_cats'}"), [f"data={folders / 'annas_photos'}"]
+    assert "the run has none: to use them, begin the run with class_slots=" in with_recipe(words, offer)[1]
+    _, gan, _ = make_run(join(offer, *words, "callbacks=no_scores"), offer)
+    assert gan.num_classes is None
 
 
 def test_a_machine_with_the_same_pictures_makes_as_many_groups(folders, in_run):
@@ -278,7 +286,8 @@ class Listener(Callback):
         asyncio.StreamWriter.write, json.dumps = listen, inflate
 
     def on_train_batch_end(self, trainer, gan, outputs, batch, batch_idx):
-        self.slots.update(gan.real_labels(batch).tolist())
+        if gan.class_table is not None:
+            self.slots.update(gan.real_labels(batch).tolist())
         self.secrets["a picture"] = batch[0][0].flatten()[:16]
 
     def on_validation_batch_end(self, trainer, *_):
@@ -289,6 +298,8 @@ class Listener(Callback):
         data = trainer.datamodule
         if data.groups:
             self.secrets["groups"] = data.state_dict()["_centers"][0, :4]
+        if local := trainer.optimizers[1].state[gan.generator.layers[0].weight].get(LOCAL_KEY):
+            self.secrets["a basis"] = local["bases"][1][0]
         secrets = {name: values.numpy().tobytes() for name, values in self.secrets.items()}
         secrets |= {"the folder": data.root.name.encode(), "a file": Path(data.load().paths[0]).name.encode()}
         if trainer.strategy.settings.data == "own":
@@ -304,12 +315,12 @@ class Listener(Callback):
         Path("heard.json").write_text(json.dumps(found))
 
 
-def train_together(tmp_path, first, second, *words):
+def train_together(tmp_path, first, second, *words, of_first=()):
     """Two machines on this one; returns each one's output, run folder and `Listener`'s findings."""
     port = free_port()
     decgan = [sys.executable, "-m", "lightning_decgan.cli.main", "run"]
     both = ["callbacks.listener._target_=tests.cli.test_sites.Listener", "logger=none", "hydra.run.dir=run", *words]
-    own = [*TINY[:2], "steps=60", "validate_every_steps=30"]
+    own = [*TINY[:2], *of_first, "steps=60", "validate_every_steps=30"]
     commands = [
         [*decgan, "--address", "127.0.0.1", "--port", str(port), "--min-workers", "2", "train", first, *both, *own],
         [*decgan, "--join", f"127.0.0.1:{port}", "train", second, *both],
@@ -359,7 +370,7 @@ def test_friends_with_other_classes_train_one_gan_and_send_nothing_of_their_pict
 @pytest.mark.parametrize(("other", "groups"), [({"holiday": 310}, [2, 3]), ({"garden": 290}, [2])], ids=["own", "same"])
 def test_without_labels_each_site_has_groups_of_its_own(tmp_path, other, groups):
     first, second = fill(tmp_path / "annas_photos", {"garden": 290}), fill(tmp_path / "bens_photos", other)
-    (_, run, anna), (_, _, ben) = train_together(tmp_path, first, second)
+    (_, run, anna), (_, _, ben) = train_together(tmp_path, first, second, of_first=["class_slots=16"])
     assert [site.groups for site in load_trained(run).model.class_table.sites] == groups
     if len(groups) == 1:
         assert anna["classes"] == ben["classes"]
@@ -367,3 +378,13 @@ def test_without_labels_each_site_has_groups_of_its_own(tmp_path, other, groups)
     else:
         assert anna["leaks"] == ben["leaks"] == []
         assert (len(anna["classes"]), len({*anna["classes"], *ben["classes"]})) == (2, 5)
+
+
+def test_sites_without_classes_train_one_gan_with_soap_and_send_no_bases(tmp_path):
+    first, second = fill(tmp_path / "annas_photos", {"garden": 90}), fill(tmp_path / "bens_photos", {"holiday": 110})
+    anna, ben = train_together(tmp_path, first, second, "strategy.data=own", of_first=["model=patches"])
+    for output, _, heard in (anna, ben):
+        assert (heard["leaks"], "not corrected" in output) == ([], False)
+    assert "a basis" in anna[2]["secrets"]
+    latent = torch.randn(3, 64)
+    torch.testing.assert_close(*(load_generator(run)(latent) for _, run, _ in (anna, ben)))

@@ -14,12 +14,14 @@ from lightning_decgan.gan.networks import (
     SAGANGenerator,
     SelfAttention,
 )
+from lightning_decgan.gan.networks.layers import Modulation
 from lightning_decgan.gan.networks.r3gan import ResidualBlock
 
 LATENT_DIM, CHANNELS = 6, 2
 GENERATORS = {
     "dcgan": lambda classes: DCGANGenerator(LATENT_DIM, CHANNELS, 16, 4, num_classes=classes),
     "dcgan_resize": lambda classes: DCGANGenerator(LATENT_DIM, CHANNELS, 16, 4, num_classes=classes, resize=True),
+    "dcgan_modulated": lambda classes: DCGANGenerator(LATENT_DIM, CHANNELS, 16, 4, num_classes=classes, modulate=True),
     "r3gan": lambda classes: R3GANGenerator(LATENT_DIM, CHANNELS, 16, 4, num_classes=classes),
     "resnet": lambda classes: ResNetGenerator(LATENT_DIM, CHANNELS, 32, 4, classes),
     "sagan": lambda classes: SAGANGenerator(LATENT_DIM, CHANNELS, 32, 8, classes),
@@ -45,6 +47,8 @@ def stirred(network):
             elif isinstance(module, ConditionalBatchNorm2d):
                 module.gain.weight.normal_(0, 0.5)
                 module.bias.weight.normal_(0, 0.5)
+            elif isinstance(module, Modulation):
+                module.weight.normal_(0, 0.1)
             elif isinstance(module, ResidualBlock):
                 module.conv3.weight.normal_(0, 0.2)
     return network

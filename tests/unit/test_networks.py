@@ -13,6 +13,7 @@ from lightning_decgan.gan.networks import (
     ConditionalBatchNorm2d,
     DCGANDiscriminator,
     DCGANGenerator,
+    PatchDiscriminator,
     ProjectionHead,
     R3GANDiscriminator,
     R3GANGenerator,
@@ -83,6 +84,25 @@ def test_a_discriminator_makes_a_logit_of_each_image_alone_and_every_parameter_l
     assert (slope[0] != 0).float().mean() > 0.95
     assert not slope[1:].any()
     assert_learns(discriminator, logits)
+
+
+@pytest.mark.parametrize(("size", "shape"), [(8, (2, 16)), (28, (3, 49)), (50, (4, 36)), (128, (4, 16))])
+def test_a_discriminator_of_patches_judges_each_image_alone_in_single_precision(size, shape):
+    discriminator, images = PatchDiscriminator(1, size, 2, num_classes=3), torch.randn(4, 1, size, size)
+    with torch.autocast("cpu", torch.bfloat16):
+        logits = discriminator(images.requires_grad_(), LABELS)
+    assert (logits.shape, logits.dtype) == ((4, *shape), torch.float32)
+    (slope,) = torch.autograd.grad(logits[0].sum(), images, retain_graph=True)
+    assert slope[0].any()
+    assert not slope[1:].any()
+    assert_learns(discriminator, logits)
+
+
+def test_the_finest_patch_in_a_corner_does_not_see_the_opposite_corner():
+    images = torch.randn(1, 3, 64, 64, requires_grad=True)
+    (slope,) = torch.autograd.grad(PatchDiscriminator(width=2)(images)[0, -1, 0], images)
+    assert slope[..., :16, :16].all()
+    assert not slope[..., 32:, 32:].any()
 
 
 @generators

@@ -68,6 +68,17 @@ def test_with_patches_each_judge_has_a_logit_for_each_place_and_minds_the_class(
     assert (logits[1] != others[1]).all()
 
 
+@pytest.mark.parametrize(
+    ("size", "patches", "count"), [(8, True, 80), (64, True, 112), (100, True, 252), (64, False, 67)]
+)
+def test_with_a_pixel_width_only_the_judge_of_the_whole_image_minds_the_class(file, size, patches, count):
+    discriminator = ProjectedDiscriminator(3, size, 2, 3, file, patches, pixel_width=2).eval()
+    images = torch.randn(2, 3, size, size)
+    logits, others = (discriminator(images, torch.tensor(labels)) for labels in ([0, 2], [0, 1]))
+    assert logits.shape == (2, count)
+    assert (logits != others).sum(1).tolist() == [0, 36 if size == 100 else 16]
+
+
 def test_the_mixing_is_the_same_in_every_process_and_release():
     """It is in no checkpoint, so a change would spoil stored discriminators."""
     state = torch.get_rng_state()
@@ -93,6 +104,16 @@ def test_a_gan_trains_after_a_validation_and_its_checkpoint_draws_without_the_re
     assert (tmp_path / "gan.ckpt").stat().st_size < 1e6  # the ResNet's stages have 11 MB
     loaded = DecentralizedGANModule.load_from_checkpoint(tmp_path / "gan.ckpt", **networks("gone.safetensors"))
     assert torch.equal(loaded.sample(2, seed=0), gan.sample(2, seed=0))
+
+
+def test_a_download_that_fails_is_refused_in_one_line(monkeypatch):
+    def fail(*_, **__):
+        raise ConnectionError("Network is unreachable\nand much more")
+
+    monkeypatch.setattr("huggingface_hub.try_to_load_from_cache", lambda *_: None)
+    monkeypatch.setattr("huggingface_hub.get_hf_file_metadata", fail)
+    with pytest.raises(ValueError, match=r"or None to download timm/.*\(Network is unreachable\)$"):
+        feature_maps(torch.zeros(1, 3, 32, 32, dtype=torch.float16), None)  # no other test has read it in this dtype
 
 
 def test_other_weights_are_refused(file, tmp_path):

@@ -17,7 +17,7 @@ from lightning_decgan.cli.arguments import UsageError, usable_cores
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.folder_facts import look_at
 from lightning_decgan.cli.options.joining import ALL_LAYERS, SHARED, RunOffer
-from lightning_decgan.cli.options.recipe import Folder, choose, default_model, size_for
+from lightning_decgan.cli.options.recipe import Folder, choose, default_model, model_without_download, size_for
 from lightning_decgan.cli.options.stored_recipe import optim_option, similar_model, stored_recipe
 from lightning_decgan.cli.options.words import asks_for_sweep, nearest, own_folders
 from lightning_decgan.cli.run_folder.runs import holds_run, leaves, path_option
@@ -160,12 +160,14 @@ def _choose_model(folder: Folder, request: _Request) -> tuple[str, list[str]]:
     if "model" in given:
         return given["model"], []
     image_size = _numbers_in(given).get("image_size") or size_for(folder.side_pixels)
-    model = default_model(folder, _count_gpus(given), image_size, given)
+    gpus = _count_gpus(given)
+    model = default_model(folder, gpus, image_size, given)
     # A run that is joined has its networks, and a file that the user names is refused later if it is wrong.
     if model != "projected" or request.offer or "model.discriminator.weights" in given or _can_read_resnet():
         return model, []
-    return "patches", [
-        "the ResNet of model=projected cannot be downloaded, so model=patches trains, which draws less well;"
+    model = model_without_download(gpus)
+    return model, [
+        f"the ResNet of model=projected cannot be downloaded, so model={model} trains, which draws less well;"
         " model.discriminator.weights=FILE gives it a copy"
     ]
 

@@ -73,9 +73,9 @@ _ANY = math.inf
 PRESETS = (
     #      model           device pixels optim lr      widths        batch             steps   options
     Preset("projected",    "cpu", _ANY,  SOAP, 2.5e-3, (24, 32),     8,                2250,   _SHORT_PROJECTED),
-    Preset("projected",    "gpu", _ANY,  SOAP, 2e-3,   (32, 32),     16,               20_000, _PROJECTED),
+    Preset("projected",    "gpu", _ANY,  SOAP, 1e-3,   (64, 32),     32,               20_000, _PROJECTED),
     Preset("patches",      "cpu", _ANY,  SOAP, 2.5e-3, (8, 8),       8,                8000,   _NARROW),
-    Preset("patches",      "gpu", _ANY,  SOAP, 2e-3,   (16, 16),     16,               20_000, _NARROW),
+    Preset("patches",      "gpu", _ANY,  SOAP, 2.5e-3, (8, 8),       16,               20_000, _NARROW),
     Preset("dcgan_resize", "cpu", 32,    ADAM, 1e-3,   (16, 16),     8,                10_000, _HINGE),
     Preset("dcgan_resize", "cpu", 64,    ADAM, 2e-3,   (8, 8),       8,                10_000, _NARROW),
     Preset("dcgan_resize", "cpu", _ANY,  ADAM, 1e-3,   (8, 8),       8,                10_000, _HINGE),

@@ -125,7 +125,12 @@ def default_model(folder: Folder, gpus: int, image_size: int, typed: Mapping[str
     has_other_training = typed.get("optim", SOAP) != SOAP or typed.get("loss", "hinge") != "hinge"
     if image_size <= _TINY_PIXELS or has_other_training or any(name.startswith(_OF_THE_DCGAN) for name in typed):
         return "dcgan_resize"
-    return "patches" if folder.is_grey else "projected"
+    return model_without_download(gpus) if folder.is_grey else "projected"
+
+
+def model_without_download(gpus: int) -> str:
+    """Return the networks for images of 33 to 64 pixels that need no ResNet. Only narrow `patches` have been tried."""
+    return "dcgan_resize" if gpus else "patches"
 
 
 def _groups_for(folder: Folder) -> int | None:
