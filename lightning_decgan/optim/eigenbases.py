@@ -59,7 +59,7 @@ def rotate_back(coordinates: Tensor, bases: Matrices) -> Tensor:
 
 
 def eigenbasis(covariance: Tensor) -> Tensor | None:
-    """Return the eigenvectors of a covariance as columns, or None if they cannot be found. This waits for a GPU."""
+    """Return the eigenvectors of a covariance as columns, or None if they cannot be found. The host waits for this."""
     numbers = torch.finfo(covariance.dtype)
     matrix = covariance / covariance.diagonal().max().clamp(min=numbers.tiny)
     matrix.diagonal().add_(numbers.eps)  # this changes no eigenvector, and helps solvers with rows of zeros

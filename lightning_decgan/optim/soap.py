@@ -29,6 +29,7 @@ class _Local(TypedDict):
 
     Attributes:
         step: the number of gradients that it holds.
+        is_late: whether the parameter had been trained before the first of them.
         exp_avg: the first moment in the coordinates of `bases`; None as long as its beta is 0.
         exp_avg_sq: the second moment in those coordinates.
         covariances: one for each side of the parameter; empty if no side is rotated.
@@ -36,6 +37,7 @@ class _Local(TypedDict):
     """
 
     step: int
+    is_late: bool
     exp_avg: Tensor | None
     exp_avg_sq: Tensor
     covariances: list[Tensor | None]
@@ -50,7 +52,7 @@ class OptimisticSOAP(OptimisticOptimizer):
     .. math::
         R_k &= Q_L^T G_k Q_R \\
         m_k &= \beta_1 m_{k-1} + (1 - \beta_1)\, R_k, \qquad v_k = \beta_2 v_{k-1} + (1 - \beta_2)\, R_k^2 \\
-        u_k &= \gamma_k\, Q_L \frac{\hat m_k}{\sqrt{\hat v_k} + \epsilon} Q_R^T \\
+        u_k &= \gamma_k\, Q_L (\hat m_k / (\sqrt{\hat v_k} + \epsilon)) Q_R^T \\
         Z_{k+1} &= Z_k + u_{k-1} - 2 u_k, \qquad u_0 = 0
 
     Bias corrections and weight decay are those of :class:`OptimisticAdam`. `Q_L` and `Q_R` hold the eigenvectors of
@@ -58,19 +60,21 @@ class OptimisticSOAP(OptimisticOptimizer):
     third basis, for the positions in its kernel. Vectors, such as biases, get the steps of optimistic Adam.
 
     The first gradient gives the first bases. They are computed anew before the steps 3, 6 and 11, and after every
-    `refresh_every_steps`. Only those steps wait for a GPU. The first moment is then rotated into the new bases. The
-    second stays as it is, since eigenvectors keep their order. If a decomposition fails, that side keeps its basis.
+    `refresh_every_steps`. Only in those steps does the host wait for the device. If a decomposition fails, the old
+    basis stays. `v` stays as it is, in the order of the eigenvalues. With momentum, `m` is rotated into the new bases,
+    and `v` follows it as if its entries were uncorrelated.
 
-    The state has two numbers for each weight, three if `betas[0]` is not 0, and `2 n^2` for each rotated side of length
-    `n`. Moments, covariances and bases are in single precision at least, and are never sent to another machine. A
-    worker that joins a run learns its own, as does one that loads the state of another optimizer.
+    A weight's *sides* are its dimensions, where all those of a kernel count as one. The state has two numbers for each
+    weight, three with momentum, and `2 n^2` for each rotated side of length `n`. Moments, covariances and bases are in
+    single precision at least. Gossip does not copy them to a worker that joins: that learns its own, as does an
+    optimizer that loads the state of Adam.
 
     Args:
         params: Parameters, named parameters, or dictionaries of parameters with settings of their own.
         lr: Learning rate :math:`\gamma`; a tensor of one element is read at each step. Begin with that of Adam.
         betas: Decay rates of the first and second moment, each in [0, 1). The default suits GANs.
-        eps: Added to the denominator. So are 16 rounding errors of a rotated gradient's norm, or directions without a
-            gradient would follow the noise of the rotation.
+        eps: Added to the denominator. For rotated weights, 16 times the rounding error of the gradient's norm is added
+            too, so that directions without a gradient do not follow rounding noise.
         weight_decay: Weight decay.
         covariance_beta: Decay rate of the covariances, for each gradient that they take.
         refresh_every_steps: Steps between two decompositions of the covariances.
@@ -138,7 +142,9 @@ class OptimisticSOAP(OptimisticOptimizer):
         parameters = (parameter for group in self.param_groups for parameter in group["params"])
         for index, parameter in zip(indices, parameters, strict=True):
             state = self.state.get(parameter, {})
-            for name in state.keys() - {"step", "previous_update"}:
+            if state and "previous_update" not in state:  # of torch.optim, whose parameters are their own anchors
+                state["previous_update"] = torch.zeros_like(parameter)
+            for name in state.keys() - {"previous_update"}:
                 del state[name]
             if saved := state_dict["state"].get(index, {}).get(LOCAL_KEY):  # torch has rounded it to half precision
                 state[LOCAL_KEY] = _copy_for(parameter, saved)
@@ -148,9 +154,9 @@ class OptimisticSOAP(OptimisticOptimizer):
         with _without_autocast(bucket.points[0].device):  # a GAN's `training_step` takes its steps under autocast
             gradients = [gradient.to(_precision_for(gradient)) for gradient in bucket.gradients]
             rotated = [_observe(*each, group) for each in zip(gradients, bucket.states, strict=True)]
-            directions = _adam(rotated, bucket.states, group)
-            all_bases = [state[LOCAL_KEY]["bases"] for state in bucket.states]
-            updates = [*map(rotate_back, directions, all_bases)]
+            locals_: list[_Local] = [state[LOCAL_KEY] for state in bucket.states]
+            directions = _adam(rotated, locals_, group)
+            updates = [rotate_back(each, local["bases"]) for each, local in zip(directions, locals_, strict=True)]
         if group["weight_decay"] and group["decoupled_weight_decay"]:
             torch._foreach_add_(updates, bucket.points, alpha=float(group["lr"]) * group["weight_decay"])
         return [update.to(point.dtype) for update, point in zip(updates, bucket.points, strict=True)]
@@ -159,9 +165,8 @@ class OptimisticSOAP(OptimisticOptimizer):
 def _observe(gradient: Tensor, state: dict[str, Any], group: dict[str, Any]) -> Tensor:
     """Count a step, bring the bases and covariances up to date, and return the gradient's coordinates in the bases."""
     if LOCAL_KEY not in state:
-        state[LOCAL_KEY] = _begin(gradient, group)
+        state[LOCAL_KEY] = _begin(gradient, group, is_late=bool(state))
     local: _Local = state[LOCAL_KEY]
-    state["step"] = int(state.get("step", 0)) + 1
     local["step"] += 1
     steps = local["step"]
     if steps in _EARLY_REFRESHES or (steps > 1 and (steps - 1) % group["refresh_every_steps"] == 0):
@@ -171,14 +176,13 @@ def _observe(gradient: Tensor, state: dict[str, Any], group: dict[str, Any]) -> 
     return rotate(gradient, local["bases"])
 
 
-def _begin(gradient: Tensor, group: dict[str, Any]) -> _Local:
+def _begin(gradient: Tensor, group: dict[str, Any], is_late: bool) -> _Local:
     """Return moments of zero, and the covariances and bases of one gradient."""
     covariances = new_covariances(gradient, group["max_side"])
     units = [None if each is None else torch.eye(len(each), out=torch.empty_like(each)) for each in covariances]
     rotate(gradient, [None] * len(covariances), covariances, group["covariance_beta"])
-    local = _Local(
-        step=0, exp_avg=None, exp_avg_sq=gradient.new_zeros(gradient.shape), covariances=covariances, bases=units
-    )
+    zeros = gradient.new_zeros(gradient.shape)
+    local = _Local(step=0, is_late=is_late, exp_avg=None, exp_avg_sq=zeros, covariances=covariances, bases=units)
     _refresh(local)
     return local
 
@@ -193,14 +197,18 @@ def _refresh(local: _Local) -> None:
             covariance.zero_()  # an overflow would otherwise stay in it for good
         else:
             local["bases"][side] = basis
-    if local["exp_avg"] is not None:
-        local["exp_avg"] = rotate(rotate_back(local["exp_avg"], old_bases), local["bases"])
+    if local["exp_avg"] is None:
+        return
+    # Momentum that lands where the second moment is nearly zero would give a huge step, so both go the same way.
+    pairs = zip(old_bases, local["bases"], strict=True)
+    turns = [None if old is None or new is None else old.T @ new for old, new in pairs]
+    local["exp_avg"] = rotate(local["exp_avg"], turns)
+    local["exp_avg_sq"] = rotate(local["exp_avg_sq"], [None if turn is None else turn.square() for turn in turns])
 
 
-def _adam(gradients: list[Tensor], states: list[dict[str, Any]], group: dict[str, Any]) -> list[Tensor]:
+def _adam(gradients: list[Tensor], locals_: list[_Local], group: dict[str, Any]) -> list[Tensor]:
     """Advance the moments by these rotated gradients, and return Adam's updates in the same coordinates."""
     first_beta, second_beta = map(float, group["betas"])
-    locals_: list[_Local] = [state[LOCAL_KEY] for state in states]
     seconds = [local["exp_avg_sq"] for local in locals_]
     torch._foreach_mul_(seconds, second_beta)
     torch._foreach_addcmul_(seconds, gradients, gradients, 1 - second_beta)
@@ -209,10 +217,10 @@ def _adam(gradients: list[Tensor], states: list[dict[str, Any]], group: dict[str
         firsts = [_first_moment(local) for local in locals_]
         torch._foreach_lerp_(firsts, gradients, 1 - first_beta)
 
-    # The second moment is corrected by the gradients that it holds. The first is corrected by the steps of the whole
-    # run: where a worker has joined, it then rises from zero, and does not jump to the size of a single gradient.
+    # The bias corrections. Momentum that begins in the middle of a run gets none: it rises from zero, and does not jump
+    # to the size of a single gradient.
     roots = [math.sqrt(1 - second_beta ** local["step"]) for local in locals_]
-    rates = [float(group["lr"]) / (1 - first_beta ** state["step"]) for state in states]
+    corrections = [1 if local["is_late"] else 1 - first_beta ** local["step"] for local in locals_]
     noise = _ROUNDING_ERRORS * torch.finfo(gradients[0].dtype).eps
     floors = torch._foreach_norm(gradients)
     torch._foreach_mul_(floors, [noise * bool(local["bases"]) for local in locals_])
@@ -221,7 +229,8 @@ def _adam(gradients: list[Tensor], states: list[dict[str, Any]], group: dict[str
     divisors = torch._foreach_sqrt(seconds)
     torch._foreach_add_(divisors, floors)
     updates = torch._foreach_div(firsts, divisors)
-    torch._foreach_mul_(updates, [rate * root for rate, root in zip(rates, roots, strict=True)])
+    rate = float(group["lr"])
+    torch._foreach_mul_(updates, [rate * root / each for root, each in zip(roots, corrections, strict=True)])
     return [*updates]
 
 

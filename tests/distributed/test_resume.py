@@ -145,7 +145,7 @@ def test_a_resumed_run_equals_the_uninterrupted_one_bit_for_bit(forms: Outcomes,
 
 def test_the_file_which_other_machines_may_get_lacks_the_bases_of_soap(forms: Outcomes, folder: Path) -> None:
     saved = torch.load(folder / "SOAP" / "step=12.ckpt")["optimizer_states"]
-    assert {name for each in saved for state in each["state"].values() for name in state} == {"step", "previous_update"}
+    assert {name for each in saved for state in each["state"].values() for name in state} == {"previous_update"}
 
 
 def start_from(checkpoint: str) -> dict[str, Any]:

@@ -140,7 +140,7 @@ def test_no_copy_has_the_bases_or_moments_of_soap(lab, has_trainer, mbit):
     first, copied, sent = begin(lab, **program)
     got, (state,) = first_state(lab, Tuner(lab, first, **program)), copied
     assert sent[first.machine] / NUMBERS < (1.7 if mbit == 1 else 12.1), "a weight, its average and the last update"
-    assert (LOCAL_KEY in state, LOCAL_KEY in got, got["step"]) == (True, False, state["step"])
+    assert (LOCAL_KEY in state, LOCAL_KEY in got, "previous_update" in got) == (True, False, True)
 
 
 @simulated

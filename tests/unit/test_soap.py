@@ -89,9 +89,9 @@ def test_a_rotated_problem_gives_the_rotated_path_which_adams_does_not(name, sha
     assert distance(OptimisticAdam) > 0.1
 
 
-@pytest.mark.parametrize("foreach", [False, True])
-def test_every_step_is_that_of_the_equations(foreach):
-    beta1, beta2, beta, eps = 0.5, 0.9, 0.8, 1e-3
+@pytest.mark.parametrize("beta1", [0.0, 0.5])
+def test_every_step_is_that_of_the_equations(beta1):
+    beta2, beta, eps = 0.9, 0.8, 1e-3
     point, last = normal(4, 4).numpy(), 0.0
     left = right = first = second = np.zeros((4, 4))
     left_basis = right_basis = np.eye(4)
@@ -101,7 +101,9 @@ def test_every_step_is_that_of_the_equations(foreach):
         taken = beta * left + (1 - beta) * gradient @ gradient.T, beta * right + (1 - beta) * gradient.T @ gradient
         if k in (1, 3, 6, 11, 16, 31, 46):
             new_left, new_right = (np.linalg.eigh(each)[1] for each in (taken if k == 1 else (left, right)))
-            first = new_left.T @ left_basis @ first @ right_basis.T @ new_right
+            left_turn, right_turn = new_left.T @ left_basis, right_basis.T @ new_right
+            if beta1:
+                first, second = left_turn @ first @ right_turn, left_turn**2 @ second @ right_turn**2
             left_basis, right_basis = new_left, new_right
         if k <= 20 or k % 3 == 0:
             left, right = taken
@@ -112,7 +114,7 @@ def test_every_step_is_that_of_the_equations(foreach):
         point, last = point + last - 2 * update, update
         expected.append(point)
     settings = {"betas": (beta1, beta2), "eps": eps, "covariance_beta": beta, "refresh_every_steps": 15}
-    found = path(OptimisticSOAP([Parameter(normal(4, 4))], foreach=foreach, **settings), noisy_field, 50)
+    found = path(OptimisticSOAP([Parameter(normal(4, 4))], **settings), noisy_field, 50)
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-10)
 
 
@@ -159,6 +161,20 @@ def test_rows_that_never_get_a_gradient_stay_where_they_are(scale):
 def test_gradients_of_rank_one_give_no_large_update(first_beta):
     gradients = normal(80, 24, 1, dtype=torch.float32) * normal(80, 1, 16, seed=1, dtype=torch.float32)
     assert max(update_sizes(OptimisticSOAP([Parameter(torch.zeros(24, 16))], betas=(first_beta, 0.99)), gradients)) < 2
+
+
+@pytest.mark.parametrize("first_beta", [0.0, 0.5, 0.9])
+def test_an_embedding_whose_rows_come_one_after_another_gets_no_large_update(first_beta):
+    gradients = torch.eye(10).repeat(5, 1)[:, :, None] * normal(50, 1, 16, dtype=torch.float32)
+    assert max(update_sizes(OptimisticSOAP([Parameter(torch.zeros(10, 16))], betas=(first_beta, 0.99)), gradients)) < 4
+
+
+def test_optimistic_adam_goes_on_from_its_state_without_a_jolt():
+    gradients, veteran = normal(301, 6, 4), OptimisticSOAP([Parameter(normal(6, 4))])
+    update_sizes(veteran, gradients[:300])
+    adam = OptimisticAdam([Parameter(normal(6, 4))])
+    adam.load_state_dict(veteran.state_dict())
+    assert update_sizes(adam, gradients[300:]) == pytest.approx([1])
 
 
 @pytest.mark.parametrize("failure", ["an error", "NaN"])
@@ -212,7 +228,7 @@ def test_an_optimizer_without_bases_learns_its_own_without_a_jolt(first_beta, so
     usual = np.mean(update_sizes(veteran, gradients[:300])[-50:])
     newcomer = OptimisticSOAP([Parameter(torch.zeros(24, 16))])
     newcomer.load_state_dict(without_local_state(veteran.state_dict()))
-    assert {*newcomer.state_dict()["state"][0]} == {"step", "previous_update"}
+    assert {*newcomer.state_dict()["state"][0]} == {"previous_update"}
     sizes = update_sizes(newcomer, gradients[300:])
     assert max(sizes) < 1.5 * usual  # no second step of Adam is above √2
     assert np.mean(sizes[20:]) == pytest.approx(usual, rel=0.15)

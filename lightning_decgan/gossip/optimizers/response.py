@@ -158,7 +158,8 @@ class Response:
     @property
     def _step(self) -> Any:
         """The optimizer's count of steps. It stays a tensor on a device, where reading it would wait for the batch."""
-        step = self._state.get(LOCAL_KEY, self._state).get("step", self._steps)
+        state = self._state.get(LOCAL_KEY, {}) if self._divisor == LOCAL_KEY else self._state
+        step = state.get("step", self._steps)
         return float(step) if isinstance(step, Tensor) and step.is_cpu else step
 
     def _of_blocks(self, pieces: Sequence[Piece]) -> Tensor | float:
@@ -220,9 +221,8 @@ def _on_device(state: Mapping[str, Any], device: torch.device) -> dict[str, Any]
 
 def _divisor_in(state: Mapping[str, Any], parameter: Tensor) -> str | None:
     """Return the entry of a parameter's state by which its optimizer divides the steps, if it is a known one."""
-    if has_local_state(state):
-        return LOCAL_KEY
-    return next((name for name in DIVISORS if name in state and _is_like(state[name], parameter)), None)
+    divisors = (name for name in DIVISORS if name in state and _is_like(state[name], parameter))
+    return next(divisors, LOCAL_KEY if has_local_state(state) else None)
 
 
 def _is_like(value: object, parameter: Tensor) -> bool:

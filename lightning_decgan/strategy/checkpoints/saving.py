@@ -165,7 +165,8 @@ class Checkpoints:
             shards, make_manifest = self._write_shards(checkpoint, file, together, options)
             outdated = self._replace_shards(file, shards) if run.is_first_of_machine else []
             names = [shard["file"] for shard in shards]
-            if len(run.peers.world.workers) > 1:  # other machines may get the file; shards have the whole state
+            # Other machines may get the file. A run that can resume bit for bit has the whole state in its shards.
+            if len(run.peers.world.workers) > 1:
                 site_filter.leave_out_local_state(checkpoint)
 
             def write_file() -> None:
