@@ -9,6 +9,7 @@ from omegaconf import OmegaConf
 
 from lightning_decgan.cli.arguments import SMALL_GENERATOR
 from lightning_decgan.cli.build import make
+from lightning_decgan.cli.checkpoint import EmbedConfig
 from lightning_decgan.cli.options.config import compose
 from lightning_decgan.cli.options.join_line import words_for_others
 from lightning_decgan.cli.options.pretrained import Pretrained
@@ -125,3 +126,11 @@ def test_a_checkpoint_of_other_networks_than_todays_default_goes_on_without_nami
     assert ended.code == 0, ended.err
     old, on = (OmegaConf.load(tmp_path / name / "config.yaml") for name in ("old", "on"))
     assert (on.optim, on.lr, on.model.discriminator) == (old.optim, old.lr, old.model.discriminator)
+
+
+def test_a_checkpoint_of_a_varied_generator_keeps_the_loss_and_batch_size_of_its_command(home, tmp_path):
+    words = [f"data={home / 'plain'}", "model.generator.resize=false"]
+    content = last(home / "first") | {"decgan": EmbedConfig(compose(words)).text}
+    torch.save(content, tmp_path / "old.ckpt")
+    before, after = compose(words), compose([*words, f"ckpt_path={tmp_path / 'old.ckpt'}"])
+    assert (after.model, after.batch_size) == (before.model, before.batch_size)

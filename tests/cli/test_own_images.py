@@ -7,6 +7,7 @@ import sys
 
 import numpy as np
 import pytest
+from hydra.core.config_store import ConfigStore
 from omegaconf import OmegaConf
 from PIL import Image
 
@@ -152,6 +153,8 @@ def test_small_images_are_drawn_by_resizing_with_any_optimizer(classes, words):
         (["image_size=32"], "DCGAN", "OptimisticAdam", 2),
         (["optim=adam"], "DCGAN", "Adam", 2),
         (["optim.amsgrad=true"], "DCGAN", "OptimisticAdam", 2),
+        (["model=projected", "optim.amsgrad=true"], "Projected", "OptimisticAdam", None),
+        (["~model.discriminator.spectral_norm"], "DCGAN", "OptimisticAdam", 2),
         (["loss=wgan_gp"], "DCGAN", "OptimisticAdam", 2),
         (["model.discriminator.spectral_norm=false"], "DCGAN", "OptimisticAdam", 2),
     ],
@@ -164,6 +167,13 @@ def test_photographs_get_the_best_networks_that_the_typed_options_go_with(
     (chosen, _), _ = gan.configure_optimizers()
     found = type(gan.discriminator).__name__, type(chosen).__name__, gan.num_classes
     assert found == (f"{discriminator}Discriminator", optimizer, groups)
+
+
+def test_the_optimizer_of_the_users_own_defaults_is_not_replaced(photos, tmp_path):
+    with_recipe(["--config-path", str(tmp_path), f"data={photos}"])
+    defaults = ConfigStore.instance().load("experiment/own_images.yaml").node.defaults
+    assert {"override /model": "dcgan_resize"} in defaults
+    assert not any("override /optim" in each for each in defaults)
 
 
 def test_grey_images_need_no_download():

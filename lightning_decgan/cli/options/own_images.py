@@ -17,7 +17,16 @@ from lightning_decgan.cli.arguments import UsageError, usable_cores
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.folder_facts import look_at
 from lightning_decgan.cli.options.joining import ALL_LAYERS, SHARED, RunOffer
-from lightning_decgan.cli.options.recipe import Folder, choose, default_model, model_without_download, size_for
+from lightning_decgan.cli.options.presets import ADAM
+from lightning_decgan.cli.options.recipe import (
+    MOST_GROUPS,
+    Folder,
+    choose,
+    default_model,
+    implied_optim,
+    model_without_download,
+    size_for,
+)
 from lightning_decgan.cli.options.stored_recipe import optim_option, similar_model, stored_recipe
 from lightning_decgan.cli.options.words import asks_for_sweep, nearest, own_folders
 from lightning_decgan.cli.run_folder.runs import holds_run, leaves, path_option
@@ -44,12 +53,14 @@ class _Request:
         offer: of the run that this machine joins.
         pretrained: the networks of `init_from`.
         stored: the recipe of `ckpt_path`.
+        has_own_defaults: whether the user's `--config-path` replaces the package's, and so names the optimizer.
     """
 
     typed: dict[str, str]
     offer: RunOffer | None = None
     pretrained: Pretrained | None = None
     stored: dict[str, Any] = field(default_factory=dict)
+    has_own_defaults: bool = False
 
     @property
     def required(self) -> dict[str, Any]:
@@ -64,7 +75,8 @@ class _Request:
     @property
     def given(self) -> dict[str, str]:
         """The typed options, and as if typed, those of other runs on which the rest of a recipe depends."""
-        others = {name: self.stored[name] for name in ("model", "optim") if name in self.stored} | self.required
+        others: dict[str, Any] = {"optim": ADAM} if self.has_own_defaults else implied_optim(self.typed)
+        others |= {name: self.stored[name] for name in ("model", "optim") if name in self.stored} | self.required
         of_the_run = {}
         if self.offer is not None:  # the images are read as the run needs them
             offered = dict(leaves(self.offer.options))
@@ -95,7 +107,7 @@ def with_recipe(words: Sequence[str], offer: RunOffer | None = None) -> tuple[li
     root, hint = _find_folder(typed, words)
     if root is None:
         return list(words), hint
-    request = _read_request(typed, offer, asks_for_sweep(words))
+    request = _read_request(typed, offer, words)
     folder, found = look_at(root, request.given, offer.classes if offer else ())
     folder, dropped = _without_unwanted_classes(folder, request)
     model, fallback = _choose_model(folder, request)
@@ -130,14 +142,14 @@ def _find_folder(typed: Mapping[str, str], words: Sequence[str]) -> tuple[Path |
     return root, ""
 
 
-def _read_request(typed: dict[str, str], offer: RunOffer | None, is_sweep: bool) -> _Request:
+def _read_request(typed: dict[str, str], offer: RunOffer | None, words: Sequence[str]) -> _Request:
     """Read the checkpoints that the typed options name."""
-    request = _Request(typed, offer)
+    request = _Request(typed, offer, has_own_defaults="--config-path" in own_folders(words))
     if offer is None and typed.get("init_from", "null") != "null":
         from lightning_decgan.cli.options.pretrained import Pretrained
 
         path = typed["init_from"].strip("'\"")
-        request.pretrained = Pretrained.read(path.partition(",")[0] if is_sweep else path)
+        request.pretrained = Pretrained.read(path.partition(",")[0] if asks_for_sweep(words) else path)
     if typed.get("ckpt_path", "null") != "null":
         request.stored = stored_recipe(typed["ckpt_path"].strip("'\""))
     return request
@@ -149,7 +161,7 @@ def _without_unwanted_classes(folder: Folder, request: _Request) -> tuple[Folder
     if folder.classes and request.pretrained and not request.pretrained.has_classes:
         return folder, ["the classes are not used, because the networks of init_from have none"]
     if folder.classes and offer and not offer.classes and "class_slots" not in offer.options:
-        advice = f"to use them, begin the run with class_slots={SPARE_SLOTS}"
+        advice = f"to use them, begin the run with class_slots={SPARE_SLOTS + max(folder.classes, MOST_GROUPS)}"
         return replace(folder, classes=None), [f"the classes are not used, because the run has none: {advice}"]
     return folder, []
 

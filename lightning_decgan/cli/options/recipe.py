@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from lightning_decgan.cli.options.presets import SOAP, TRANSLATE, find_preset
+from lightning_decgan.cli.options.presets import ADAM, SOAP, TRANSLATE, find_preset
 from lightning_decgan.launch.invitation import is_open_run
 
 MOST_GROUPS, LEAST_IMAGES_A_GROUP = 32, 100
@@ -15,20 +15,19 @@ AUGMENTED_PASSES = 40
 """A run that sees each image at least so often is augmented, or the discriminator would learn the images by heart."""
 
 _TINY_PIXELS, _SMALL_PIXELS = 32, 64
-# A command with one of these options was written for the plain DCGAN, or with Adam in mind.
+# A command with an option that begins like one of these was written for the plain DCGAN, or for Adam.
 _OF_THE_DCGAN = (
     "model.generator._target_",
+    "model.discriminator=",
     "model.discriminator._target_",
     "model.discriminator.norm",
     "model.discriminator.spectral_norm",
     "model.joint",
     "model.loss",
     "model.penalty",
-    "model.optimizer",
-    "optim._target_",
-    "optim.amsgrad",
-    "optim.fused",
+    "data.groups",
 )
+_OF_ADAM = "model.optimizer", "optim._target_", "optim.amsgrad", "optim.fused"
 _IMAGES_SEEN_ON_GPUS = 2_000_000  # by all workers together, if the preset has no steps
 
 
@@ -102,7 +101,7 @@ def choose(
         **{name: at_this_size(value) for name, value in preset.options.items()},
         "batch_size": batch_size,
         "steps": steps,
-        "optim": optim,
+        **({"optim": SOAP} if optim == SOAP else {}),  # any other is typed, or the configuration's default
         "lr": preset.lr,
         "lr_scale": 1,  # the presets' rates were chosen with gossip
         "lr_schedule": "linear",
@@ -123,9 +122,18 @@ def default_model(folder: Folder, gpus: int, image_size: int, typed: Mapping[str
     if image_size > _SMALL_PIXELS:
         return "r3gan" if gpus else "r3gan_small"
     has_other_training = typed.get("optim", SOAP) != SOAP or typed.get("loss", "hinge") != "hinge"
-    if image_size <= _TINY_PIXELS or has_other_training or any(name.startswith(_OF_THE_DCGAN) for name in typed):
+    if image_size <= _TINY_PIXELS or has_other_training or _has_any(typed, _OF_THE_DCGAN):
         return "dcgan_resize"
     return model_without_download(gpus) if folder.is_grey else "projected"
+
+
+def implied_optim(typed: Mapping[str, str]) -> dict[str, str]:
+    """Return `optim` as if it were typed, if other typed options need Adam."""
+    return {"optim": ADAM} if _has_any(typed, _OF_ADAM) else {}
+
+
+def _has_any(typed: Mapping[str, str], beginnings: tuple[str, ...]) -> bool:
+    return any(f"{name.lstrip('~')}=".startswith(beginnings) for name in typed)
 
 
 def model_without_download(gpus: int) -> str:

@@ -22,8 +22,9 @@ _OFF_UNLESS_STORED = {
 
 
 def stored_recipe(checkpoint: str) -> dict[str, Any]:
-    """Return the options that a checkpoint was trained with. They are plain values, so they name no code to run.
+    """Return the options that a checkpoint was trained with.
 
+    Only plain values and names of this package's options are returned, so the checkpoint cannot name code to run.
     `num_classes` is there only if the classes were groups of similar images, or there were none.
     """
     from lightning_decgan.cli.callbacks.sites import TABLE_KEY
@@ -36,7 +37,9 @@ def stored_recipe(checkpoint: str) -> dict[str, Any]:
     stored = dict(leaves(config))
     found = {name: stored[name] for name in _TUNED if name in stored}
     found |= {name: stored.get(name, off) for name, off in _OFF_UNLESS_STORED.items()}
-    found |= {"model": similar_model(config["model"]), "optim": optim_option(stored.get("model.optimizer._target_"))}
+    found["optim"] = optim_option(stored.get("model.optimizer._target_"))
+    if (model := similar_model(config["model"])) in ("projected", "patches"):  # any other is typed, or Adam's default
+        found["model"] = model
     if (rate := stored.get("model.generator_lr")) is not None and rate == stored.get("model.discriminator_lr"):
         found["lr"] = rate
     if isinstance(steps := stored.get("model.lr_scheduler.total_iters"), int):

@@ -55,7 +55,7 @@ class ConditionalBatchNorm2d(LabelledModule):
 
 
 class Modulation(LabelledModule):
-    r"""A gain and a bias for each channel, computed from a style vector that takes the place of the sample's class.
+    r"""A gain and a bias for each channel, computed from a style vector, which is passed in the place of labels.
 
     .. math::
         y_i = (1 + G s_i) \, x_i + B s_i

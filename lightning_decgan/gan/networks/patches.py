@@ -26,15 +26,15 @@ _GAIN, _PATCH_GAIN = 4.0, 16.0
 
 
 class PatchDiscriminator(ImageDiscriminator):
-    """Images to logits ``(n, judges, places)`` by strided convolutions with spectral normalization, for the hinge loss.
+    """Images to logits ``(n, heads, positions)`` by convolutions with spectral normalization, for the hinge loss.
 
-    The first judge sees the whole image and its class, and repeats its logit for each place. Each of the last three
-    convolutions has a further judge, which gives a logit to each place in a grid of 4 x 4 to 7 x 7.
+    The first head sees the whole image and its class, and repeats its logit for each position. Each of the last three
+    convolutions has a further head, which gives a logit for each position in a grid of 4 x 4 to 7 x 7.
 
     Args:
         channels: Channels of an image.
         image_size: Height and width of an image, 8 or more.
-        width: The first convolution halves the size and has twice as many channels. They double up to 16 times.
+        width: The convolutions have 2, 4, 8 and then 16 times this many channels. Each halves the size.
         num_classes: Classes of the projection; None: called without classes.
 
     Example:

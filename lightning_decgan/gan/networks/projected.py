@@ -30,7 +30,8 @@ class ProjectedDiscriminator(nn.Module):
     Args:
         channels: Channels of an image, 1 or 3.
         image_size: Height and width of an image, 8 or more.
-        width: The networks that judge the features are twice as wide. A DCGAN of this width judges the pixels.
+        width: The networks that judge the features are twice as wide. Without ``pixel_width``, a DCGAN of this
+            width judges the pixels.
         num_classes: Classes of the projections; None: called without classes.
         weights: A ``.safetensors`` file with a ResNet-18 in timm's or torchvision's names. None downloads
             ``timm/resnet18.a1_in1k`` (47 MB) once from the Hugging Face hub.
@@ -38,7 +39,7 @@ class ProjectedDiscriminator(nn.Module):
             at least 4 x 4 places. The result is then ``(n, 4, places)``. With classes, give ``pixel_width``.
         pixel_width: Judge the pixels by a :class:`PatchDiscriminator` of this width, which alone is told the classes.
             The ResNet's features say little about colours, and against a weaker judge of the pixels the generator drops
-            the rare ones. The result is then ``(n, all logits)``.
+            the rare ones. An image's logits are then in one row: 112 at 64 pixels with ``patches``.
 
     Example:
         >>> ProjectedDiscriminator(channels=3, image_size=64)(torch.randn(2, 3, 64, 64)).shape  # doctest: +SKIP
