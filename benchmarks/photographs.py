@@ -49,7 +49,7 @@ OURS = {
 """The options of this package's runs."""
 
 TUTORIAL_MINUTES = {"flowers": 12, "mountains": 4}
-MOUNTAIN_STEPS = {"dcgan": 3200, "patches": 2400, "projected": 720, "fine-tuned": 720}
+MOUNTAIN_STEPS = {"dcgan": 3200, "patches": 2400, "projected": 560, "fine-tuned": 560}
 """So many steps take about the same time."""
 
 

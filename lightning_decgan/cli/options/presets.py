@@ -72,7 +72,7 @@ _ANY = math.inf
 # fmt: off
 PRESETS = (
     #      model           device pixels optim lr      widths        batch             steps   options
-    Preset("projected",    "cpu", _ANY,  SOAP, 2.5e-3, (24, 32),     8,                2250,   _SHORT_PROJECTED),
+    Preset("projected",    "cpu", _ANY,  SOAP, 2.5e-3, (24, 32),     8,                1750,   _SHORT_PROJECTED),
     Preset("projected",    "gpu", _ANY,  SOAP, 1e-3,   (64, 32),     32,               20_000, _PROJECTED),
     Preset("patches",      "cpu", _ANY,  SOAP, 2.5e-3, (8, 8),       8,                8000,   _NARROW),
     Preset("patches",      "gpu", _ANY,  SOAP, 2.5e-3, (8, 8),       16,               20_000, _NARROW),
