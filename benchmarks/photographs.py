@@ -8,7 +8,7 @@ the extra `[hub]`.
 
 Every run has one core. This package's runs are `decgan train FOLDER strategy=single`, with one worker in the place of
 the two that share a batch on two cores. Their time is that of training and validating. On the flowers they have their
-default length, and on the mountains about a third of it. `--tutorial` adds the DCGAN of PyTorch's tutorial.
+default length, and on the mountains a quarter of it. `--tutorial` adds the DCGAN of PyTorch's tutorial.
 
 The score is the Frechet distance between 500 samples and all real images, on the features of DINOv2-small at 70 pixels;
 lower is better. No contestant trains with that network. `support/colours.py` says how colours are counted.
@@ -48,16 +48,15 @@ OURS = {
 }
 """The options of this package's runs."""
 
-TUTORIAL_MINUTES = {"flowers": 12, "mountains": 4}
-MOUNTAIN_STEPS = {"dcgan": 3200, "patches": 2400, "projected": 560, "fine-tuned": 560}
+TUTORIAL_MINUTES = {"flowers": 12, "mountains": 3}
+MOUNTAIN_STEPS = {"dcgan": 2400, "patches": 1900, "projected": 420, "fine-tuned": 420}
 """So many steps take about the same time."""
 
 
 def cases_of(options: argparse.Namespace) -> list[Result]:
     """Return the runs. On the flowers, the two default forms have a second seed."""
-    runs = [("flowers", form, 0) for form in ("projected", "dcgan", "patches")]
-    runs += [("mountains", form, 0) for form in OURS]
-    runs += [("flowers", form, 1) for form in ("projected", "patches")]
+    runs = [("flowers", form, 0) for form in ("dcgan", "projected", "patches")]
+    runs += [("flowers", "projected", 1), *(("mountains", form, 0) for form in OURS), ("flowers", "patches", 1)]
     runs += [(data, "tutorial", 0) for data in TUTORIAL_MINUTES if options.tutorial]
     return [{"data": data, "form": form, "seed": seed} for data, form, seed in runs if getattr(options, data)]
 
