@@ -235,9 +235,10 @@ def _adam(gradients: list[Tensor], locals_: list[_Local], group: dict[str, Any])
 
 
 def _first_moment(local: _Local) -> Tensor:
-    if local["exp_avg"] is None:
-        local["exp_avg"] = torch.zeros_like(local["exp_avg_sq"])
-    return local["exp_avg"]
+    moment = local["exp_avg"]
+    if moment is None:
+        moment = local["exp_avg"] = torch.zeros_like(local["exp_avg_sq"])
+    return moment
 
 
 def _precision_for(tensor: Tensor) -> torch.dtype:
