@@ -94,7 +94,7 @@ def test_every_model_draws_images_of_the_data_and_has_a_class_conditional_form(o
     model, size = make(config, "model"), config.image_size
     images = model.sample(2, labels=3)
     assert images.shape == (2, 1, size, size)
-    assert model.discriminator(images, torch.tensor([0, 9])).shape == (2,)
+    assert model.discriminator(images, torch.tensor([0, 9])).shape == ((2, 4, 16) if option == "patches" else (2,))
 
 
 @pytest.mark.parametrize("option", options("loss"))
