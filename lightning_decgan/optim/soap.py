@@ -45,7 +45,7 @@ class _Local(TypedDict):
 
 
 class OptimisticSOAP(OptimisticOptimizer):
-    r"""Optimistic Adam in the eigenbases of the gradients' covariances. A GAN often needs far fewer steps with it.
+    r"""Optimistic Adam in the eigenbases of the gradients' covariances. A GAN often needs fewer steps with it.
 
     For a matrix with the gradient `G_k` at the live parameters `Z_k` (maximize: `-G_k`):
 

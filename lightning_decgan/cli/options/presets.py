@@ -51,7 +51,7 @@ def _over_size(total: int, unit: int = 1) -> Callable[[int], int]:
 
 _HINGE = {"loss": "hinge"}
 _NARROW = _HINGE | {"model.augment": TRANSLATE}  # without it, narrow networks draw smears
-# DiffAugment's changes of colour are left out: with them, the generator draws fewer of the rare colours.
+# DiffAugment's changes of colour and its cutout are left out: a short run on flowers scored worse with them.
 _PROJECTED = _NARROW | {
     "model.generator.modulate": True,
     "model.discriminator.patches": True,
