@@ -435,6 +435,8 @@ class Engine:
             raise WorkerLost(f"{remaining} workers are left, fewer than min_workers={self.settings.min_workers}")
         if self.roster.is_due and not self.settings.mode.has_rounds:
             self.publish_status()
+        elif self.steps.bit_count() == 1 and not self.settings.mode.has_rounds:  # a short run ends before that is due
+            self.sites.warn_if_not_compared()
         self.launcher.follow(mesh)
 
     def publish_status(self) -> None:

@@ -292,6 +292,12 @@ class Sites:
             self._last_logged = text
             _log.log(level, "%s", text)
 
+    def warn_if_not_compared(self) -> None:
+        """Call `log_changes` if this worker's data counts as shared only because it cannot be compared."""
+        own = self._mesh.members.own
+        if self._settings.data is None and not data_of(own).digests and own.number in self._world.workers:
+            self.log_changes()
+
     def _explain_one_site(self, workers: int) -> str:
         text = "data='own' is set, but the run has only one site" + " at present" * self._settings.mode.is_open
         if workers == 1:
