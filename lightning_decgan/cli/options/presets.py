@@ -57,7 +57,8 @@ _PROJECTED = _NARROW | {
     "model.discriminator.patches": True,
     "model.discriminator.pixel_width": 8,
 }
-_SHORT_PROJECTED = _PROJECTED | {"validate_every_steps": 250}
+# Its pictures get worse again when the rate nears zero.
+_SHORT_PROJECTED = _PROJECTED | {"lr_schedule": "linear_part", "validate_every_steps": 250}
 _R1 = {"loss": "r1", "model.penalty_every_steps": 4}
 _R3GAN = {
     "loss": "relativistic_pairing",
@@ -72,7 +73,7 @@ _ANY = math.inf
 # fmt: off
 PRESETS = (
     #      model           device pixels optim lr      widths        batch             steps   options
-    Preset("projected",    "cpu", _ANY,  SOAP, 2.5e-3, (24, 32),     8,                1750,   _SHORT_PROJECTED),
+    Preset("projected",    "cpu", _ANY,  SOAP, 2.5e-3, (24, 32),     8,                1900,   _SHORT_PROJECTED),
     Preset("projected",    "gpu", _ANY,  SOAP, 1e-3,   (64, 32),     32,               20_000, _PROJECTED),
     Preset("patches",      "cpu", _ANY,  SOAP, 2.5e-3, (8, 8),       8,                8000,   _NARROW),
     Preset("patches",      "gpu", _ANY,  SOAP, 2.5e-3, (8, 8),       16,               20_000, _NARROW),

@@ -44,6 +44,7 @@ def stored_recipe(checkpoint: str) -> dict[str, Any]:
         found["lr"] = rate
     if isinstance(steps := stored.get("model.lr_scheduler.total_iters"), int):
         found["steps"] = steps
+        found["lr_schedule"] = "linear_part" if stored.get("model.lr_scheduler.end_factor") else "linear"
     if isinstance(augment := config["model"].get("augment"), list) and all(isinstance(each, str) for each in augment):
         found["model.augment"] = augment
     if TABLE_KEY in content:
