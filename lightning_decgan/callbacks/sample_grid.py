@@ -25,6 +25,7 @@ from lightning_decgan.gan.batches import real_samples
 from lightning_decgan.gan.sampling import evaluating, seeded
 from lightning_decgan.utils.checks import check_integer
 from lightning_decgan.utils.files import write_bytes_atomically
+from lightning_decgan.utils.random_state import restored_random_state
 
 VISIBLE_SIDE_PIXELS = 48
 """Images smaller than this are enlarged by a whole factor until they are at least this big."""
@@ -157,15 +158,10 @@ def real_grid(data: ImageDataModule, names: Sequence[str], samples: int, columns
 @contextmanager
 def undisturbed(module: LightningModule, seed: int) -> Iterator[None]:
     """Eval mode, no gradients, and random numbers of `seed`; afterwards everything is as it was."""
-    before = random.getstate(), np.random.get_state()  # truncated latents come from SciPy, which draws from NumPy
-    random.seed(seed)
-    np.random.seed(seed % 2**32)
-    try:
-        with torch.no_grad(), seeded(seed, module.device), evaluating(module):
-            yield
-    finally:
-        random.setstate(before[0])
-        np.random.set_state(before[1])
+    with restored_random_state(module.device), torch.no_grad(), seeded(seed, module.device), evaluating(module):
+        random.seed(seed)
+        np.random.seed(seed % 2**32)  # truncated latents come from SciPy, which draws from NumPy
+        yield
 
 
 @contextmanager

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import numpy as np
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
+
+from lightning_decgan.utils.random_state import restored_random_state
 
 
 def is_ours(network: nn.Module) -> bool:
@@ -36,19 +36,17 @@ def trial(device: torch.device, network: nn.Module) -> Iterator[None]:
         for name, buffer in layer._buffers.items()
         if buffer is not None and not is_lazy(buffer)
     ]
-    python_state, numpy_state = random.getstate(), np.random.get_state()
-    on_cpu = device.type == "cpu"
-    forked = torch.random.fork_rng([]) if on_cpu else torch.random.fork_rng([device], device_type=device.type)
+    modes = [(layer, layer.training) for layer in network.modules()]  # TorchScript keeps them outside of `vars`
     torch.clear_autocast_cache()  # its weights were cast with or without a gradient
     try:
         for layer, name, buffer in buffers:
             layer._buffers[name] = buffer.detach().clone()
-        with forked, torch.compiler.set_stance("force_eager"):
+        with restored_random_state(device), torch.compiler.set_stance("force_eager"):
             yield
     finally:
         torch.clear_autocast_cache()
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
+        for layer, is_training in modes:
+            layer.training = is_training
         for layer, name, buffer in buffers:
             layer._buffers[name] = buffer
         for present, before in dicts:

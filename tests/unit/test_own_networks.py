@@ -104,6 +104,14 @@ def test_looking_for_a_sigmoid_changes_nothing():
     assert gan.discriminator.ending.calls == 0
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script.* deprecated")
+def test_a_trial_leaves_a_scripted_block_in_training_mode():
+    block = torch.jit.script(nn.BatchNorm2d(1))
+    generator = nn.Sequential(nn.ConvTranspose2d(4, 1, 8), block, nn.Tanh())
+    fit(DecentralizedGANModule(generator, DCGANDiscriminator(width=2), latent_dim=4, ema_decay=None))
+    assert block.num_batches_tracked == 2
+
+
 def test_penalties_take_the_sum_of_a_samples_logits():
     assert r1(lambda rows: rows.expand(-1, 3), torch.zeros(4, 1)) == 3**2 / 2
 

@@ -40,6 +40,7 @@ from lightning_decgan.gossip.optimizers.probe import (
     with_inner,
 )
 from lightning_decgan.gossip.optimizers.unsharded import CollectiveCalled, GroupOfOne, ListeningGroup, default_group
+from lightning_decgan.utils.random_state import restored_random_state
 from lightning_decgan.utils.temporary import changed
 
 _STEPS = 24  # only the second half of a run counts: RAdam, for example, begins as SGD
@@ -184,22 +185,15 @@ def _settings(values: Mapping[str, Any]) -> tuple[Any, ...]:
 @contextmanager
 def _without_traces(device: torch.device) -> Iterator[None]:
     """Keep a trial from using up the program's random numbers, calling its global hooks, compiling and printing."""
-    python_state, numpy_state = random.getstate(), np.random.get_state()
-    try:
-        with (
-            torch.random.fork_rng([device] if device.type == "cuda" else []),
-            torch.compiler.set_stance("force_eager"),
-            torch.autocast("cuda" if device.type == "cuda" else "cpu", enabled=False),
-            warnings.catch_warnings(action="ignore"),
-            redirect_stdout(io.StringIO()),
-            changed(
-                sys.modules["torch.optim.optimizer"], _global_optimizer_pre_hooks={}, _global_optimizer_post_hooks={}
-            ),
-        ):
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
+    with (
+        restored_random_state(device),
+        torch.compiler.set_stance("force_eager"),
+        torch.autocast("cuda" if device.type == "cuda" else "cpu", enabled=False),
+        warnings.catch_warnings(action="ignore"),
+        redirect_stdout(io.StringIO()),
+        changed(sys.modules["torch.optim.optimizer"], _global_optimizer_pre_hooks={}, _global_optimizer_post_hooks={}),
+    ):
+        yield
 
 
 def _judge(optimizer: Optimizer, parameter: Tensor, device: torch.device) -> OptimizerProfile:

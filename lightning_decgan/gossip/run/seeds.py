@@ -23,8 +23,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from lightning_decgan.gossip.run.generators import get_random_state, global_generators, set_random_state, short_hash
+from lightning_decgan.gossip.run.generators import global_generators, short_hash
 from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.utils.random_state import RandomState
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -70,7 +71,7 @@ class RandomNumbers:
     Attributes:
         are_own: whether the script has declared that each worker draws its own numbers, and has not seeded since.
         cure: tells the user how to make workers differ, if they draw the same noise; empty if that needs no notice.
-        saved_state: the random state that `save` has saved; empty once it is restored.
+        saved_state: the random state that `save` has saved; None once it is restored.
     """
 
     def __init__(self, peers: Peers, device: torch.device) -> None:
@@ -82,16 +83,19 @@ class RandomNumbers:
         self._published: dict[str, Any] = {}
         self.are_own = False
         self.cure = ""
-        self.saved_state: dict[str, Any] = {}
+        self.saved_state: RandomState | None = None
+        self._steps = 0
+        self._numpy_has_drawn = False
+        self._mark()
 
     def begin(self) -> None:
         """Take the current seeds for the script's, at the start of the training."""
         self._seeds = {
-            name: _Seed.of(generator.read_seed(), BEFORE_TRAINING, is_from_hook=generator.was_seeded())
+            name: _Seed.of(generator.read_seed(), BEFORE_TRAINING, is_from_hook=self._was_seeded(name))
             for name, generator in self._generators.items()
         }
         self._first_checksums = {name: seed.checksum for name, seed in self._seeds.items()}
-        self._generators["numpy"].has_drawn = False  # a split of the data, say, is rightly drawn alike
+        self._mark()  # earlier draws do not count: a split of the data, say, is rightly drawn alike
 
     # ---- seeds for batches and hooks ----
 
@@ -105,28 +109,41 @@ class RandomNumbers:
     def save(self) -> None:
         """Save the random state, so that a batch or a validation does not change what the loaders draw."""
         self._update()
-        self.saved_state = get_random_state()
+        self.saved_state = RandomState.capture()
 
     def restore(self, keeps_new_seed: bool) -> None:
         """Restore the saved state, if any. With `keeps_new_seed`, a seed that was set since then counts on."""
-        if not self.saved_state:
+        if self.saved_state is None:
             return
         if keeps_new_seed:
             self._update()
-        set_random_state(self.saved_state)
-        self.saved_state = {}
+        self.saved_state.restore()
+        self.saved_state = None
         self._mark()
 
     def _update(self, epoch: int | None = None) -> None:
         """Take over the seeds that the script has set since the last look."""
-        for name, generator in self._generators.items():
-            if name in self._seeds and generator.was_seeded():
-                self._seeds[name] = _Seed.of(generator.read_seed(), epoch, is_from_hook=True)
-                self.are_own &= name != "cpu"
+        seeded = [name for name in self._seeds if self._was_seeded(name)]
+        for name in seeded:
+            self._seeds[name] = _Seed.of(self._generators[name].read_seed(), epoch, is_from_hook=True)
+            self.are_own &= name != "cpu"
+        if self._watches_numpy and self._numpy_state is not None and "numpy" not in seeded:
+            self._numpy_has_drawn = self._generators["numpy"].hash_state() != self._numpy_state
+        if seeded:
+            self._mark()
+
+    def _was_seeded(self, name: str) -> bool:
+        return self._generators[name].seed_mark() != self._marks[name]
 
     def _mark(self) -> None:
-        for generator in self._generators.values():
-            generator.mark()
+        """Note the present seeds, so that only later ones count as the script's."""
+        self._marks = {name: generator.seed_mark() for name, generator in self._generators.items()}
+        self._numpy_state = self._generators["numpy"].hash_state() if self._watches_numpy else None
+
+    @property
+    def _watches_numpy(self) -> bool:
+        """Whether to look if the script draws from NumPy, for `_notice_same_noise`: in steps 1, 2, 4 and so on."""
+        return not self._numpy_has_drawn and self._steps.bit_count() <= 1
 
     def _mix(self, name: str, *key: object) -> None:
         """Make a generator's numbers depend on `key` from now on."""
@@ -150,6 +167,7 @@ class RandomNumbers:
             leader: the leader of this worker's group.
         """
         self._update(epoch)
+        self._steps += 1
         mesh = self._mesh
         statuses = mesh.statuses(mesh.view.workers)
         others = {worker: status.get("seeds", {}) for worker, status in statuses.items() if worker != mesh.worker}
@@ -179,7 +197,7 @@ class RandomNumbers:
     def _notice_same_noise(self, alike: dict[str, set[int]]) -> None:
         """Say once what it costs if workers draw alike from torch or NumPy. Python's generator is left for coins."""
         by_library = {"torch": alike["cpu"] & alike.get("device", alike["cpu"])}
-        if self._generators["numpy"].has_drawn:
+        if self._numpy_has_drawn:
             by_library["NumPy"] = alike["numpy"]
         for library, workers in by_library.items():
             if sorted(workers)[1:2] == [self._mesh.worker]:  # one worker speaks for all
@@ -197,7 +215,7 @@ class RandomNumbers:
 
     def state_dict(self) -> dict[str, Any]:
         """Return what a run needs, besides the generators' states, to resume bit for bit."""
-        if not self.saved_state:  # a seed from a batch is taken over at its end, and one from a validation never
+        if self.saved_state is None:  # a seed from a batch is taken over at its end, and one from a validation never
             self._update()
         seeds = {name: asdict(seed) for name, seed in self._seeds.items()}
         return {"seeds": seeds, "first_checksums": self._first_checksums, "are_own": self.are_own}
