@@ -29,6 +29,7 @@ from lightning_decgan.gossip.tensors.fragments import Blocks, Span
 from lightning_decgan.gossip.tensors.views import as_real, sample
 from lightning_decgan.peers.group import NEXT_BATCH, Group
 from lightning_decgan.peers.protocols.checksum import checksum
+from lightning_decgan.utils.casting import as_bytes
 
 _log = logging.getLogger("lightning_decgan")
 _T = TypeVar("_T")
@@ -153,7 +154,7 @@ class Replicas:
         moments = (each for each in states if type(each) is Tensor and each.layout == torch.strided and each.numel())
         by_device = defaultdict[torch.device, list[Tensor]](list)
         for tensor in (*self._trained(), *moments):
-            by_device[tensor.device].append(sample(tensor, _SAMPLED).contiguous().view(torch.uint8))
+            by_device[tensor.device].append(as_bytes(sample(tensor, _SAMPLED)))
         return "".join(checksum(torch.cat(samples)) for samples in by_device.values())
 
     def _repair(self, count: list[bool], with_optimizers: bool) -> None:

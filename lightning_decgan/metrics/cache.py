@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from lightning_decgan.utils.casting import as_bytes
 from lightning_decgan.utils.files import cache_folder, write_bytes_atomically
 
 Tensors: TypeAlias = dict[str, Tensor]
@@ -30,7 +31,7 @@ def digest(*parts: object) -> str:
         if isinstance(part, Mapping):
             for name, tensor in part.items():
                 found.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}".encode())
-                found.update(tensor.cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
+                found.update(as_bytes(tensor.cpu()).numpy().data)
         else:
             found.update(repr(part).encode())
     return found.hexdigest()

@@ -32,6 +32,7 @@ from lightning_decgan.peers.protocols.tensor_lists import TensorLists, gather_li
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.link import Lane
+from lightning_decgan.utils.casting import as_bytes
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -396,7 +397,7 @@ class _Group(ProcessGroup):
         self._mesh.world_timeout = max(self._mesh.world_timeout, timeout.total_seconds())
 
     def alltoall(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None) -> Work:
-        pieces = [value.detach().reshape(-1).to("cpu", copy=True).view(torch.uint8) for value in inputs]
+        pieces = [as_bytes(value).cpu() for value in inputs]
         # Every worker gets all pieces, after a header of their offsets, and picks its own piece.
         offsets = torch.tensor([0, *map(len, pieces)]).cumsum(0)
         header_bytes = offsets.nbytes
@@ -424,7 +425,7 @@ class _Group(ProcessGroup):
     def send(self, tensors: Sequence[Tensor], rank: int, tag: int = 0) -> Work:
         worker = self._workers[rank]
         for tensor in tensors:
-            body = tensor.detach().reshape(-1).to("cpu", copy=True).view(torch.uint8).numpy()
+            body = as_bytes(tensor).to("cpu", copy=True).numpy()
             sent = self._mesh.send(worker, f"message: {tag} of {self._mesh.worker}", None, body, Lane.BULK)
             self._mesh.wait(sent.is_set, lambda: [worker], "to take a message")
         return _Done(list(tensors))

@@ -31,6 +31,7 @@ from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.protocols.transfer import check_not_over
 from lightning_decgan.peers.transport.local import LocalBackend
+from lightning_decgan.utils.casting import flattened
 
 _T = TypeVar("_T")
 
@@ -241,8 +242,9 @@ class Group:
         with self._waiting("a transfer of tensors") as (backend, check):
             for bucket in _buckets([tensor.data for tensor in tensors if tensor.numel()]):
                 first, device = bucket[0], backend.device_for(bucket[0])
-                if len(bucket) == 1 and first.is_contiguous() and first.device == device and first.ndim:
-                    run(backend, first.view(-1), check)
+                is_plain = first.is_contiguous() and not first.is_conj() and not first.is_neg()
+                if len(bucket) == 1 and is_plain and first.device == device:
+                    run(backend, flattened(first), check)
                     continue
                 sizes = [tensor.numel() for tensor in bucket]
                 flat = torch.empty(sum(sizes), dtype=first.dtype, device=first.device)

@@ -33,7 +33,7 @@ def _numbers(worker: int) -> list[torch.Tensor]:
 def _collectives(peers):
     make_default_group(peers)
     worker, workers = peers.mesh.worker, peers.world.size
-    own, found = torch.tensor([worker + 1.0]), {}
+    own, found = torch.full((1, 2), worker + 1.0)[:, 1], {}  # it counts as contiguous, with a stride of 2
     for name, operation in (("sum", dist.ReduceOp.SUM), ("max", dist.ReduceOp.MAX), ("mean", dist.ReduceOp.AVG)):
         value = own.clone()
         dist.all_reduce(value, operation)
@@ -50,6 +50,10 @@ def _collectives(peers):
     everybodys = torch.empty(workers)
     dist.all_gather_into_tensor(everybodys, own)
     found["everybodys"] = everybodys.tolist()
+    lists = dist.group.WORLD.gather_lists("lists", {"odd": [own, own.expand(2), own[:0], (own * 1j).conj()]})
+    found["lists"] = [[tensor.resolve_conj().tolist() for tensor in each["odd"]] for each in lists]
+    dist.all_to_all(received := [torch.empty(1) for _ in range(workers)], [own] * workers)
+    found["from all"] = torch.cat(received).tolist()
     mixed = own.to([torch.float16, torch.bfloat16, torch.float32][worker], copy=True)  # as machines hold a metric
     gathered = [torch.empty_like(mixed) for _ in range(workers)]
     dist.all_gather(gathered, mixed)
@@ -104,6 +108,8 @@ def test_collectives_are_those_of_torch_distributed(network):
         assert found["large"]
         assert found["objects"] == [0, 1, 2]
         assert found["broadcast"] == 2.0
+        assert found["lists"] == [[[value], [value] * 2, [], [-value * 1j]] for value in (1.0, 2.0, 3.0)]
+        assert found["from all"] == [1.0, 2.0, 3.0]
         assert (found["everybodys"], found["scattered"]) == ([1.0, 2.0, 3.0], 3.0 * (worker + 1))
         assert (found["mixed"], found["mixed sum"]) == ([1.0, 2.0, 3.0], 6.0)
         assert found["swapped"] == [10.0 + worker, 20.0 + worker, 30.0 + worker]

@@ -14,6 +14,7 @@ from lightning_decgan.peers.protocols.all_reduce import Encoder, Weights, all_re
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Attempt, Collectives, Share
 from lightning_decgan.peers.transport.activity import Activity, count_bytes
+from lightning_decgan.utils.casting import as_bytes
 
 _LEAST_PASSED_BYTES, _MOST_PIECES = 1 << 17, 256  # limits on the pieces in which `_spread` sends the weights
 _FIRST_FREE_PHASE = 2  # `Collectives` uses the phases 0 and 1 of a call itself
@@ -121,9 +122,5 @@ def _join(tensors: Sequence[Tensor]) -> Tensor:
     """Concatenate the bytes of the tensors into one tensor on the CPU."""
     joined = torch.empty(sum(tensor.nbytes for tensor in tensors), dtype=torch.uint8, device="cpu")
     for target, tensor in zip(joined.split([tensor.nbytes for tensor in tensors]), tensors, strict=True):
-        target.copy_(_bytes(tensor))  # copy one by one, or tensors from a GPU would be in memory twice
+        target.copy_(as_bytes(tensor))  # copy one by one, or tensors from a GPU would be in memory twice
     return joined
-
-
-def _bytes(tensor: Tensor) -> Tensor:
-    return tensor.detach().reshape(-1).contiguous().view(torch.uint8)

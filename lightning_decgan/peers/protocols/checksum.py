@@ -9,6 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lightning_decgan.utils.casting import flattened
+
 _ROW = 1024
 _WORDS_AT_A_TIME = 1024 * _ROW  # limits the temporary memory on a GPU
 _FACTORS = np.frombuffer(hashlib.shake_128(b"checksum").digest(8 * _ROW), "<i8") | 1
@@ -24,7 +26,7 @@ def checksum(tensor: Tensor) -> str:
         >>> checksum(torch.tensor([1, 2])) == checksum(torch.tensor([2, 1]))
         False
     """
-    flat = tensor.detach().resolve_conj().contiguous().as_strided((tensor.numel(),), (1,))
+    flat = flattened(tensor)
     # Words have at most 32 bits, so that a change of their highest bit still changes 32 bits of the product.
     words = flat.view({1: torch.int8, 2: torch.int16}.get(flat.itemsize, torch.int32))
     in_rows = len(words) - len(words) % _ROW

@@ -33,7 +33,7 @@ from lightning_decgan.peers.protocols.world import Participants, World
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import Lane
 from lightning_decgan.peers.transport.mesh import ConnectionState, Mesh
-from lightning_decgan.utils.casting import convert
+from lightning_decgan.utils.casting import convert, flattened
 
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 _URGENT_BYTES = 1 << 16  # shares up to this size overtake gossip; for larger tensors, each worker reduces one shard
@@ -547,7 +547,7 @@ def widened(tensor: Tensor) -> Tensor:
     In mixed precision, one worker may hold float16 and another bfloat16.
     """
     is_half = tensor.dtype in (torch.float16, torch.bfloat16)
-    return convert(tensor.detach().reshape(-1), "cpu", torch.float32 if is_half else tensor.dtype, copy=True)
+    return convert(flattened(tensor), "cpu", torch.float32 if is_half else tensor.dtype, copy=True)
 
 
 def _series(group: Sequence[int] | str) -> str:

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.protocols.collectives import Collectives, Share
+from lightning_decgan.utils.casting import as_bytes
 
 TensorLists = Mapping[str, Sequence[Tensor] | None]
 """Lists of dense tensors by their names. None stands for a list that a worker does not send."""
@@ -23,8 +24,8 @@ def gather_lists(
 ) -> list[TensorLists]:
     """Return the lists of all workers in rank order: this worker's as they are, and the others' in main memory."""
     outline = {name: None if tensors is None else [*map(_describe, tensors)] for name, tensors in own.items()}
-    flat = [tensor.detach().cpu().contiguous().view(-1) for tensors in own.values() for tensor in tensors or ()]
-    body = torch.cat([torch.empty(0, dtype=torch.uint8), *(each.view(torch.uint8) for each in flat if len(each))])
+    pieces = [as_bytes(tensor.cpu()) for tensors in own.values() for tensor in tensors or ()]
+    body = torch.cat([torch.empty(0, dtype=torch.uint8), *pieces])
     shares = collectives.gather(what, Share(outline, body), group)
     return [own if worker == collectives.mesh.worker else _unpack(worker, *share) for worker, share in shares.items()]
 

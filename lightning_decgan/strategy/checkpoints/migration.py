@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from lightning_decgan.topology import TOPOLOGIES, PowerTopology, Topology
+from lightning_decgan.utils.casting import as_bytes
 
 SHARD_FOLDER = "{name}.workers"
 """The name of the shard folder next to a checkpoint of format 1, which did not hide it."""
@@ -29,7 +30,7 @@ def has_saved_weights(manifest: Mapping[str, Any], state_dict: Mapping[str, Any]
     for name, value in sorted(state_dict.items()):
         if isinstance(value, torch.Tensor):
             total.update(f"{name} {value.dtype} {tuple(value.shape)}\n".encode())
-            total.update(value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+            total.update(as_bytes(value.cpu()).numpy().data)
     return total.hexdigest() == manifest["consensus_sha256"]
 
 

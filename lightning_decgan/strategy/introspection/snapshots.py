@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 
 from lightning_decgan.strategy.introspection.versions import PLAIN
+from lightning_decgan.utils.casting import as_bytes
 
 _CONTAINERS: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "deque": deque, "dict": dict}
 _ITEM_BYTES = 16  # what each value costs in addition to its content
@@ -124,7 +125,7 @@ def to_json(snapshots: dict[str, Any]) -> str:
     """Return small snapshots, by their paths, as text."""
 
     def describe(tensor: Tensor) -> dict[str, Any]:
-        content = tensor.contiguous().reshape(-1).view(torch.uint8).tolist()
+        content = as_bytes(tensor).tolist()
         return {"bytes": content, "dtype": str(tensor.dtype).removeprefix("torch."), "shape": tensor.shape}
 
     return json.dumps([*snapshots.items()], default=describe) if snapshots else ""
