@@ -9,6 +9,7 @@ from lightning_decgan import DecentralizedGANModule
 from lightning_decgan.gan import (
     DCGANDiscriminator,
     DCGANGenerator,
+    PatchDiscriminator,
     R3GANDiscriminator,
     R3GANGenerator,
     simultaneous_step,
@@ -19,11 +20,12 @@ from lightning_decgan.gan.networks.r3gan import Halve, WeightedSum
 class Convolutions(TorchDispatchMode):
     def __init__(self):
         super().__init__()
-        self.dtypes = []
+        self.dtypes, self.have_channels_last = [], set()
 
     def __torch_dispatch__(self, function, types, arguments=(), keywords=None):
         if "convolution" in str(function):
             self.dtypes.append(arguments[0].dtype)
+            self.have_channels_last.add(arguments[0].stride(1) == 1)
         return function(*arguments, **(keywords or {}))
 
 
@@ -65,12 +67,43 @@ def test_r1_and_r2_run_in_bfloat16_but_not_in_float16(autocast, expected):
 def test_a_dcgan_has_its_channels_last_only_in_training_and_draws_plain_images(is_training):
     size = {"channels": 3, "image_size": 16, "width": 4, "num_classes": 2}
     networks = torch.nn.ModuleList([DCGANGenerator(4, **size, resize=True), DCGANDiscriminator(**size)])
-    layouts, labels = set(), torch.tensor([0, 1])
-    for layer in networks.train(is_training).modules():
-        if isinstance(layer, torch.nn.Conv2d | torch.nn.ConvTranspose2d):
-            layer.register_forward_pre_hook(lambda _, maps: layouts.add(maps[0].stride(1) == 1))
-    images = networks[0](torch.randn(2, 4), labels)
-    networks[1](images, labels).sum().backward()
-    assert layouts == {is_training}
+    labels = torch.tensor([0, 1])
+    networks.train(is_training)
+    with Convolutions() as seen:
+        images = networks[0](torch.randn(2, 4), labels)
+        logits = networks[1](images, labels)
+    logits.sum().backward()
+    assert seen.have_channels_last == {is_training}
     assert images.is_contiguous()
     assert all(weight.is_contiguous() and weight.grad.is_contiguous() for weight in networks.parameters())
+
+
+@pytest.mark.parametrize("kind", [DCGANDiscriminator, PatchDiscriminator])
+def test_the_slopes_of_a_users_penalty_have_the_usual_layout(kind):
+    images = torch.randn(2, 3, 16, 16, requires_grad=True)
+    (slopes,) = torch.autograd.grad(kind(3, 16, 4)(images).sum(), images, create_graph=True)
+    assert slopes.is_contiguous()
+
+
+class Views(torch.nn.Module):
+    def forward(self, maps):
+        return maps.view(len(maps), -1).view_as(maps)
+
+
+@pytest.mark.parametrize("way", ["hook", "global hook", "layer", "some layers"])
+def test_a_users_code_inside_a_dcgan_gets_the_usual_layout(way, request):
+    generator, discriminator, seen = DCGANGenerator(4, 3, 16, 4), DCGANDiscriminator(3, 16, 4), []
+
+    def look(layer, inputs, output):
+        seen.append(output.is_contiguous())
+
+    for layers in (generator.layers, discriminator.layers):
+        if way == "hook":
+            layers[3].register_forward_hook(look)
+        elif way == "layer":
+            layers.insert(3, Views())
+    if way == "global hook":
+        request.addfinalizer(torch.nn.modules.module.register_module_forward_hook(look).remove)
+    discriminator(generator(torch.randn(2, 4)))
+    look(None, None, generator.layers[:5](torch.randn(2, 4)))
+    assert all(seen)

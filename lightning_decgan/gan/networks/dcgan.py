@@ -20,6 +20,7 @@ from typing_extensions import override
 
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator, draw_weights, halved_sizes
 from lightning_decgan.gan.networks.layers import (
+    LabelledModule,
     LabelledSequential,
     Modulation,
     ProjectionHead,
@@ -28,6 +29,7 @@ from lightning_decgan.gan.networks.layers import (
     batch_norm,
     normalize_spectra,
 )
+from lightning_decgan.gan.networks.memory_format import channels_last, may_put_channels_last
 from lightning_decgan.utils.checks import check_integer
 
 _STYLE_FEATURES = 64
@@ -78,7 +80,7 @@ class DCGANGenerator(ImageGenerator):
         widths = stage_widths(width, len(sizes))[::-1]
         layers = [
             nn.Linear(latent_dim, widths[0] * sizes[0] ** 2, bias=not norm),
-            _ToMaps(1, (widths[0], sizes[0], sizes[0])),
+            nn.Unflatten(1, (widths[0], sizes[0], sizes[0])),
             *activation(widths[0]),
         ]
         for size, (before, after) in zip(sizes[1:], itertools.pairwise(widths), strict=True):
@@ -89,11 +91,17 @@ class DCGANGenerator(ImageGenerator):
 
     @override
     def forward(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
-        styles = getattr(self, "styles", None)  # a generator that an earlier release has pickled lacks it
-        if styles is None:
-            return super().forward(latent, labels)
         self._check_labels(labels)
-        return self.layers(latent, styles(latent, labels)).contiguous()
+        styles = getattr(self, "styles", None)  # a generator that an earlier release has pickled lacks it
+        conditions = labels if styles is None else styles(latent, labels)
+        if not may_put_channels_last(self, latent):
+            return self.layers(latent, conditions).contiguous()
+        maps = latent
+        for layer in self.layers:
+            maps = layer(maps, conditions) if isinstance(layer, LabelledModule) else layer(maps)
+            if isinstance(layer, nn.Unflatten) and maps.ndim == 4:
+                maps = maps.contiguous(memory_format=torch.channels_last)
+        return maps.contiguous()
 
 
 class DCGANDiscriminator(ImageDiscriminator):
@@ -136,22 +144,13 @@ class DCGANDiscriminator(ImageDiscriminator):
 
     @override
     def forward(self, images: Tensor, labels: Tensor | None = None) -> Tensor:
-        return super().forward(laid_out(images, self.training), labels)
+        self._check_input(images, labels)
+        if may_put_channels_last(self, images):
+            images = channels_last(images)
+        return self.head(self.layers(images), labels)
 
 
-class _ToMaps(nn.Unflatten):
-    @override
-    def forward(self, input: Tensor) -> Tensor:
-        return laid_out(super().forward(input), self.training)
-
-
-def laid_out(maps: Tensor, is_training: bool) -> Tensor:
-    """Put the channels last in memory, which makes a step on a CPU about a tenth faster. Later layers keep that layout.
-
-    Evaluation keeps the usual layout, so that a checkpoint always draws the same bits and exports need no special care.
-    """
-    is_worth_it = is_training and maps.is_cpu and maps.ndim == 4
-    return maps.contiguous(memory_format=torch.channels_last) if is_worth_it else maps
+_ToMaps = nn.Unflatten  # generators that 0.9.0 has pickled name this class
 
 
 def stage_widths(width: int, stages: int) -> list[int]:

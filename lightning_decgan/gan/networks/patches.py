@@ -16,8 +16,9 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from lightning_decgan.gan.networks.base import ImageDiscriminator, halved_sizes
-from lightning_decgan.gan.networks.dcgan import initialize, laid_out, stage_widths
+from lightning_decgan.gan.networks.dcgan import initialize, stage_widths
 from lightning_decgan.gan.networks.layers import ProjectionHead, normalize_spectra
+from lightning_decgan.gan.networks.memory_format import channels_last, may_put_channels_last
 
 _JUDGED_STAGES = 3
 # With every layer's spectral norm at 1, the logits could hardly reach the hinge loss's margin. The means over patches
@@ -56,7 +57,7 @@ class PatchDiscriminator(ImageDiscriminator):
     @override
     def forward(self, images: Tensor, labels: Tensor | None = None) -> Tensor:
         self._check_input(images, labels)
-        stages = [laid_out(images, self.training)]
+        stages = [channels_last(images) if may_put_channels_last(self, images) else images]
         for layer in self.layers:
             stages.append(layer(stages[-1]))
         whole = _GAIN * self.head(stages[-1].flatten(1), labels)

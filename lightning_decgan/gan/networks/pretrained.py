@@ -9,6 +9,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from lightning_decgan.gan.networks.memory_format import channels_last
+
 WIDTHS = (64, 128, 256)
 MIXED_WIDTH = 64
 _ON_THE_HUB = "timm/resnet18.a1_in1k", "model.safetensors"
@@ -30,7 +32,7 @@ def feature_maps(images: Tensor, file: str | None) -> list[Tensor]:
         return F.conv2d(maps, weight, bias, stride, weight.shape[-1] // 2)
 
     mean, deviation = layers["images"]
-    maps = (((images + 1) / 2 - mean) / deviation).contiguous(memory_format=torch.channels_last)
+    maps = channels_last(((images + 1) / 2 - mean) / deviation)
     outputs = [F.max_pool2d(F.relu(convolve("conv1", maps, 2)), 3, 2, 1)]
     for block in _BLOCKS:
         maps, halves = outputs[-1], f"{block}.downsample.0" in layers
