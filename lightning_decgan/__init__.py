@@ -8,8 +8,7 @@ it must cost nothing.
 from __future__ import annotations
 
 import importlib
-import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from lightning_decgan.strategy.autoload import install
 from lightning_decgan.version import __version__ as __version__
@@ -55,21 +54,11 @@ __all__ = [
 ]
 
 
-class _Legacy:
-    """Loads `legacy/`, which keeps earlier releases' programs working, when a part of this package is imported."""
-
-    @staticmethod
-    def load() -> Any:
-        return importlib.import_module(f"{__name__}.legacy")
-
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
-        is_part = name.startswith(f"{__name__}.") and not name.startswith(f"{__name__}.legacy")
-        return self.load().find_spec(name, path) if is_part else None
-
-
 def __getattr__(name: str) -> object:
+    if name == "RandomSubset":  # a retired name, whose module warns of it
+        return importlib.import_module(f"{__name__}.gossip.compression").RandomSubset
     if name not in _HOMES:
-        return _Legacy.load().former_name(name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = getattr(importlib.import_module(f"{__name__}.{_HOMES[name]}"), name)
     globals()[name] = value
     return value
@@ -79,6 +68,5 @@ def __dir__() -> list[str]:
     return sorted([*globals(), *_HOMES])
 
 
-sys.meta_path.insert(0, _Legacy())
 # `import lightning_decgan` makes the strategy's names known, also where torch's autoloading is turned off.
 install()

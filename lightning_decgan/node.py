@@ -15,6 +15,7 @@ from lightning_decgan.gossip.run.seeds import draw_own_random_numbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.peers.errors import name_of_failure
+from lightning_decgan.utils.retired import add_retired_names
 
 
 class Node:
@@ -163,3 +164,6 @@ class Node:
         else:
             self.engine.peers.mesh.error_name = name_of_failure(error)
             self.engine.release()
+
+
+add_retired_names("node")

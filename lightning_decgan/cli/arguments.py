@@ -9,9 +9,10 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from lightning_decgan.launch.invitation import Invitation, is_open_run
+from lightning_decgan.utils.retired import wrapped_by_legacy
 
 SMALL_GENERATOR = Path(__file__).with_name("clothes.ckpt")
 """What is drawn from where no run is named; `make generator` makes it anew."""
@@ -93,6 +94,11 @@ class Parser(argparse.ArgumentParser):
         )
         text = f"how long to look for the other machine (default: {wait})"
         self.add_argument("--wait", type=integer(0, 86_400), default=wait, metavar="SECONDS", help=text)
+
+    @wrapped_by_legacy
+    def parse_args(self, *args: Any, **kwargs: Any) -> Any:
+        """Read the command line, as argparse does."""
+        return super().parse_args(*args, **kwargs)
 
 
 def _existing(text: str) -> Path:

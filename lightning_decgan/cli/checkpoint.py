@@ -39,6 +39,7 @@ from lightning_decgan.gan.sampling import in_proportion
 from lightning_decgan.strategy.checkpoints import format as shards
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 from lightning_decgan.utils.files import import_from_here
+from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 from lightning_decgan.version import __version__
 
 log = logging.getLogger(__name__)
@@ -77,6 +78,7 @@ class EmbedConfig(Callback):
         self._resumes = False
         self._earlier_split = ""  # of a run that this one goes on with, if it held other images back
 
+    @wrapped_by_legacy
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Adds both, what the classes are called, and this package's version."""
         checkpoint[KEY], checkpoint[VERSION_KEY] = self.text, __version__
@@ -203,6 +205,7 @@ class TrainedModel:
             return self.classes[int(name)]
         raise UsageError(f"--class must be one of {', '.join(self.class_names)}, found {name}")
 
+    @wrapped_by_legacy
     def without_training(self) -> dict[str, Any]:
         """A checkpoint with the averaged generator alone, in half precision: a small file to give away."""
         generator = {f"generator.{name}": value for name, value in _averaged(self.model).state_dict().items()}
@@ -383,3 +386,6 @@ def drawn_batches(
 def draw(model: DecentralizedGANModule, samples: int, **how: Any) -> Tensor:
     """All images of `drawn_batches`, on the CPU."""
     return torch.cat([batch.cpu() for batch in drawn_batches(model, samples, **how)])
+
+
+add_retired_names("evaluate")

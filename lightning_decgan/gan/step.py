@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 from lightning_decgan.gan.calls import call_discriminator
 from lightning_decgan.gan.penalties import mean_square, twice_differentiable
 from lightning_decgan.gan.sampling import full_precision
+from lightning_decgan.utils.retired import wrapped_by_legacy
 
 Losses: TypeAlias = dict[str, Tensor]
 """Detached scalars: ``d_loss`` (without the penalty), ``g_loss``, ``penalty``, and mean logits ``d_real``, ``d_fake``.
@@ -144,6 +145,7 @@ class Game:
         loss.backward(*args, **kwargs)
 
 
+@wrapped_by_legacy
 def simultaneous_step(
     game: Game,
     real: Tensor,
@@ -184,6 +186,7 @@ def simultaneous_step(
     return losses
 
 
+@wrapped_by_legacy
 def alternating_step(
     game: Game,
     real: Tensor,
@@ -213,6 +216,7 @@ def alternating_step(
     return losses
 
 
+@wrapped_by_legacy
 def extragradient_step(
     game: Game,
     real: Tensor,

@@ -99,7 +99,7 @@ def accepts(function: Any, *arguments: object) -> bool:
 def around(
     owner: Any, name: str, arguments: Sequence[str] = (), order: Sequence[str] = ()
 ) -> Callable[[Function], Function]:
-    """Send the calls of a function or method through the decorated function, which gets the original first.
+    """Send the calls of a marked function or method through the decorated function, which gets the original first.
 
     The signature stays today's. `former_arguments` and `former_order` say what is accepted besides.
 
@@ -111,16 +111,17 @@ def around(
     """
 
     def replace(replacement: Function) -> Function:
-        original = getattr(owner, name)
+        marked = getattr(owner, name)
+        original = marked.target  # only a function that is marked `@wrapped_by_legacy` has one
+        is_inherited = isinstance(owner, type) and name not in vars(owner)
 
         @functools.wraps(original)
         def call(*args: Any, **kwargs: Any) -> Any:
+            if is_inherited and not isinstance(args[0], owner):
+                return original(*args, **kwargs)
             return replacement(original, *args, **kwargs)
 
-        vars(call).update(__signature__=inspect.signature(original), former_arguments=arguments, former_order=order)
-        setattr(owner, name, call)
-        if isinstance(owner, ModuleType):  # pickle looks for a function where it was defined
-            setattr(sys.modules[original.__module__], name, call)
+        vars(marked).update(target=call, former_arguments=arguments, former_order=order)
         return replacement
 
     return replace

@@ -32,6 +32,7 @@ from lightning_decgan import (
 )
 from lightning_decgan.callbacks import BestCheckpoint, FidelityCallback, Kill
 from lightning_decgan.gossip.tensors.vector import FlatVector
+from lightning_decgan.legacy import restore
 from lightning_decgan.topology import Ring, Topology
 from tests.distributed.workers import run_cases, run_workers
 from tests.promises.deprecations import deprecated
@@ -527,3 +528,8 @@ def leave_early():
 @pytest.mark.processes
 def test_the_others_go_on_when_a_worker_leaves():
     assert run_workers(2, leave_early) == [(12, [("worker_left", 1)]), None]
+
+
+def test_legacy_changes_no_function_that_is_not_marked():
+    with pytest.raises(AttributeError, match="target"):
+        restore.around(restore, "tell")(print)

@@ -27,6 +27,7 @@ from lightning_decgan.cli.arguments import (
     picture,
 )
 from lightning_decgan.cli.run_folder.runs import run_folder
+from lightning_decgan.utils.retired import wrapped_by_legacy
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -193,6 +194,7 @@ def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, 
     return result
 
 
+@wrapped_by_legacy
 def _load_data(arguments: argparse.Namespace, trained: TrainedModel) -> ImageDataModule:
     """The data of a run, if it holds back the images that the run did."""
     from hydra.errors import HydraException

@@ -24,6 +24,7 @@ from lightning_decgan.cli.options.words import FOLDER_FLAGS, is_flag, nearest, o
 from lightning_decgan.cli.run_folder.migration import read_options
 from lightning_decgan.cli.run_folder.runs import CONFIG, find_checkpoint, leaves, path_option, run_folder
 from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 
 CONFIG_NAME = "train"
 _RESUMED = "resumed"
@@ -52,6 +53,7 @@ def compose(overrides: Sequence[str] = (), run_dir: str | Path = "outputs") -> D
     return config
 
 
+@wrapped_by_legacy
 def command_line(words: Sequence[str]) -> tuple[str, list[str]]:
     """What Hydra is asked for: the name of a configuration, and the words that change it.
 
@@ -249,6 +251,7 @@ def is_referred_to(key: str, config: DictConfig) -> bool:
     return bool(re.search(rf"\$\{{[^}}:]*\b{key}\b", OmegaConf.to_yaml(config)))
 
 
+@wrapped_by_legacy
 def _arguments(target: Any) -> Mapping[str, inspect.Parameter]:
     """What a function or class takes; a class that takes **settings passes them on to its base."""
     arguments = dict(inspect.signature(target).parameters)
@@ -276,3 +279,5 @@ def _new_folder(path: str) -> str:
 
 
 OmegaConf.register_new_resolver("new_folder", _new_folder, use_cache=True, replace=True)
+
+add_retired_names("options")

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -30,6 +31,7 @@ from typing_extensions import override
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator, draw_weights, halved_sizes
 from lightning_decgan.gan.networks.layers import LabelledModule, LabelledSequential, ProjectionHead
 from lightning_decgan.utils.checks import check_integer
+from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 
 SLOPE = 0.2
 """Of the leaky rectifiers."""
@@ -122,6 +124,10 @@ class R3GANDiscriminator(ImageDiscriminator):
         self.head = ProjectionHead(widths[-1], num_classes)
         initialize(self)
 
+    @wrapped_by_legacy
+    def _load_from_state_dict(self, *args: Any, **kwargs: Any) -> None:
+        super()._load_from_state_dict(*args, **kwargs)
+
 
 class AppendClass(LabelledModule):
     """Latents ``(n, d)`` with the embedding of their class behind them, ``(n, 2 d)``."""
@@ -212,3 +218,6 @@ def initialize(network: nn.Module) -> None:
     for block in blocks:
         torch._foreach_mul_([block.conv1.weight, block.conv2.weight], GAIN * len(blocks) ** -0.25)
         nn.init.zeros_(block.conv3.weight)
+
+
+add_retired_names("r3gan")
