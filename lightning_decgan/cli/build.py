@@ -58,6 +58,7 @@ from lightning_decgan.launch.journal import Note
 from lightning_decgan.strategy.checkpoints.format import CheckpointError, lacks_shards, verify
 from lightning_decgan.utils.checks import check_integer
 from lightning_decgan.utils.files import import_from_here
+from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +74,7 @@ _SET_ELSEWHERE = {
 """Arguments of a Trainer, and what to say instead."""
 
 
+@wrapped_by_legacy
 def make_run(config: DictConfig, offer: joining.RunOffer | None = None) -> tuple[Trainer, Any, Any]:
     """Makes the Trainer, the LightningModule and the LightningDataModule that a configuration names.
 
@@ -109,6 +111,8 @@ def make_run(config: DictConfig, offer: joining.RunOffer | None = None) -> tuple
         logger=loggers or False,
         enable_progress_bar=any(isinstance(callback, ProgressBar) for callback in callbacks),
         enable_checkpointing=saves,
+        # cuDNN's fastest algorithm differs from run to run, and the options for GPUs ask for it.
+        **({"benchmark": False} if config.trainer.get("deterministic") else {}),
     )
     launcher = trainer.strategy.launcher
     starts_scripts = isinstance(launcher, _SubprocessScriptLauncher)
@@ -248,6 +252,7 @@ def _check_trainer(config: DictConfig) -> None:
             )
 
 
+@wrapped_by_legacy
 def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
     """Refuses what every worker would: networks that do not fit the data, the optimizer or the checkpoint."""
     if isinstance(model, DecentralizedGANModule):
@@ -328,3 +333,6 @@ def _check_amount(config: DictConfig, trainer: Trainer, callbacks: dict[str, Any
                     callback.check_real_images(min(len(data.val_dataset), batches * data.batch_size * workers))
     except (ValueError, OSError) as error:
         raise UsageError(f"{where}: {one_line(error)}") from error
+
+
+add_retired_names("resume")

@@ -50,12 +50,12 @@ class CIFAR10:
     def __init__(self, root: str, train: bool = True, download: bool = False) -> None:
         place, names = Path(root), _TRAINING_FILES if train else _TEST_FILES
         folder = place / ("train" if train else "test")
+        archive = place if place.is_file() else place / Path(URL).name
         if batches := next((each for each in (place / _BATCHES, place) if (each / names[0]).is_file()), None):
             self.pixels, self.targets = _join([_read_file(batches / name) for name in names])
-        elif folder.is_dir():
+        elif folder.is_dir() and not archive.is_file() and (not download or _has_class_folders(place)):
             self.pixels, self.targets, self.classes = _read_folder(folder)
         else:
-            archive = place if place.is_file() else place / Path(URL).name
             if download and not archive.exists():
                 _download(archive)
             if not archive.is_file():
@@ -69,6 +69,11 @@ class CIFAR10:
 
     def __getitem__(self, index: int) -> tuple[Image.Image, int]:
         return Image.fromarray(self.pixels[index].transpose(1, 2, 0)), int(self.targets[index])
+
+
+def _has_class_folders(root: Path) -> bool:
+    """Whether `train` and `test` have ten folders each. Other data sets use these two names too."""
+    return all(len([*root.glob(f"{part}/[!.]*/")]) == len(CLASSES) for part in ("train", "test"))
 
 
 def _read_folder(folder: Path) -> tuple[np.ndarray, np.ndarray, Sequence[str]]:

@@ -24,6 +24,7 @@ from torch.utils.data import Dataset
 from lightning_decgan.data import cifar
 from lightning_decgan.data.base import ImageDataModule, check_channels, check_partition_labels
 from lightning_decgan.data.images import InMemoryImages, image_to_tensor
+from lightning_decgan.utils.retired import wrapped_by_legacy
 from lightning_decgan.utils.temporary import changed
 
 
@@ -76,6 +77,7 @@ class TorchvisionDataModule(ImageDataModule):
         >>> TorchvisionDataModule("CIFAR10", "data", download=True)  # doctest: +SKIP
     """
 
+    @wrapped_by_legacy
     def __init__(
         self,
         name: str,
@@ -104,7 +106,7 @@ class TorchvisionDataModule(ImageDataModule):
 
     def prepare_data(self) -> None:
         """Download missing files; Lightning calls this on one worker of each machine."""
-        if self.download:
+        if self.download and not Path(self._arguments["root"]).is_file():  # the root may be an archive
             with _turn_in(Path(self._arguments["root"])):
                 for arguments in filter(None, (self._arguments, self._test_arguments)):
                     # torchvision would wait for ever for a network that has gone, and other runs for this one.

@@ -195,6 +195,16 @@ def test_every_logger_writes_into_the_run_folder(option, tmp_path, monkeypatch):
         assert list(tmp_path.glob(f"{name}*")), name
 
 
+@pytest.mark.parametrize("is_deterministic", [False, True])
+def test_a_deterministic_run_does_not_let_cudnn_choose_by_time(is_deterministic, tmp_path, monkeypatch, request):
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
+    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", "")  # Lightning sets it
+    request.addfinalizer(lambda: torch.use_deterministic_algorithms(False))
+    words = ["trainer=gpu", "trainer.accelerator=cpu", f"+trainer.deterministic={is_deterministic}", "logger=none"]
+    make_run(compose([*words, "callbacks=none"], run_dir=tmp_path))
+    assert torch.backends.cudnn.benchmark is not is_deterministic
+
+
 def test_the_last_checkpoint_is_written_when_the_others_have_been(tmp_path):
     trainer, _, _ = make_run(compose(["logger=none"], run_dir=tmp_path))
     kept = [callback.filename for callback in trainer.callbacks if isinstance(callback, ModelCheckpoint)]

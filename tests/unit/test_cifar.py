@@ -41,7 +41,13 @@ def write_folders(root):
     return root
 
 
+def write_archive_beside_other_images(root):
+    (root / "train" / "cats").mkdir(parents=True)
+    return write_archive(root).parent
+
+
 LAYOUTS = {
+    "beside another data set": write_archive_beside_other_images,
     "the batches' folder": write_batches,
     "above that folder": lambda root: write_batches(root, protocol=5).parent,
     "the archive": write_archive,
@@ -51,8 +57,11 @@ LAYOUTS = {
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_every_layout_gives_the_same_images(tmp_path, layout):
-    data = TorchvisionDataModule("CIFAR10", LAYOUTS[layout](tmp_path / "cifar"), image_size=32)
+def test_every_layout_gives_the_same_images_and_needs_no_download(tmp_path, layout, monkeypatch):
+    monkeypatch.setattr(cifar, "_download", pytest.fail)
+    data = TorchvisionDataModule("CIFAR10", LAYOUTS[layout](tmp_path / "cifar"), image_size=32, download=True)
+    data.prepare_data()
+    data.setup()
     assert data.class_names == cifar.CLASSES
     for images, expected in ((data.load(), PIXELS[:5]), (data.load_test(), PIXELS[5:])):
         by_class = images.images[images.labels.sort(stable=True).indices]
@@ -91,6 +100,7 @@ def test_anything_else_is_told_the_layouts(tmp_path, fault):
 def test_a_download_is_kept_only_if_it_is_the_published_file(tmp_path, monkeypatch):
     served = write_archive(tmp_path / "server")
     monkeypatch.setattr(cifar, "URL", served.as_uri())
+    (tmp_path / "here" / "train" / "cats").mkdir(parents=True)
     data = TorchvisionDataModule("CIFAR10", tmp_path / "here", image_size=32, download=True)
     with pytest.raises(ValueError, match="must have the MD5 checksum"):
         data.prepare_data()
