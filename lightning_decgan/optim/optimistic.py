@@ -94,9 +94,8 @@ class OptimisticOptimizer(Optimizer):
             The stored update `u_k`, not to be written into; None where a parameter is its own anchor, because it has
             not been updated yet or belongs to another optimizer.
         """
-        if parameter in self.state:
-            return self.state[parameter].get("previous_update")
-        return None
+        state = self.state.get(parameter)
+        return None if state is None else state.get("previous_update")
 
     @overload
     def step(self, closure: None = None) -> None: ...

@@ -39,7 +39,7 @@ class Forecast:
         horizons: dict[Span, float] = {
             span: 1 / max(2 * self._rates[link], sum(self._rates.values()))
             for link, span in spans.items()
-            if 0 < span.blocks < all_blocks
+            if 0 < span.blocks < all_blocks and self._momentum.has_steps
         }
         changes = {span: partial(self._momentum.advance, steps) for span, steps in horizons.items()}
         snapshot.take(spans.values(), changes)

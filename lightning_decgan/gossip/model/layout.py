@@ -55,7 +55,7 @@ class Layout:
         if self._buffers == "average":
             buffers = list(self._module.buffers())
         choices = self.also, self.with_codebooks, self.has_exact_buffers
-        identities = [id(thing) for thing in (*choices, *optimizers, *held(optimizers), *buffers)]
+        identities = [*map(id, (*choices, *optimizers, *held(optimizers), *buffers))]
         if vector is not None and identities == self._identities:  # cheap enough to ask after every batch
             return vector
         named = self.tensors()
@@ -159,18 +159,17 @@ def caches(module: Module) -> set[str]:
     }
 
 
-def _anchor_offset(optimizers: Sequence[Optimizer]) -> Callable[[Tensor], Tensor | None]:
-    """Return a function that asks a parameter's optimizer what to add to it before an exchange; `None`: nothing."""
+def _anchor_offset(optimizers: Sequence[Optimizer]) -> Callable[[Tensor], Tensor | None] | None:
+    """Return a function that asks a parameter's optimizer what to add to it before an exchange, if any has that."""
     getters = {
-        parameter: optimizer.anchor_offset
+        id(parameter): optimizer.anchor_offset
         for optimizer in optimizers
         if hasattr(optimizer, "anchor_offset")
         for parameter in held([optimizer])
     }
 
     def offset_of(tensor: Tensor) -> Tensor | None:
-        if tensor not in getters:
-            return None
-        return getters[tensor](tensor)
+        getter = getters.get(id(tensor))
+        return None if getter is None else getter(tensor)
 
-    return offset_of
+    return offset_of if getters else None

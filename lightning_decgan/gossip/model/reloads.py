@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.linalg import vector_norm
@@ -41,6 +42,7 @@ class Reloads:
         """Drop the views of the parameters, which would keep their memory on a device that they leave."""
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
+        self._arrays: list[np.ndarray] = []  # the same, if all are of float32 in main memory
 
     def forget(self) -> None:
         """Start anew from the next sample."""
@@ -145,12 +147,16 @@ class Reloads:
 
     def _sample(self) -> Tensor | None:
         tensors = self._tensors()
-        addresses = [tensor.data_ptr() for tensor in tensors]
+        addresses = [*map(Tensor.data_ptr, tensors)]
         if addresses != self._addresses:  # as after `parameter.data = ...`
             self._addresses = addresses
             self._views = [_thin_view(tensor) for tensor in tensors if isinstance(tensor, Parameter)]
+            is_plain = all(type(view) is Tensor and view.is_cpu and view.dtype == torch.float32 for view in self._views)
+            self._arrays = [view.numpy() for view in self._views] if is_plain else []
         if not self._views:
             return None
+        if self._arrays:  # NumPy joins many small pieces five times as fast
+            return torch.from_numpy(np.concatenate(self._arrays)).nan_to_num_(_HUGE).clamp_(-_HUGE, _HUGE)
         with torch.autocast("cpu", enabled=False):  # it refuses to join the other kind of half precision
             return torch.cat(self._views).float().nan_to_num_(_HUGE).clamp_(-_HUGE, _HUGE)
 

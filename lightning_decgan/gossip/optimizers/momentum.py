@@ -45,6 +45,11 @@ class Momentum:
         self._steps: dict[Tensor, _Step] = {}
         self._last_steps: dict[Tensor, _Step] = {}
 
+    @property
+    def has_steps(self) -> bool:
+        """Whether an optimizer whose momentum can be predicted has stepped in this batch."""
+        return bool(self._steps)
+
     def see_step(self, optimizer: Optimizer) -> None:
         """Record the step that an optimizer is about to take. Its learning rates must have been scaled."""
         for group, profile in zip(optimizer.param_groups, profiles(optimizer), strict=True):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import statistics
 import time
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TypeVar
 
@@ -129,6 +129,21 @@ def copy_(target: Tensor, source: Tensor) -> None:
         source = source.to(target.dtype)
         DeviceEvent(source.device).wait()
     target.copy_(source)
+
+
+def copy_with_offsets(targets: Sequence[Tensor], sources: Sequence[Tensor], offsets: Sequence[Tensor | None]) -> None:
+    """Set each target to its source plus its offset, if it has one. All are on one device, and gradients are off."""
+    triples = zip(targets, sources, offsets, strict=True)
+    moved = [(target, source, offset) for target, source, offset in triples if offset is not None]
+    # A CPU needs few passes over the memory, and a GPU needs few kernels.
+    if moved and len(moved) == len(targets) and targets[0].is_cpu:
+        for target, source, offset in moved:
+            # `expand_as` refuses a tensor that has grown: it would overwrite the next one.
+            torch.add(source.expand_as(target), offset, out=target)
+    elif targets:
+        torch._foreach_copy_([*targets], [*sources])
+        if moved:
+            torch._foreach_add_([target for target, _, _ in moved], [offset for _, _, offset in moved])
 
 
 @contextmanager

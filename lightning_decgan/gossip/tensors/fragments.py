@@ -1,28 +1,26 @@
 """Fragments of a vector, kept on its device, so that an exchange's cost scales with its message and not the model.
 
-The elements of all tensors are divided into blocks of 256. Each tensor starts a new block, and its last block is padded
-by repeating that block's elements. A fragment is a span of consecutive blocks, which wraps around from the last block
-to the first.
+A fragment holds the values of a span of blocks; `spans.py` says which elements these are.
 """
 
 from __future__ import annotations
 
-import bisect
-import itertools
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_decgan.gossip.tensors.device import CPU, empty_rows, has_streams, move
+from lightning_decgan.gossip.tensors.device import CPU, copy_with_offsets, empty_rows, has_streams, move
+from lightning_decgan.gossip.tensors.spans import BLOCK as BLOCK
+from lightning_decgan.gossip.tensors.spans import Piece, Table, divide_up, plan_for, shaped_views
+from lightning_decgan.gossip.tensors.spans import Span as Span
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 from lightning_decgan.gossip.tensors.views import as_real
 
-BLOCK = 256
 # Blocks per chunk: to fit the CPU's cache, or to need few kernels and little memory on a device.
 _CPU_BLOCKS, _DEVICE_BLOCKS = 1024, 1 << 14
 _SPARE_FACTOR = 1.25  # memory for a fragment is this much larger than needed, because the next one may have grown
@@ -32,13 +30,6 @@ Copy = tuple[Tensor, slice, Tensor, Tensor]
 
 Change = Callable[[Sequence[Copy]], Sequence[Copy]]
 """A function that writes changed values to the targets of some copies, and returns the other copies."""
-
-
-class Span(NamedTuple):
-    """A range of consecutive blocks: the index of the first one, and their number."""
-
-    first: int
-    blocks: int
 
 
 def chunk_blocks(device: torch.device) -> int:
@@ -97,11 +88,10 @@ class Blocks:
 
     def __init__(self, vector: FlatVector, recycler: Recycler | None = None) -> None:
         self._recycler = recycler
-        reals = [*map(as_real, vector.tensors)]
-        self._sizes = [tensor.numel() for tensor in reals]
-        self._first_blocks = [0, *itertools.accumulate(_divide_up(size, BLOCK) for size in self._sizes)]
-        self.count = self._first_blocks[-1]
-        self.dtype = torch.float64 if any(tensor.dtype == torch.float64 for tensor in reals) else torch.float32
+        self._table = Table.of(vector.tensors)
+        self.count = self._table.first_blocks[-1]
+        is_double = any(tensor.dtype in (torch.float64, torch.complex128) for tensor in vector.tensors)
+        self.dtype = torch.float64 if is_double else torch.float32
 
     def overlap(self, span: Span, other: Span) -> float:
         """Return the fraction of `span` that also lies in `other`."""
@@ -122,57 +112,39 @@ class Blocks:
     ) -> Tensor:
         """Copy a span to a (blocks, 256) tensor on the same device, with the tensors' offsets and `change` applied."""
         values = self.empty(span, tensors[0].device if tensors else CPU)
-        pieces, copies = [*self.pieces(span, values)], []
-        for index, elements, target in pieces:
-            source = read_elements(tensors[index], elements)
-            offset = offsets[index] if offsets else None
-            out = target[: len(source)]
-            if offset is not None:
-                source = torch.add(source, read_elements(offset, elements), out=out)
-            elif not tensors[index].is_contiguous():  # `source` is a temporary copy, which should not be kept
-                source = out.copy_(source)
-            copies.append((tensors[index], elements, source, out))
+        plan = plan_for(self._table, span)
+        # A change works on flat pieces, so it leaves no tensor to be copied in its own shape.
+        whole, rest = ([], plan.pieces) if change else plan.divide(tensors, values.device)
+        if whole:
+            sources = [tensors[piece.index] for piece in whole]
+            its_offsets = [offsets[piece.index] if offsets else None for piece in whole]
+            copy_with_offsets(shaped_views(values, whole), sources, its_offsets)
+        copies = [_copy_of(piece, tensors, offsets, values) for piece in rest]
         for _, _, source, out in copies if change is None else change(copies):
             if source is not out:
                 out.copy_(source)
-        for _, elements, target in pieces:
-            if tail := elements.stop % BLOCK:  # pad the last block by repeating its elements
-                last = target[-BLOCK:]
-                last.copy_(last[:tail].repeat(_divide_up(BLOCK, tail))[:BLOCK])
+        plan.pad(values)
         return values
 
     @torch.no_grad()
     def add_(self, tensors: Sequence[Tensor | None], span: Span, values: Tensor) -> None:
         """Add a fragment to the tensors in place."""
-        for index, elements, change in self.pieces(span, values):
-            tensor = tensors[index]
-            if tensor is None:
-                continue
-            change = change[: elements.stop - elements.start].to(tensor.device)
-            if tensor.is_contiguous():
-                read_elements(tensor, elements).add_(change)
-            else:  # such as a channels-last weight
-                rows, inside = _rows(tensor, elements)
-                flat = rows.clone(memory_format=torch.contiguous_format).view(-1)
-                flat[inside].add_(change)
-                rows.copy_(flat.view_as(rows))
+        whole, rest = plan_for(self._table, span).divide(tensors, values.device)
+        if whole:
+            targets = cast(list[Tensor], [tensors[piece.index] for piece in whole])
+            torch._foreach_add_(targets, shaped_views(values, whole))
+        for piece in rest:
+            if (tensor := tensors[piece.index]) is not None:
+                _add_elements(tensor, piece.elements, piece.numbers_in(values).to(tensor.device))
 
     def elements_in(self, span: Span, index: int) -> list[slice]:
         """Return the elements of one tensor that lie in a span."""
-        pieces = self.pieces(span, torch.empty(span.blocks, 0, device="cpu"))
-        return [elements for tensor_index, elements, _ in pieces if tensor_index == index]
+        return [piece.elements for piece in plan_for(self._table, span).pieces if piece.index == index]
 
     def pieces(self, span: Span, values: Tensor) -> Iterator[tuple[int, slice, Tensor]]:
         """For each tensor in a span, yield its index, the slice of its elements, and its blocks of `values`, flat."""
-        done = 0
-        while done < span.blocks:
-            block = (span.first + done) % self.count
-            index = bisect.bisect_right(self._first_blocks, block) - 1
-            blocks = min(self._first_blocks[index + 1] - block, span.blocks - done)
-            start = block - self._first_blocks[index]  # counted in blocks, within the tensor
-            elements = slice(start * BLOCK, min((start + blocks) * BLOCK, self._sizes[index]))
-            yield index, elements, values[done : done + blocks].view(-1)
-            done += blocks
+        for piece in plan_for(self._table, span).pieces:
+            yield piece.index, piece.elements, values[piece.rows].view(-1)
 
 
 class Fragments:
@@ -259,8 +231,25 @@ def _squared_norms(tensors: Sequence[Tensor]) -> list[float]:
     return [norm * norm for norm in norms]
 
 
-def _divide_up(dividend: int, divisor: int) -> int:
-    return -(-dividend // divisor)
+def _copy_of(piece: Piece, tensors: Sequence[Tensor], offsets: Sequence[Tensor | None], values: Tensor) -> Copy:
+    """Return the copy of a piece to a fragment. Values that had to be computed are at their target already."""
+    tensor, offset = tensors[piece.index], offsets[piece.index] if offsets else None
+    source, out = read_elements(tensor, piece.elements), piece.numbers_in(values)
+    if offset is not None:
+        source = torch.add(source, read_elements(offset, piece.elements), out=out)
+    elif not tensor.is_contiguous():  # `source` is a temporary copy, which should not be kept
+        source = out.copy_(source)
+    return tensor, piece.elements, source, out
+
+
+def _add_elements(tensor: Tensor, elements: slice, change: Tensor) -> None:
+    if tensor.is_contiguous():
+        read_elements(tensor, elements).add_(change)
+    else:  # such as a channels-last weight
+        rows, inside = _rows(tensor, elements)
+        flat = rows.clone(memory_format=torch.contiguous_format).view(-1)
+        flat[inside].add_(change)
+        rows.copy_(flat.view_as(rows))
 
 
 def _rows(tensor: Tensor, elements: slice) -> tuple[Tensor, slice]:
@@ -270,7 +259,7 @@ def _rows(tensor: Tensor, elements: slice) -> tuple[Tensor, slice]:
     """
     real = torch.atleast_1d(as_real(tensor))
     width = real.numel() // len(real)
-    first_row, end_row = elements.start // width, _divide_up(elements.stop, width)
+    first_row, end_row = elements.start // width, divide_up(elements.stop, width)
     skipped = first_row * width
     return real[first_row:end_row], slice(elements.start - skipped, elements.stop - skipped)
 

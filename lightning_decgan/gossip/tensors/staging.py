@@ -15,7 +15,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_decgan.gossip.tensors.buffer import FlatBuffer
-from lightning_decgan.gossip.tensors.device import DeviceEvent, on_stream
+from lightning_decgan.gossip.tensors.device import DeviceEvent, copy_with_offsets, on_stream
 
 
 class Staging:
@@ -34,15 +34,8 @@ class Staging:
 
     def send(self, tensors: Sequence[Tensor], offsets: Sequence[Tensor | None], target: FlatBuffer) -> None:
         """Copy tensors to a buffer in main memory, adding each tensor's offset if it has one."""
-        self._gather(tensors, offsets)
+        copy_with_offsets(self._buffer.views, tensors, offsets)
         target.copy_(self._buffer)
-
-    def _gather(self, tensors: Sequence[Tensor], offsets: Sequence[Tensor | None]) -> None:
-        """Copy the tensors to the staging buffer on the device, and add their offsets there."""
-        views = self._buffer.views
-        torch._foreach_copy_(views, tuple(tensors))
-        if with_offset := [(view, offset) for view, offset in zip(views, offsets, strict=True) if offset is not None]:
-            torch._foreach_add_([view for view, _ in with_offset], [offset for _, offset in with_offset])
 
     def prefetch(self, source: FlatBuffer) -> None:
         """Start the copy that `fetched` will need. This class does nothing, as only the training thread may copy."""
@@ -81,7 +74,7 @@ class StreamStaging(Staging):
     def send(self, tensors: Sequence[Tensor], offsets: Sequence[Tensor | None], target: FlatBuffer) -> None:
         self._training_stream.wait_stream(self._stream)
         self._prefetched = None
-        self._gather(tensors, offsets)
+        copy_with_offsets(self._buffer.views, tensors, offsets)
         self._stream.wait_stream(self._training_stream)
         with on_stream(self._stream):
             target.bytes.copy_(self._buffer.bytes, non_blocking=True)

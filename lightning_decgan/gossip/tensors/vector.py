@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.gossip.tensors.buffer import FlatBuffer
-from lightning_decgan.gossip.tensors.device import has_streams
+from lightning_decgan.gossip.tensors.device import copy_with_offsets, has_streams
 from lightning_decgan.gossip.tensors.pinned import HostMemory
 from lightning_decgan.gossip.tensors.staging import Staging, StreamStaging
 
@@ -138,13 +138,8 @@ class FlatVector:
         offsets = self.offsets()
         if self._staging is not None:
             self._staging.send(self.tensors, offsets, buffer)
-            return buffer
-        for view, tensor, offset in zip(buffer.views, self.tensors, offsets, strict=True):
-            if offset is None:
-                view.copy_(tensor)
-            else:
-                # One pass over memory. `expand_as` refuses a tensor that has grown: it would overwrite the next one.
-                torch.add(tensor.expand_as(view), offset, out=view)
+        else:
+            copy_with_offsets(buffer.views, self.tensors, offsets)
         return buffer
 
     def wait_until_written(self) -> None:
