@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from lightning_decgan.peers.protocols.objects import pack, unpack
+from lightning_decgan.strategy.introspection.attributes import Attributes
 from lightning_decgan.strategy.introspection.program import ProgramState
 from lightning_decgan.strategy.introspection.snapshots import from_json
 from lightning_decgan.strategy.introspection.state_transfer import StateTransfer
@@ -56,6 +57,46 @@ FORBIDDING = {
 def test_any_other_change_forbids_skipping(path):
     is_seen = path != "Counts.average"
     assert after_steps(FORBIDDING[path])[1] == (([path], "", []) if is_seen else ([], "", [path]))
+
+
+@pytest.mark.parametrize("path", sorted(FORBIDDING.keys() - {"Counts.average"}))
+def test_a_change_is_noticed_after_many_steps_without_one(path):
+    trainer = make_trainer()
+    state = ProgramState(trainer)
+    for _ in range(40):
+        trainer.lightning_module.step()
+        state.find_changes()
+    names = {"self": trainer.lightning_module, "trainer": trainer, "nn": nn, "np": np, "torch": torch, "step": 2}
+    exec(FORBIDDING[path], names)
+    assert path in state.find_changes()
+
+
+@pytest.mark.parametrize(
+    ("code", "path"),
+    [
+        ("layer.mask.add_(1)", "layer.mask"),
+        ("layer.sizes[0] = 5", "layer.sizes"),
+        ("layer.sizes.append(5)", "layer.sizes"),
+        ("layer.frozen[0].requires_grad_(False)", "layer.frozen"),
+        ("layer.options['new'] = 1", "layer.options.new"),
+        ("layer.options['rate'] = 2", "layer.options.rate"),
+        ("layer.other = layer.limit; del layer.limit", "layer.limit"),
+        ("layer.options = {}; shared['rate'] = 2", "layer.same"),
+    ],
+)
+def test_every_change_of_a_still_layer_is_noticed(code, path):
+    class Layer(nn.Module):
+        pass
+
+    layer, attributes, shared = Layer(), Attributes(), {"rate": 1}
+    layer.register_buffer("mask", torch.zeros(3))
+    vars(layer).update(sizes=[1, 2], frozen=[nn.Parameter(torch.ones(1))], options=shared, same=shared, limit=3)
+    attributes.watch("layer", layer)
+    for _ in range(40):
+        attributes.changes()
+    assert not attributes._restless, "one pass checks them all"
+    exec(code, {"layer": layer, "shared": shared})
+    assert path in attributes.changes()
 
 
 def test_a_worker_that_skips_copies_what_is_shared_and_keeps_what_is_its_own():

@@ -1,4 +1,8 @@
-"""Finds which attributes of some objects have changed since the last check, quickly enough to run in each step."""
+"""Finds which attributes of some objects have changed since the last check, quickly enough to run in each step.
+
+Most dictionaries of attributes belong to layers, and stay as they are. `stillness.py` confirms that for all of them in
+one pass, so that only the others are read one by one.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,11 @@ from typing import Any, NamedTuple
 
 from torch.nn import Module
 from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.utils.parametrizations import _SpectralNorm
 
 from lightning_decgan.compat.lightning_api import LightningModule
 from lightning_decgan.peers.protocols.checksum import checksum
+from lightning_decgan.strategy.introspection.stillness import Stillness, can_follow
 from lightning_decgan.strategy.introspection.versions import (
     MOST_ENTRIES,
     PLAIN,
@@ -21,6 +27,7 @@ from lightning_decgan.strategy.introspection.versions import (
     Version,
     has_slots,
     has_state,
+    is_constant,
     is_small_tensor,
     stored_items,
     version_of,
@@ -28,6 +35,7 @@ from lightning_decgan.strategy.introspection.versions import (
 )
 
 _DEPTH = 3  # what lies deeper has no path of its own, and is watched as a part of the attribute that holds it
+_STILL_CHECKS = 16  # a dictionary counts as still if it has not changed in so many checks
 _KINDS = ("_buffers", "_parameters", "_modules")  # the dictionaries that a layer has in addition to `__dict__`
 
 
@@ -85,14 +93,18 @@ class _Owner:
     depth: int
     only: Collection[str] | None = None
     skipped: Collection[str] = ()
-    values: list[Any] | None = None  # the objects themselves, so that no other object can get one of their ids
+    known: dict[str, Any] | None = None  # the objects themselves, so that no other object can get one of their ids
     versions: dict[str, Version] = field(default_factory=dict)
     mutable: list[str] = field(default_factory=list)  # attributes that can change and stay the same object
+    changed_at: int = 0  # the number of the last check that has found a change
+
+    def followed_keys(self) -> list[str]:
+        """Return the keys that `only` and `skipped` select."""
+        return [key for key in self.only or [*self.entries] if key in self.entries and key not in self.skipped]
 
     def watched_keys(self) -> list[str]:
         """Return the keys to watch. Of torch's own layers these are the settings, such as a dropout's `p`."""
-        entries = self.entries
-        keys = [key for key in self.only or [*entries] if key in entries and key not in self.skipped]
+        entries, keys = self.entries, self.followed_keys()
         if isinstance(self.holder, Module) and _is_of_torch(self.holder) and entries is vars(self.holder):
             return [key for key in keys if key in self.versions or (key[0] != "_" and isinstance(entries[key], PLAIN))]
         return keys
@@ -113,6 +125,10 @@ class Attributes:
         self._roots: set[str] = set()
         self._watched: set[int] = set()  # the ids of the watched dictionaries
         self._unread: list[_Owner] = []  # what `changes` has yet to read; reading one may add others
+        self._checks = 0
+        self._stillness = Stillness()  # of the owners that are not among the restless
+        self._restless: dict[tuple[str, str], _Owner] = {}
+        self._has_replaced_still = False  # what refers to the replaced object must then watch it by itself
 
     def watch(self, path: str, thing: Any, only: Collection[str] | None = None, skipped: Collection[str] = ()) -> None:
         """Watch an object or a dictionary under `path`. It may already be watched, or replace another at that path."""
@@ -121,11 +137,39 @@ class Attributes:
 
     def changes(self) -> dict[str, Version | None]:
         """Return the paths that have changed, appeared or gone since the last call, each with its version before."""
-        self._unread = [*self._owners.values()]
+        self._checks += 1
+        is_still, self._has_replaced_still = not self._has_replaced_still and self._stillness.holds(), False
+        self._unread = [*(self._restless if is_still else self._owners).values()]
         changed: dict[str, Version | None] = {}
         while self._unread:
-            changed.update(self._read(self._unread.pop()))
+            owner = self._unread.pop()
+            if found := dict(self._read(owner)):
+                owner.changed_at = self._checks
+                changed |= found
+        if not is_still or (self._checks % _STILL_CHECKS == 0 and any(map(self._may_rest, self._restless.values()))):
+            self._sort_owners()
         return changed
+
+    def _sort_owners(self) -> None:
+        """Divide the owners into those that one pass can check, and the restless. Call this when all are up to date."""
+        self._stillness, self._restless = Stillness(), {}
+        for key, owner in self._owners.items():
+            if self._may_rest(owner):
+                self._stillness.add(owner.entries, owner.followed_keys(), self._watched_in_place(owner))
+            else:
+                self._restless[key] = owner
+
+    def _may_rest(self, owner: _Owner) -> bool:
+        """Whether an owner has not changed lately, and `Stillness` would notice every change of it."""
+        has_grown = owner.holder is owner.entries and not has_state(owner.entries)
+        may_create_values = _has_own_lookup(type(owner.entries))
+        if has_grown or may_create_values or self._checks - owner.changed_at < _STILL_CHECKS - 1:
+            return False
+        are_buffers = isinstance(owner.holder, Module) and owner.entries is owner.holder._buffers
+        return all(can_follow(value, are_buffers, self._has_path) for value in self._watched_in_place(owner))
+
+    def _watched_in_place(self, owner: _Owner) -> list[Any]:
+        return [dict.get(owner.entries, key) for key in owner.mutable]
 
     def paths(self) -> list[str]:
         """Return the paths of the attributes that are watched, without buffers, parameters and layers."""
@@ -169,7 +213,8 @@ class Attributes:
         is_torch_layer = _is_of_torch(thing)
         self._add("", _Owner(path, thing, entries, depth, None, _internal_attributes().union(skipped)))
         for kind in _KINDS:
-            is_per_worker = kind == "_buffers" and isinstance(thing, _NormBase)  # each worker has its own statistics
+            # Each worker has its own statistics of a batch norm, and its own vectors of a spectral norm.
+            is_per_worker = kind == "_buffers" and isinstance(thing, _NormBase | _SpectralNorm)
             if isinstance(entries[kind], dict) and (entries[kind] or not is_torch_layer) and not is_per_worker:
                 self._add(kind, _Owner(path, thing, entries[kind], depth + 1))
 
@@ -177,28 +222,24 @@ class Attributes:
         if (before := self._owners.get((owner.path, kind))) is not None:
             self._watched.discard(id(before.entries))
             owner.versions = before.versions
-        self._owners[owner.path, kind] = owner
+            self._has_replaced_still |= (owner.path, kind) not in self._restless
+        owner.changed_at = self._checks
+        self._owners[owner.path, kind] = self._restless[owner.path, kind] = owner
         self._watched.add(id(owner.entries))
         self._unread.append(owner)
 
     def _read(self, owner: _Owner) -> Iterator[tuple[str, Version | None]]:
         """Yield an owner's changed attributes, and start watching the new objects among them."""
-        entries, before = owner.entries, owner.values
+        entries, before = owner.entries, owner.known
         if owner.holder is entries and not has_state(entries):  # it has grown, and is now watched as a whole
             return
-        if before is not None and len(before) == len(entries) and all(map(is_, stored_items(entries), before)):
+        if before is not None and _holds_the_same(entries, before):
             keys = owner.mutable  # nothing was assigned, so only changes in place are possible
         else:
-            keys = owner.watched_keys()
             for key in owner.versions.keys() - entries.keys():
                 self.unwatched.discard(f"{owner.path}.{key}")
                 yield f"{owner.path}.{key}", owner.versions.pop(key)
-            owner.values = [*stored_items(entries)]
-            values = {key: dict.get(entries, key) for key in keys}
-            for key, value in values.items():
-                if owner.depth and owner.versions.get(key, Version()).identity != id(value):
-                    self._enter(f"{owner.path}.{key}", value, owner.depth - 1)
-            owner.mutable = [key for key, value in values.items() if self._is_mutable(value)]
+            keys = self._follow_assignments(owner)
         for key in keys:
             value, old = dict.get(entries, key), owner.versions.get(key)
             # A checksum also shows a change through `.data`. Buffers get none, as gossip may change them that way.
@@ -211,13 +252,30 @@ class Attributes:
                 (self.unwatched.discard if version.is_complete else self.unwatched.add)(path)
                 yield path, old
 
+    def _follow_assignments(self, owner: _Owner) -> list[str]:
+        """Start watching the objects that were assigned, and return the keys whose versions may have changed."""
+        now = dict(dict.items(owner.entries))
+        before, owner.known = owner.known or {}, now
+        assigned = {key for key, value in now.items() if key not in before or before[key] is not value}
+        if now.keys() != before.keys() or not assigned.isdisjoint(owner.followed_keys()):
+            owner.changed_at = self._checks
+        watched = owner.watched_keys()
+        if all(is_constant(now[key]) and is_constant(before.get(key)) for key in assigned.intersection(watched)):
+            watched = [key for key in watched if key in assigned]  # otherwise another object may have lost its path
+        for key in watched:
+            if owner.depth and owner.versions.get(key, Version()).identity != id(now[key]):
+                self._enter(f"{owner.path}.{key}", now[key], owner.depth - 1)
+        still_mutable = [key for key in owner.mutable if key in now and key not in assigned and key not in watched]
+        owner.mutable = still_mutable + [key for key in watched if self._is_mutable(now[key])]
+        return watched + still_mutable
+
     def _has_path(self, value: Any) -> bool:
         """Whether all attributes or entries of a value are watched under paths of their own."""
         is_whole = has_state(value) and not has_slots(value)
         return is_whole and id(value if isinstance(value, dict) else vars(value)) in self._watched
 
     def _is_mutable(self, value: Any) -> bool:
-        return isinstance(value, dict) or not (isinstance(value, PLAIN) or self._has_path(value))
+        return isinstance(value, dict) or not (is_constant(value) or self._has_path(value))
 
     def _enter(self, path: str, value: Any, depth: int) -> None:
         """Watch what is inside a new value."""
@@ -227,6 +285,14 @@ class Attributes:
             for index, item in enumerate(value):
                 if has_state(item):
                     self._watch(f"{path}.{index}", item, depth)
+
+
+def _holds_the_same(entries: dict[str, Any], before: dict[str, Any]) -> bool:
+    return [*dict.keys(entries)] == [*before] and all(map(is_, stored_items(entries), before.values()))
+
+
+def _has_own_lookup(cls: Any) -> bool:
+    return hasattr(cls, "__missing__") or cls.__getitem__ is not dict.__getitem__
 
 
 def _is_of_torch(thing: Any) -> bool:

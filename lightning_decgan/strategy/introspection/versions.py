@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from enum import Enum
 from functools import cache
+from operator import attrgetter
 from types import MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, TypeGuard
 
@@ -68,8 +69,9 @@ def version_of(value: Any, before: Version | None, has_path: Callable[[Any], boo
     if isinstance(value, _SCALARS):
         return Version(0, _token(value))
     length = len(value) if isinstance(value, CONTAINERS) else 0
-    if type(value) is list and 0 < length <= _MOST_COST and all(type(item) is Parameter for item in value):
-        return Version(id(value), [*map(_token, value)], length)  # as in an optimizer, which is read in each step
+    if type(value) is list and 0 < length <= _MOST_COST and {*map(type, value)} == {Parameter}:
+        # An optimizer's group has such a list, and is read after each change of its learning rate.
+        return Version(id(value), ([*map(id, value)], [*map(attrgetter("requires_grad"), value)]), length)
     is_still_too_large = before and not before.is_complete and before.identity == id(value) and before.length <= length
     if not is_still_too_large:
         with suppress(CannotWatch):
@@ -138,6 +140,17 @@ def _sample(value: Any) -> Any:
         return value.flat[:: value.size // MOST_ENTRIES + 1].tobytes()
     items = some_items(value) if isinstance(value, CONTAINERS) else []
     return [id(item) if isinstance(item, _ARRAYS) else _token(item) for item in items]
+
+
+def is_constant(value: Any) -> bool:
+    """Whether a value keeps its version as long as it is the same object: a setting, or an unwatched object."""
+    if isinstance(value, PLAIN):
+        return True
+    if isinstance(value, tuple):
+        return len(value) <= MOST_ENTRIES and all(map(is_constant, value))
+    cls: type = type(value)
+    has_parts = isinstance(value, (Tensor, Dataset, Module, *CONTAINERS, *_ARRAYS)) or is_config(cls)
+    return not has_parts and not _is_watched(cls)
 
 
 def is_small_tensor(value: Any) -> TypeGuard[Tensor]:
