@@ -199,7 +199,7 @@ def test_shards_are_written_read_and_removed_by_the_users_plugin(tmp_path: Path)
     save_as_one_of_two(0, path, lambda: [1, "", []], plugin)
     assert os.listdir(tmp_path / ".x.ckpt.workers") == ["worker-0.mark.pt.enc"]
     manifest = plugin.load_checkpoint(path)[MANIFEST_KEY]
-    assert read_shard(path, manifest, 0, alone, load=plugin.load_checkpoint) == {}
+    assert read_shard(path, manifest, 0, alone, load=plugin.load_checkpoint) == {"checkpoint": {}}
     write_shard(path, manifest["shards"][1], {"own": path}, partial(save_and_wait, plugin))
     with pytest.raises(CheckpointError, match="Weights only load failed"):
         read_shard(path, manifest, 1, alone, load=plugin.load_checkpoint)

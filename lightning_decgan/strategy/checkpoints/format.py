@@ -40,9 +40,11 @@ from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import migration
 from lightning_decgan.strategy.introspection.access_tracking import WatchedRank
+from lightning_decgan.utils.casting import as_bytes
 from lightning_decgan.utils.files import flush_to_disk, remove_unfinished, replaced
 
 MANIFEST_KEY = "decentralized_gossip"
+_OWN_KEY = "decentralized_gossip_worker"  # in a shard that has the form of a checkpoint
 _FORMAT = 4
 _ZIP = b"PK\x03\x04"  # how a file of `torch.save` begins
 _SHARD_NAME = re.compile(r"worker-\d+\.\w+")  # without the ending, which a plugin may change
@@ -87,6 +89,10 @@ class CheckpointError(RuntimeError):
     """A checkpoint is incomplete, has been altered, or could not be written."""
 
 
+class WeightsAltered(CheckpointError):
+    """A checkpoint's weights are not those that it was saved with."""
+
+
 def shard_entry(worker: int, token: str) -> dict[str, Any]:
     """Return the manifest's entry for a worker's shard. `token` is unique to the checkpoint.
 
@@ -101,6 +107,12 @@ def make_manifest(
     """Return the manifest, which lists the workers' shards or, for a single worker, holds its state `own` directly."""
     manifest = {"format": _FORMAT, "workers": len(shards), "shards": shards, "consensus_crc32": _checksum(consensus)}
     return manifest if own is None else manifest | {"workers": 1, "own": dict(own)}
+
+
+def as_checkpoint(shard: Mapping[str, Any]) -> dict[str, Any]:
+    """Give a shard the form of a checkpoint, so that a user's plugin can edit it as it does the checkpoint."""
+    others = {key: value for key, value in shard.items() if key != "checkpoint"}
+    return {**shard.get("checkpoint", {}), _OWN_KEY: others}
 
 
 def write_shard(
@@ -174,7 +186,7 @@ def read_shard(
         raise CheckpointError(
             f"checkpoint {path} cannot be resumed: {listed}. To start from its average model, load it"
             " with load_from_checkpoint and call trainer.fit without ckpt_path."
-        )
+        ) from CheckpointError(listed)
     return shard
 
 
@@ -200,6 +212,9 @@ def open_shard(
             shard = dict(load(file, weights_only=weights_only))
     except FileNotFoundError as error:
         raise CheckpointError(f"its shard {file} is missing") from error
+    if _OWN_KEY in shard:
+        others = shard.pop(_OWN_KEY)
+        return {"checkpoint": shard, **others}
     return migration.shard_4(shard) if migration.is_old(entry) else shard
 
 
@@ -243,7 +258,7 @@ def verify(path: str | os.PathLike, checkpoint: Mapping[str, Any]) -> dict[str, 
     if manifest["format"] == 1 and migration.has_saved_weights(manifest, checkpoint["state_dict"]):
         manifest = migration.manifest_4(manifest, checksum)
     if checksum != manifest.get("consensus_crc32"):
-        raise CheckpointError(f"checkpoint {path} has been altered: its weights are not those it was saved with")
+        raise WeightsAltered(f"checkpoint {path} has been altered: its weights are not those it was saved with")
     return dict(manifest)
 
 
@@ -386,6 +401,5 @@ def _checksum(state_dict: Mapping[str, Any]) -> int:
         if isinstance(value, Tensor):
             total = zlib.crc32(f"{name} {value.dtype} {tuple(value.shape)}\n".encode(), total)
             numbers = value if value.layout == torch.strided else value.to_sparse_coo().coalesce().values()
-            as_bytes = numbers.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
-            total = zlib.crc32(as_bytes.numpy().data, total)
+            total = zlib.crc32(as_bytes(numbers.cpu()).numpy().data, total)
     return total

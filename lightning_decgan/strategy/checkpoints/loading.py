@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, rank_zero_info
+from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, rank_zero_info, rank_zero_warn
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import format as stored
@@ -19,6 +19,8 @@ from lightning_decgan.strategy.checkpoints.disk_tasks import DiskTasks
 from lightning_decgan.strategy.checkpoints.sending import local_copy
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
+
+_FROM_AVERAGE = "all start from its average model, with worker 0's optimizer state."
 
 
 class Loader:
@@ -100,31 +102,67 @@ class Loader:
             checkpoint = site_filter.from_other(checkpoint, run)
         if file == path and run.settings.data == "own":
             self._catalog.resumed_paths.update(_kept_paths(checkpoint))
-        manifest = stored.verify(path, checkpoint) or {}
         self.rest_of_epoch = checkpoint.get(internals.REST_KEY)
+        manifest = self._verify(path, checkpoint)
         saved_by = manifest.get("workers") if run.is_fitting else None  # how many workers have saved it
+        if not saved_by:
+            return checkpoint
         # Whether the file has come without its shard folder, as it does from W&B and MLflow, for example.
         lacks_shards = False
-        if saved_by and "://" not in str(path):
+        if "://" not in str(path):
             lacks_shards = all(run.gather_values(stored.lacks_shards(path, manifest), "load_checkpoint"))
-        if saved_by and saved_by == run.trainer.world_size and not lacks_shards:
-            if manifest["shards"]:
-                checkpoint.pop("optimizer_states", None)  # the shard has this worker's own
-                own_shard = stored.shard_path(path, manifest["shards"][run.trainer.global_rank])
-                weights_only = weights_only and not own_files.is_among(own_shard, trusted_digests)
-            shard = stored.read_shard(path, manifest, run.trainer.global_rank, run.gather_values, weights_only, read)
-            # Shards omit what is the same on all workers.
-            common_tensors = {name: checkpoint["state_dict"][name] for name in shard.get("in_file", ())}
-            shard["checkpoint"].get("state_dict", {}).update(common_tensors)
-            self.restored = shard | {"average": checkpoint["state_dict"]}
-            return checkpoint | shard["checkpoint"]
-        if saved_by:
+        if saved_by != run.trainer.world_size or lacks_shards:
             rank_zero_info(
                 f"The checkpoint was saved by {saved_by} workers and is resumed by {run.trainer.world_size}"
-                f"{', without the hidden folder that was beside it' if lacks_shards else ''}: all"
-                " start from its average model, with worker 0's optimizer state."
+                f"{', without the hidden folder that was beside it' if lacks_shards else ''}: {_FROM_AVERAGE}"
             )
-        return checkpoint
+            return checkpoint
+        if manifest["shards"]:
+            own_shard = stored.shard_path(path, manifest["shards"][run.trainer.global_rank])
+            weights_only = weights_only and not own_files.is_among(own_shard, trusted_digests)
+        return self._with_shard(path, checkpoint, manifest, read, weights_only)
+
+    @property
+    def _has_users_plugin(self) -> bool:
+        """Whether a plugin of the user's handles the files. Under DDP it may edit them, or write on rank 0 alone."""
+        return not stored.is_plain(self._run.trainer.strategy.checkpoint_io)
+
+    def _verify(self, path: str | Path, checkpoint: dict[str, Any]) -> dict[str, Any]:
+        """Return a checkpoint's manifest; an empty one if it has none, or if a plugin has changed the weights."""
+        try:
+            return stored.verify(path, checkpoint) or {}
+        except stored.WeightsAltered:
+            if not self._has_users_plugin:
+                raise
+        if self._run.is_fitting:
+            rank_zero_warn(f"your CheckpointIO returns other weights for {path} than it was given, so {_FROM_AVERAGE}")
+        return {}
+
+    def _with_shard(
+        self,
+        path: str | Path,
+        checkpoint: dict[str, Any],
+        manifest: dict[str, Any],
+        read: Callable[..., dict[str, Any]],
+        weights_only: bool,
+    ) -> dict[str, Any]:
+        """Return the checkpoint with this worker's own state in it. All workers must call this."""
+        run = self._run
+        if manifest["shards"] and not self._has_users_plugin:
+            checkpoint.pop("optimizer_states", None)  # frees the memory for this worker's own
+        try:
+            shard = stored.read_shard(path, manifest, run.trainer.global_rank, run.gather_values, weights_only, read)
+        except stored.CheckpointError as error:
+            if not self._has_users_plugin:
+                raise
+            problem = f"your CheckpointIO does not return the workers' own states for {path} ({error.__cause__})"
+            rank_zero_warn(f"{problem}, so {_FROM_AVERAGE}")
+            return checkpoint
+        # Shards omit what is the same on all workers.
+        common_tensors = {name: checkpoint["state_dict"][name] for name in shard.get("in_file", ())}
+        shard["checkpoint"].get("state_dict", {}).update(common_tensors)
+        self.restored = shard | {"average": checkpoint["state_dict"]}
+        return checkpoint | shard["checkpoint"]
 
 
 def is_weights_only(given: bool | None) -> bool:

@@ -286,7 +286,10 @@ class Checkpoints:
         problem = ""
         try:
             with engine.consensus.own_values():
-                stored.write_shard(file, entry, make_shard(run, self._evaluations, checkpoint, together.average), save)
+                shard = make_shard(run, self._evaluations, checkpoint, together.average)
+                if not stored.is_plain(self._plugin):
+                    shard = stored.as_checkpoint(shard)
+                stored.write_shard(file, entry, shard, save)
             own_files.remember(stored.shard_path(file, entry))
         except Exception as error:  # the others wait for this worker and must learn of the error
             problem = f"{type(error).__name__}: {error}"

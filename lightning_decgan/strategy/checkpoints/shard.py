@@ -15,15 +15,16 @@ def make_shard(
 ) -> dict[str, Any]:
     """Return the state that only this worker needs in order to resume. Its tensors are the live ones.
 
-    `average` is the averaged state dict that Lightning was given for `checkpoint`.
+    `average` is the averaged state dict that Lightning was given for `checkpoint`, if it was given one.
     """
     assert run.engine is not None
     own_state = run.module.state_dict()
+    averaged = {} if average is None else average
     # Apart from the average, the checkpoint is already this worker's own. A callback may have moved the weights to
     # another key, and put a moving average in their place.
-    kept = {key: own_state if value is average else value for key, value in checkpoint.items()}
+    kept = {key: own_state if value is averaged else value for key, value in checkpoint.items()}
     if not any(value is own_state for value in kept.values()):  # the user's code has saved only some of the weights
-        names = {id(value): name for name, value in (average or {}).items()}  # it may also have renamed them
+        names = {id(value): name for name, value in averaged.items()}  # it may also have renamed them
         selection = checkpoint["state_dict"].items()
         kept["state_dict"] = {name: own_state.get(names.get(id(value), name), value) for name, value in selection}
     in_file: list[str] = []  # the names of the tensors that the shard leaves to the checkpoint file
