@@ -189,3 +189,13 @@ def test_a_machine_does_not_pause_just_before_the_error_that_has_ended_the_other
     job.wait_until(lambda: job.tasks[0].poll() is not None)
     (job.homes[1] / "go").touch()
     assert job.wait() == [1, 1]
+
+
+def test_a_signal_ends_the_wait_for_a_worker_that_never_comes(job):
+    job.start(None, stalls=["validation", BATCHES])
+    job.wait_until(lambda: all(("validation", BATCHES) in job.places(task) for task in range(2)))
+    (job.homes[0] / "go").touch()  # the first worker goes on to a collective, and the other stays
+    job.wait_until(lambda: "has waited" in job.logs())
+    job.tasks[0].terminate()
+    job.wait_until(lambda: job.tasks[0].poll() is not None)
+    assert job.tasks[1].poll() is None
