@@ -49,7 +49,7 @@ class Machines:
 
     def __init__(self, lab, score, callbacks=lambda: [Best("saved")], **settings):
         self.lab, self.score, self.callbacks, self.settings = lab, score, callbacks, settings
-        self.validations, self.hosts = [], {}
+        self.validations, self.hosts, self.training_samples = [], {}, 200
         lab.kernel.variables.append((os.getcwd, os.chdir))
         lab.initial_values.append(lambda: lab.folder)
 
@@ -65,7 +65,7 @@ class Machines:
         options = {"val_check_interval": 5, "check_val_every_n_epoch": None, "num_sanity_val_steps": 0}
         options |= {"callbacks": self.callbacks(), "enable_checkpointing": True, "max_steps": steps}
         trainer = make_trainer(DecentralizedGossipStrategy(**self.settings), 1, **options)
-        loaders = (DataLoader(torch.full((count,), samples)) for count in (200, 2))
+        loaders = (DataLoader(torch.full((count,), samples)) for count in (self.training_samples, 2))
         trainer.fit(Scored(self.score, lambda seen: self.validations.append(seen)), *loaders, ckpt_path=path)
         return trainer.global_step
 
@@ -147,3 +147,19 @@ def test_early_stopping_starts_anew_with_a_new_site_and_a_plain_checkpoint_is_wa
     for worker in (anna, ben):
         (line,) = worker.said("cannot be compared with those before")
         assert f"ModelCheckpoint(monitor='{SCORE}') still compares them" in line
+
+
+@pytest.mark.parametrize("data", [None, "own"])
+@simulated
+def test_a_machine_that_resumes_with_other_samples_is_no_new_site(lab, data):
+    def callbacks():
+        return [EarlyStopping(SCORE, patience=3), ModelCheckpoint("saved", "last", enable_version_counter=False)]
+
+    machines = Machines(lab, lambda step, workers: 1.0, callbacks, data=data)
+    machines.start("anna", 1.0, steps=15)
+    lab.finish()
+    machines.training_samples += 2
+    anna = machines.start("anna", 2.0, path="saved/last.ckpt")
+    lab.finish()
+    assert anna.result <= 20
+    assert not anna.said("cannot be compared")

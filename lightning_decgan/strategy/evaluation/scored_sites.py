@@ -7,6 +7,7 @@ remembers the sites of a score for itself, and tells the others only how they di
 from __future__ import annotations
 
 import enum
+import itertools
 import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -46,11 +47,13 @@ class Mark(NamedTuple):
         samples: the number of its training samples.
         digests: the hashes of a few of them, which a site with `data="own"` does not publish.
         host: the machine of such a site, under `decgan run`. Elsewhere a resumed job may get other machines.
+        machines: the hosts of its workers, which stay when its data grows between two runs.
     """
 
     samples: int = 0
     digests: Sequence[str] = ()
     host: str = ""
+    machines: Sequence[str] = ()
 
     def matches(self, other: Mark) -> bool:
         """Whether nothing that is known of both tells them apart."""
@@ -60,22 +63,30 @@ class Mark(NamedTuple):
             return False
         return do_digests_match(self.digests, other.digests)
 
+    def shares_machine(self, other: Mark) -> bool:
+        """Whether one machine has been a member of both."""
+        return not {*self.machines}.isdisjoint(other.machines)
+
 
 _UNKNOWN = Mark()  # matches any site
 _NEVER_MET = Mark(samples=-1, host="?")  # matches none
 
 
 def present_sites(strategy: Any) -> Marks:
-    """Return the marks of the sites that take part. Where workers cannot form sites, that is one unknown site."""
+    """Return the marks of the sites that take part. Where there can be only one, it is unknown."""
     if not _may_have_sites(strategy):
         return [[*_UNKNOWN]]
     run: Run = strategy.run
     rows, marks = run.sites.rows_by_worker(), []
-    for site in run.sites.among(rows):
+    sites, is_open = run.sites.among(rows), run.settings.mode.is_open
+    if len(sites) == 1 and not is_open:  # nobody can join, so this site is one that was there before
+        return [[*_UNKNOWN]]
+    for site in sites:
         first = rows[site.workers[0]]
         data = data_of(first)
-        host = first.endpoint.host if data.setting == "own" and run.settings.mode.is_open else ""
-        marks.append([*_UNKNOWN] if data.setting == "shared" else [site.samples, [*data.digests], host])
+        host = first.endpoint.host if data.setting == "own" and is_open else ""
+        machines = sorted({rows[worker].endpoint.host for worker in site.workers})
+        marks.append([*_UNKNOWN] if data.setting == "shared" else [site.samples, [*data.digests], host, machines])
     return marks
 
 
@@ -107,13 +118,15 @@ def _may_have_sites(strategy: Any) -> bool:
 
 
 def _change(earlier: Marks, present: Marks) -> Change:
-    unmatched = [Mark(*mark) for mark in earlier]
-    for site in (Mark(*mark) for mark in present):
-        match = next(filter(site.matches, unmatched), None)
-        if match is None:
-            return Change.NEW
-        unmatched.remove(match)
-    return Change.FEWER if unmatched else Change.NONE
+    absent, new = [Mark(*mark) for mark in earlier], [Mark(*mark) for mark in present]
+    for is_same in (Mark.matches, Mark.shares_machine):
+        for site, before in itertools.product([*new], [*absent]):
+            if site in new and before in absent and is_same(site, before):
+                new.remove(site)
+                absent.remove(before)
+    if new:
+        return Change.NEW
+    return Change.FEWER if absent else Change.NONE
 
 
 class ScoredSites:
