@@ -20,6 +20,7 @@ class GossipMonitor(Callback):
       messages or `PowerGossip` only the part of it that was sent,
     - `gossip/megabytes_sent`: sent by this worker since the run's start (10^6 bytes),
     - `gossip/wait_ms`: milliseconds that a batch waited for its neighbours, on average since the last time,
+    - `gossip/lr-Adam` and so on: the learning rates that the last steps have used, with all the strategy's factors,
     - `gossip/workers`: how many take part, with `decgan run`.
 
     At every evaluation on the consensus, where all workers meet anyway:
@@ -79,6 +80,7 @@ class GossipMonitor(Callback):
         # accumulate gradients
         step = logging_step(trainer)
         logged = {**shown, "gossip/megabytes_sent": totals.bytes_sent / 1e6}
+        logged |= {f"gossip/{name}": rate for name, rate in self._gossip.learning_rates.items()}
         if self._gossip.is_open:
             logged["gossip/workers"] = trainer.world_size
         for logger in trainer.loggers:

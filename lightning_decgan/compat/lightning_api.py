@@ -90,6 +90,7 @@ MPSAccelerator = pl.accelerators.MPSAccelerator
 BaseFinetuning = pl.callbacks.BaseFinetuning
 Checkpoint = pl.callbacks.Checkpoint
 EarlyStopping = pl.callbacks.EarlyStopping
+LearningRateMonitor = pl.callbacks.LearningRateMonitor
 ModelCheckpoint = pl.callbacks.ModelCheckpoint
 ProgressBar = pl.callbacks.ProgressBar
 Timer = pl.callbacks.Timer

@@ -1,4 +1,4 @@
-"""Reads and sets the private state of Lightning's loops and callbacks. `rerouting.py` replaces their methods."""
+"""Reads and sets the private state of Lightning's loops and callbacks. `routes.py` replaces their methods."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from lightning_decgan.compat.lightning_api import (
     AsyncCheckpointIO,
     Checkpoint,
     EarlyStopping,
+    LearningRateMonitor,
     Timer,
 )
 from lightning_decgan.utils.temporary import changed
@@ -296,6 +297,12 @@ def last_logged(trainer: Trainer) -> tuple[dict[str, Any], dict[str, Any]]:
     Lightning's public properties may reduce these values among the workers.
     """
     return trainer._logger_connector._progress_bar_metrics, trainer._logger_connector._callback_metrics
+
+
+def logs_learning_rates(trainer: Any) -> bool:
+    """Whether there is a `LearningRateMonitor`, and this batch is one that Lightning logs."""
+    has_monitor = any(isinstance(callback, LearningRateMonitor) for callback in trainer.callbacks)
+    return has_monitor and bool(trainer._logger_connector.should_update_logs)
 
 
 def logs_epochs(trainer: Trainer) -> bool:

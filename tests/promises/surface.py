@@ -33,8 +33,8 @@ ROOT = Path(lightning_decgan.__file__).parents[1]
 PARTS = ("", ".callbacks", ".data", ".gan", ".gossip.compression", ".metrics", ".optim", ".topology")
 
 STRATEGY = {
-    "consensus_distance", "events", "gather_events", "last_report", "lost_workers", "relative_consensus_distance",
-    "topology", "totals", "worker",
+    "consensus_distance", "events", "gather_events", "last_report", "learning_rates", "lost_workers",
+    "relative_consensus_distance", "topology", "totals", "worker",
 }  # fmt: skip
 """What monitors read. The strategy's other members are Lightning's, or for the package itself."""
 

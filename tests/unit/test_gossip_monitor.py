@@ -35,7 +35,7 @@ class Talkative(SingleDeviceStrategy):
     def __init__(self):
         super().__init__(device=torch.device("cpu"))
         self.totals = Totals()
-        self.last_report = None
+        self.last_report, self.learning_rates = None, {}
 
     def training_step(self, *args, **kwargs):
         output = super().training_step(*args, **kwargs)

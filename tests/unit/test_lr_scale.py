@@ -228,3 +228,12 @@ def test_the_log_says_that_rare_rows_move_less_than_under_ddp(worker, caplog):
         one.optimizer.step()
     assert "moves less far than under DDP" in caplog.text
     assert "as under DDP" not in caplog.text
+
+
+@pytest.mark.parametrize("make", [adam, Wrapper])
+def test_the_reported_rate_is_the_one_that_the_step_has_used(worker, make):
+    slow = worker(make, workers=4, pace_factor=3.0)
+    slow.watch.scale.damping.factor = 0.25
+    moved = slow.step()
+    assert moved == 2 * 3 * 0.25
+    assert slow.watch.used_rates() == {"lr-Adam": pytest.approx(moved * RATE)}

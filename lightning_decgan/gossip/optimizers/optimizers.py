@@ -6,6 +6,7 @@ torch calls `_before_step` and `_after_step` around the step of every optimizer 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -133,6 +134,7 @@ class Optimizers:
         self.steps = 0
         self.stepped: set[Optimizer] = set()
         self._trains_module = WeakKeyDictionary[Optimizer, bool]()  # has an entry for each optimizer that has stepped
+        self._used_rates = WeakKeyDictionary[Optimizer, list[tuple[Any, float]]]()  # each group's rate and its factor
         self._steps: list[_Step] = []  # the steps in progress, outermost first
         self._finders: dict[Optimizer, CopyFinder] = {}
         self._hooks = [
@@ -153,6 +155,25 @@ class Optimizers:
         while self._steps:  # a step has failed
             with suppress(RuntimeError):
                 self._after_step(self._steps[-1].optimizer)
+
+    def used_rates(self) -> dict[str, float]:
+        """Return the learning rate of each group's last step, named as by `LearningRateMonitor`.
+
+        It has all factors in it: √N as far as that has risen, the sites' damping, and the factor for this worker's
+        pace. Reading a rate that is on a GPU waits for the device.
+        """
+        rates, counts = {}, Counter[str]()
+        for optimizer in (each for outer in (*self.given, *self.found) for each in with_inner(outer)):
+            is_wrapper = any(inner in self._used_rates for inner in with_inner(optimizer)[1:])
+            if is_wrapper or optimizer not in self._used_rates:
+                continue
+            kind, used = type(optimizer).__name__, self._used_rates[optimizer]
+            name = f"lr-{kind}-{counts[kind]}" if counts[kind] else f"lr-{kind}"
+            counts[kind] += 1
+            for number, (rate, factor) in enumerate(used, start=1):
+                if rate is not None:
+                    rates[f"{name}/pg{number}" if len(used) > 1 else name] = float(rate) * factor
+        return rates
 
     def look_for_copies(self) -> None:
         """Find the copies of the weights that third-party optimizers keep, and warn of what gossip cannot reach.
@@ -258,17 +279,20 @@ class Optimizers:
         # An optimizer inside another may share its groups, or have been given its rate.
         outer_factors = {id(rate): factor for other in self._steps if other is not step for rate, factor in other.rates}
         scales = self.scale.factors(optimizer)
+        used: list[tuple[Any, float]] = []
         for group, profile, full_scale in zip(optimizer.param_groups, profiles(optimizer), scales, strict=True):
             scale = self.scale.risen(optimizer, full_scale)
             rate, factor = group.get("lr"), self.pace_factor * scale
             outer_factor = outer_factors.get(id(rate))
             is_scaled_already = outer_factor is not None and (scale == 1.0 or outer_factor == factor)
             is_stretched = any(id(group) in other.stretched for other in self._steps)
-            if rate is None or factor == 1.0 or is_scaled_already or is_stretched:
+            needs_factor = not (factor == 1.0 or is_scaled_already or is_stretched)
+            missing_factor = factor / (outer_factor or 1.0) if needs_factor else 1.0
+            used.append((rate.clone() if isinstance(rate, Tensor) else rate, missing_factor))
+            if rate is None or not needs_factor:
                 continue
             if profile.starts_proportional and scale > 1:
                 self.scale.log_once(f"{type(optimizer).__name__} {_STARTS_PROPORTIONAL}")
-            missing_factor = factor / (outer_factor or 1.0)
             # An optimizer that computes its next rate should see the user's. Its copies of the weights, and an
             # optimizer inside it, would not follow a stretched step.
             if profile.changes_rate and not (self.copies or profile.copy_names or with_inner(optimizer)[1:]):
@@ -281,6 +305,7 @@ class Optimizers:
             for name in DECAY_NAMES:
                 if profile.has_decoupled_decay and group.get(name):
                     step.set(group, name, group[name] / divisor, 1 / divisor)
+        self._used_rates[optimizer] = used
 
     def _turn_off_sharding(self, step: _Step) -> None:
         name = type(step.optimizer).__name__

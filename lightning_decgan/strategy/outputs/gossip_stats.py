@@ -8,6 +8,7 @@ from typing import Any
 from lightning_decgan.gossip import GossipEvent, GossipReport, GossipTotals
 from lightning_decgan.strategy.assignable import AssignableSettings
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.internals import logging_step
 from lightning_decgan.topology import Topology, rebuild
 
 
@@ -50,6 +51,18 @@ class Monitoring(AssignableSettings):
     def totals(self) -> GossipTotals:
         """Sums over this worker's finished exchanges."""
         return self.run.engine.gossiper.totals if self.run.engine else GossipTotals()
+
+    @property
+    def learning_rates(self) -> dict[str, float]:
+        """The learning rates of this worker's last steps with all factors, such as `{"lr-Adam": 0.002}`."""
+        return self.run.engine.optimizers.used_rates() if self.run.engine else {}
+
+    def log_learning_rates(self) -> None:
+        """Write `learning_rates` to the Trainer's loggers, under `gossip/`."""
+        trainer = self.run.trainer
+        rates = {f"gossip/{name}": rate for name, rate in self.learning_rates.items()}
+        for logger in trainer.loggers if rates else ():
+            logger.log_metrics(rates, step=logging_step(trainer))
 
     @property
     def consensus_distance(self) -> float | None:
