@@ -2,7 +2,8 @@
 
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
-Python's own code is not compared: `exits.py` replaces `sys.exit`, and `strategy/requeue.py` wraps `Process.start`.
+Python's and NumPy's code is not compared: `exits.py` replaces `sys.exit`, `strategy/requeue.py` wraps `Process.start`,
+and `gossip/run/twisters.py` gives their global random generators a subclass.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _ACCELERATOR = f"{_CONNECTORS}.accelerator_connector"
 _SIGNALS = f"{_CONNECTORS}.signal_connector:_SignalConnector"
 
 PATCHES = {
-    # ---- on one Trainer, by strategy/rerouting.py ----
+    # ---- on one Trainer, by strategy/routes.py and strategy/rerouting.py ----
     f"{_LOOPS}:_TrainingEpochLoop.advance": "skips batches, and avoids a broadcast in each",
     f"{_LOOPS}:_TrainingEpochLoop.on_advance_end": "chooses the model and the data to validate",
     f"{_LOOPS}:_FitLoop.on_advance_end": "pairs the collectives at the end of an epoch",

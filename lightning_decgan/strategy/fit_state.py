@@ -22,6 +22,7 @@ from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.data.resume import DataOrder
 from lightning_decgan.strategy.introspection.access_tracking import AccessTracker
 from lightning_decgan.strategy.introspection.program import named_callbacks
+from lightning_decgan.strategy.traits import Traits, combined, own_traits
 from lightning_decgan.topology import Topology
 
 
@@ -49,6 +50,7 @@ class Run:
         is_training: true from `on_train_start` until the `fit` is torn down.
         is_split_in_setup: whether the user's `setup` has read the rank and the world size.
         hook_outside_module: `"setup"` while those hooks run, as Lightning does not name a DataModule's; else "".
+        traits: those of all workers' programs that lead to collectives.
         data_order: tracks the position of the training loaders, for resuming.
         accesses: records where the user's code has read the epoch length or checked for rank 0.
         reported_length: the epoch length that is reported to the user's code on all sites; None until this `fit` has a
@@ -71,6 +73,7 @@ class Run:
         self.is_training = self.is_split_in_setup = False
         self.data_order = DataOrder(seen=int)  # `int()` is 0: no batch is done. Unlike a lambda, it can be pickled.
         self.hook_outside_module = ""
+        self.traits = Traits()
         self.accesses = AccessTracker()
         self.reported_length: int | None = None
         self.read_own_checkpoint: Callable[[], dict[str, Any]] = dict
@@ -78,10 +81,12 @@ class Run:
         self.may_requeue = False
         self.until_return = ExitStack()
         self.on_members: Callable[[], object] = bool  # does nothing, and can be pickled
+        self._situation: tuple[Any, ...] = ()  # all that the last `update_members` has depended on
 
     def __getstate__(self) -> dict[str, Any]:
         left_out = {"connection": None, "engine": None, "draws": None, "stage": None, "before_batch": bool}
-        return vars(self) | left_out | {"data_order": DataOrder(seen=int), "until_return": ExitStack()}
+        anew = {"data_order": DataOrder(seen=int), "until_return": ExitStack(), "_situation": ()}
+        return vars(self) | left_out | anew
 
     @property
     def trainer(self) -> Any:
@@ -135,8 +140,14 @@ class Run:
         world = self.peers.world
         if world.participants is not Participants.ALL or self.trainer.state.finished:
             return
-        workers_before = world.workers
         engine = self.engine if self.stage else None
+        is_report_due = engine is not None and not self.settings.mode.has_rounds and engine.roster.is_due
+        mesh = self.peers.mesh
+        situation = mesh.view, world.workers, mesh.session, self.stage, self.is_training, world.is_outside
+        if engine and not is_report_due and situation == self._situation:
+            self.tell_rank()
+            return
+        workers_before = world.workers
         if self.stage is not Stage.OVER:  # after the last batch, a finished worker may leave at any time
             world.refresh()
             if engine:
@@ -147,6 +158,7 @@ class Run:
             self.tell_rank()
         if engine and self.is_training and not world.is_outside:
             self.on_members()
+        self._situation = situation
 
     def make_loaders(self, original: Callable[[], Any]) -> Any:
         """Call `train_dataloader` or `val_dataloader`, with the same random state on all workers if a seed is set.
@@ -194,6 +206,11 @@ class Run:
         value_by_worker = self.connection.collectives.gather_values(what, value)
         self.update_members()
         return [*value_by_worker.values()]
+
+    def agree_on_traits(self) -> None:
+        """Wait for all workers, and combine their programs' traits. All workers must call this."""
+        own = own_traits(self.trainer, self.traits.saves_at_epoch_end)
+        self.traits = combined(self.gather_values(own, "barrier"))
 
     def check_signal(self) -> None:
         """Raise if this worker has received SIGTERM. No broadcast is needed, as the launcher forwards it to all."""

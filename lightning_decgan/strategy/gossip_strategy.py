@@ -48,7 +48,7 @@ from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.transport.activity import Activity
-from lightning_decgan.strategy import internals, like_ddp, rerouting
+from lightning_decgan.strategy import internals, like_ddp, rerouting, routes
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints import best_model, loading
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
@@ -68,6 +68,7 @@ from lightning_decgan.strategy.outputs.metric_sync import Logs
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.strategy.startup import finished_fits, start
 from lightning_decgan.utils.checks import check_choice
+from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 from lightning_decgan.utils.temporary import changed
 
 if TYPE_CHECKING:
@@ -135,8 +136,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             `"own"` with `decgan run`, unless `overlap=False`, and `"equal"` with other launchers.
         max_mbit: Mbit/s that this worker's gossip with other machines may use on average, in each direction; it implies
             `"auto"`.
-        lr_scale: a factor on the learning rates, applied inside the optimizers' steps, so schedules and logs do not see
-            it. `"auto"` is √N for Adam and similar optimizers, so that DDP's rate gives DDP's result, and 1 for others.
+        lr_scale: a factor on the learning rates, applied inside the optimizers' steps, so schedules do not see it.
+            `"auto"` is √N for Adam and similar optimizers, so that DDP's rate gives DDP's result, and 1 for others.
             N counts groups, so it is 2 for two machines of eight GPUs. A number applies to all optimizers, and 1 turns
             scaling off. `None` means `"auto"`, but 1 with `overlap=False` and for a checkpoint that was trained without
             the factor. `"auto"` falls if machines have their own data and their weights stay far apart.
@@ -187,6 +188,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     strategy_name = "decentralized_gossip"
     is_for_one_device = False  # whether `decgan run` has put this strategy into a Trainer for one device
 
+    @wrapped_by_legacy
     def __init__(
         self,
         topology: Any = "one_peer_exponential",
@@ -339,7 +341,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def setup_environment(self) -> None:
         trainer = self.trainer
-        rerouting.install(trainer)
+        routes.install(trainer)
         # Tensors that are created in inference mode cannot be changed in place later. That matters only on the CPU:
         # when Lightning moves a model back from a GPU, it replaces them with ordinary copies.
         if self.root_device.type == "cpu":
@@ -458,6 +460,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.trainer.callbacks.insert(0, rerouting.FirstHooks())
 
     @override
+    @wrapped_by_legacy
+    def setup_optimizers(self, trainer: Trainer) -> None:
+        super().setup_optimizers(trainer)
+
+    @override
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
         """Wait for all workers. Lightning has no hooks for some phases of its start, but names its barriers there."""
         if self._peers is None or name == "Trainer.save_checkpoint":  # saving has waited for everybody already
@@ -481,7 +488,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if name == "pre_setup":  # a download may take hours
             timeout = math.inf
         with changed(mesh, world_timeout=timeout):
-            self.gather_values(None, "barrier")
+            if name == "run-stage":
+                self.run.agree_on_traits()
+            else:
+                self.gather_values(None, "barrier")
         if name == "run-stage" and self.is_open and self.trainer.predicting:
             self.evaluations.choose_predictions(self.is_for_one_device)
         world.asked.clear()
@@ -633,6 +643,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         checkpoint = self.checkpoints.loader.load(checkpoint_path, read, weights_only)
         if self.is_fitting and self.steps is None:  # a resume, and not a Tuner that undoes its search
             self.scored_sites.load(checkpoint)
+            self.evaluations.epoch_ends.load(checkpoint)
         if self.engine is not None:  # the model gets other weights, as it does after a learning rate search
             self.engine.consensus.forget()
             self.engine.gossiper.forget()
@@ -693,3 +704,6 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self.engine.consensus.follow()
             assert self.accelerator is not None
             self.accelerator.teardown()  # frees the GPU memory that the copies of the model took
+
+
+add_retired_names("strategy")

@@ -1,14 +1,10 @@
-"""Routes methods of Lightning to the strategy. `compat/patches.py` lists them, and says what each is for.
-
-Each replacement passes Lightning's original method to the strategy, which decides whether and how to run it.
-"""
+"""Adds the hooks and proxies that Lightning lacks. `routes.py` replaces its methods; `compat/patches.py` lists all."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
@@ -18,31 +14,11 @@ from lightning_decgan.compat.lightning_api import (
     PACKAGE,
     Callback,
     LightningModule,
-    ModelCheckpoint,
     MPSAccelerator,
     _FitLoop,
 )
 from lightning_decgan.compat.patches import Proxy, patch, patch_class, patched
-from lightning_decgan.strategy.internals import REST_KEY, batches_done, stop_and_save_callbacks, validation_loop
-
-
-def install(trainer: Any) -> None:
-    """Replace Lightning's methods on this Trainer's objects. It is safe to call this more than once."""
-    fit_loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
-    _replace(epoch_loop, "advance", trainer, "steps.advance")
-    _replace(epoch_loop, "on_advance_end", trainer, "steps.after_batch")
-    _replace(fit_loop, "on_advance_end", trainer, "steps.end_epoch")
-    _replace(trainer, "save_checkpoint", trainer, "checkpoints.save")
-    _replace(trainer._checkpoint_connector, "resume_start", trainer, "checkpoints.resume")
-    _replace(trainer.precision_plugin, "clip_gradients", trainer, "steps.clip_gradients")
-    for loop in (epoch_loop, epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
-        _replace(loop._results, "log", trainer, "logs.log")
-    for loop in (fit_loop, epoch_loop.val_loop):
-        _replace(loop._data_source, "dataloader", trainer, "run.make_loaders")
-    for callback in stop_and_save_callbacks(trainer):
-        _replace(callback, "on_train_batch_end", None, "steps.run_batch_end_hook")
-        if type(callback) is ModelCheckpoint:  # a subclass may change the model between that call and its save
-            _replace(callback, "file_exists", None, "checkpoints.file_exists")
+from lightning_decgan.strategy.internals import REST_KEY, batches_done, logs_learning_rates, validation_loop
 
 
 def watch_length(trainer: Any) -> None:
@@ -80,61 +56,6 @@ def seeing_batch_start(see: Callable[[Any], None] | None) -> Iterator[None]:
     replacement = {"_call_lightning_module_hook": call_and_see} if see else {}
     with patched(call, **replacement):
         yield
-
-
-def _replace(owner: Any, name: str, trainer: Any, handler: str) -> None:
-    """Route the method `name` of one object to a part of the strategy.
-
-    Args:
-        owner: the object whose method is replaced.
-        name: the name of the method.
-        trainer: the Trainer whose strategy handles the call; None for a callback's hook, which is passed its Trainer.
-        handler: `"part.method"`, where `part` is an attribute of the strategy.
-    """
-    if not hasattr(owner, name):
-        raise RuntimeError(
-            f"this version of Lightning has no {type(owner).__name__}.{name}; install one that lightning_decgan"
-            " supports (see its pyproject.toml)"
-        )
-    # The user may have wrapped the method on this object, before this patch or after that of an earlier run.
-    installed = vars(owner).setdefault("_gossip_patches", {})
-    if (earlier := installed.get(name)) is not None:
-        if vars(owner).get(name) is earlier:
-            return
-        earlier.handler = ""
-    kind = _UncompiledPatch if name == "log" else _Patch
-    installed[name] = kind(owner, name, trainer, handler, vars(owner).get(name))
-    patch(owner, **{name: installed[name]})
-
-
-@dataclass(eq=False, repr=False)
-class _Patch:
-    """Calls a handler with the original method, or that method alone if the strategy lacks the handler just now.
-
-    The attributes are those of `_replace`. `wrapper` is what the user has put in place of the class's method.
-    """
-
-    owner: Any
-    name: str
-    trainer: Any
-    handler: str
-    wrapper: Callable[..., Any] | None
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        original = self.wrapper or getattr(type(self.owner), self.name).__get__(self.owner)
-        part, _, method = self.handler.partition(".")
-        # A callback gets its Trainer as an argument, because it may have moved to another Trainer since it was patched.
-        trainer = self.trainer or kwargs.get("trainer") or next(each for each in args if hasattr(each, "strategy"))
-        if (target := getattr(trainer.strategy, part, None)) is None:
-            return original(*args, **kwargs)
-        callback = [] if self.trainer else [self.owner]
-        return getattr(target, method)(*callback, original, *args, **kwargs)
-
-
-class _UncompiledPatch(_Patch):
-    """A patch that `torch.compile` does not trace, just as it does not trace Lightning's own `log`."""
-
-    __call__ = torch.compiler.disable(_Patch.__call__)
 
 
 @cache
@@ -185,8 +106,13 @@ class FirstHooks(Callback):
         trainer.strategy.run.data_order.set_aside_for_hooks()
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
-        """Report the batch as trained, before a ModelCheckpoint makes all workers meet."""
+        """Report the batch as trained, before a ModelCheckpoint makes all workers meet.
+
+        A `LearningRateMonitor` sees the rates without the strategy's factors, so those that were used go beside them.
+        """
         trainer.strategy.steps.has_trained()
+        if logs_learning_rates(trainer):
+            trainer.strategy.log_learning_rates()
 
     def on_validation_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Reseed the random numbers, or hooks would make the same random choices in every validation.
@@ -226,6 +152,7 @@ class FirstHooks(Callback):
         if (rest := trainer.strategy.steps.rest_of_epoch()) is not None:
             checkpoint[REST_KEY] = rest
         trainer.strategy.scored_sites.save(checkpoint)
+        trainer.strategy.evaluations.epoch_ends.save(checkpoint)
 
     def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
         """Give the model the average of all workers, because users save their model in this hook."""

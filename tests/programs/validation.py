@@ -120,16 +120,16 @@ def program_saves_the_validated_model_itself_on_a_slow_line(folder):
             self.found.append(self.trainer.strategy.broadcast(self.w.sum().item()))
             self.trainer.save_checkpoint(folder / f"InHook {self.current_epoch}.ckpt")
 
-    class Unseen(ScoresOnFirst, Validates):  # only its first checkpoint shows that this program saves
+    class ByFunction(ScoresOnFirst, Validates):
         def on_validation_end(self):
             keep(self)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(AVERAGE_SECONDS, lambda *_: 60.0)
-        for kind, first in ((InHook, 0), (Unseen, 1)):
+        for kind in (InHook, ByFunction):
             scores = kind().fit(max_epochs=3).found
             files = [folder / f"{kind.__name__} {epoch}.ckpt" for epoch in range(3)]
-            expect([torch.load(file)["state_dict"]["w"].sum().item() for file in files][first:], scores[first:])
+            expect([torch.load(file)["state_dict"]["w"].sum().item() for file in files], scores)
 
 
 class SwapsWeights(Classifier):

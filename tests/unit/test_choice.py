@@ -18,8 +18,8 @@ class OnlyLogs(LightningModule):
     def validation_step(self, batch):
         self.log("loss", batch.mean())
 
-    def on_validation_end(self):
-        print("validated")
+    def on_train_batch_end(self, *_):
+        print("trained")
 
 
 class Scores(Callback):
@@ -29,7 +29,15 @@ class Scores(Callback):
 
 class Saves(Callback):
     def on_validation_end(self, trainer, module):
-        torch.save(module, "best.pt")
+        keep_if_best(module)
+
+
+def keep_if_best(module):
+    torch.save(module, "best.pt")
+
+
+class OwnSaver(ModelCheckpoint):
+    pass
 
 
 @pytest.mark.parametrize(
@@ -40,9 +48,10 @@ class Saves(Callback):
         (ModelCheckpoint(monitor="loss"), "ModelCheckpoint monitors 'loss'"),
         (ModelCheckpoint(filename="{epoch}-{loss:.2f}"), "ModelCheckpoint names its files after a score"),
         (ModelCheckpoint(save_top_k=-1), "several checkpoints are kept"),
-        (Scores(), "on_validation_epoch_end may compute a score"),
-        (Saves(), "Saves uses save"),
-        (LambdaCallback(on_validation_end=print), "on_validation_end may use a score"),
+        (Scores(), "Scores.on_validation_epoch_end may use a score"),
+        (Saves(), "Saves.on_validation_end may use a score"),
+        (OwnSaver(), "OwnSaver may save by a score"),
+        (LambdaCallback(on_validation_end=print), "LambdaCallback.on_validation_end may use a score"),
     ],
 )
 def test_only_a_program_that_logs_and_keeps_its_latest_checkpoint_chooses_nothing(callback, reason):

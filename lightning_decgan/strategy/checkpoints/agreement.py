@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.strategy.checkpoints.format import is_plain
 from lightning_decgan.strategy.evaluation import means
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run
@@ -70,7 +71,9 @@ def _make_offer(run: Run, evaluations: Evaluations, path: str | Path, is_users_c
     is_recent = not engine or engine.consensus.is_recent()
     skips = bool(engine and (engine.roster.skips or engine.freshness.is_stale))
     name = "" if run.sites.is_private else os.path.basename(path)
-    return [name, uuid.uuid4().hex[:16], run.worker, skips, is_recent, evaluations.means.vote(), is_users_call]
+    # The user's next line may read the file on the first worker, and the user's plugin may write on no other.
+    needs_first = is_users_call or not is_plain(run.trainer.strategy.checkpoint_io)
+    return [name, uuid.uuid4().hex[:16], run.worker, skips, is_recent, evaluations.means.vote(), needs_first]
 
 
 def agree(
@@ -83,8 +86,7 @@ def agree(
         world.participants = Participants.ECHO
     if run.peers.collectives.is_alone:
         return None
-    if is_users_call:
-        evaluations.see_users_checkpoint()
+    keeps_seen_model = is_users_call and evaluations.see_users_checkpoint()
     try:
         if inquiry and not is_users_call and (inquiry.path, inquiry.when) == (str(path), _now(run)):
             offers = inquiry.offers
@@ -97,16 +99,16 @@ def agree(
         world.participants = Participants.ECHO
         world.refresh()  # if the first worker is gone, the next one writes
         return None
-    names, tokens, workers, do_skip, are_recent, votes, are_users_calls = zip(*offers, strict=True)
+    names, tokens, workers, do_skip, are_recent, votes, (needs_first, *_) = zip(*offers, strict=True)
     name = names[0] if all(names) else os.path.basename(path)  # sites do not tell theirs
     is_evaluating = bool(engine and engine.consensus.is_applied)
     if engine and not all(are_recent):  # the model may have changed on only one worker
         engine.consensus.restore()
         engine.consensus.forget()
         *_, writer = min(zip(means.are_behind(votes), do_skip, workers, strict=True))
-        # The user's next line may read the file on the first worker, so that worker must write it.
-        if not means.is_taken(votes) and not (are_users_calls[0] and means.is_first_outdated(votes)):
-            return Agreement(name, tokens[0], workers[0] if are_users_calls[0] else writer, has_mean=False)
+        takes_mean = means.is_taken(votes) or (needs_first and means.is_first_outdated(votes))
+        if keeps_seen_model or not takes_mean:
+            return Agreement(name, tokens[0], workers[0] if needs_first else writer, has_mean=False)
         evaluations.means.take(is_evaluated=evaluations.model == "consensus")
         if is_evaluating:
             engine.consensus.apply()

@@ -21,6 +21,7 @@ from lightning_decgan.strategy.checkpoints import site_paths
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, with_plain_settings
 from lightning_decgan.strategy.checkpoints.own_state import SITES_KEY
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
+from lightning_decgan.strategy.evaluation.epoch_ends import SAVES_KEY
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.local_state import without_local_state
 
@@ -32,7 +33,7 @@ HYPERPARAMETER_KEYS = ("hyper_parameters", "hparams_name", "hparams_type")
 # These entries hold the Trainer's counters, and the state of optimizers and schedulers.
 _OF_THE_TRAINER = (
     *("epoch", "global_step", "pytorch-lightning_version", "loops"),
-    *("optimizer_states", "lr_schedulers", internals.REST_KEY, SITES_KEY),
+    *("optimizer_states", "lr_schedulers", internals.REST_KEY, SITES_KEY, SAVES_KEY),
 )
 _BY_NAME = "callbacks_by_name"  # replaces "callbacks" between sites, as a `state_key` may quote a callback's arguments
 

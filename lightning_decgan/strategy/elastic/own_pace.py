@@ -32,6 +32,7 @@ from lightning_decgan.strategy.fit_state import Stage
 from lightning_decgan.strategy.introspection import snapshots
 from lightning_decgan.strategy.introspection.state_transfer import JOIN_STATE_BYTES
 from lightning_decgan.strategy.loop.steps import NotTrained, Steps
+from lightning_decgan.strategy.traits import Traits
 from lightning_decgan.utils.temporary import changed
 
 
@@ -295,6 +296,7 @@ class OwnSteps(Steps):
             "loaded_in": internals.loaded_in(self._trainer),
             "next_check": self._time_limits.next_check,
             "epochs": self._epochs.describe(),
+            "traits": [*self._run.traits],
             "program": self._adapter.describe_program(JOIN_STATE_BYTES),
         }
 
@@ -349,6 +351,7 @@ class OwnSteps(Steps):
         self._skipping.begin_as_newcomer()
         self._adapter.state_transfer.report(self._say)
         self._rates.has_joined = True
+        self._run.traits = Traits(*join_state["traits"])
         self._time_limits.next_check = join_state["next_check"]
         self._time_limits.begin_timing()
 

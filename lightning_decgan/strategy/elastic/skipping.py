@@ -17,7 +17,7 @@ from lightning_decgan.strategy.elastic.epochs import Epochs
 from lightning_decgan.strategy.elastic.waiting import Reason, Waiting
 from lightning_decgan.strategy.evaluation.means import Means
 from lightning_decgan.strategy.fit_state import Run
-from lightning_decgan.strategy.introspection.program import has_hook, users_objects
+from lightning_decgan.strategy.introspection.program import find_hook, users_objects
 from lightning_decgan.strategy.introspection.step_changes import Changes
 from lightning_decgan.strategy.introspection.variables import is_variable, name_of
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
@@ -113,7 +113,8 @@ class Skipping:
     def _has_epoch_results(self) -> bool:
         """Whether the hooks at the end of an epoch may depend on results that the epoch's batches have collected."""
         trainer = self._trainer
-        return not self._has_trained or has_hook(trainer, "on_train_epoch_end") or internals.logs_epochs(trainer)
+        has_hook = bool(find_hook(trainer, "on_train_epoch_end"))
+        return not self._has_trained or has_hook or internals.logs_epochs(trainer)
 
     # ---- a worker that trains ----
 

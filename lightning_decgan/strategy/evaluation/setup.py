@@ -12,8 +12,10 @@ from lightning_decgan.gossip.run.generators import get_random_state, go_on_from
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.evaluation import choice
+from lightning_decgan.strategy.evaluation.epoch_ends import EpochEnds
 from lightning_decgan.strategy.evaluation.means import Means
 from lightning_decgan.strategy.fit_state import Run, Stage
+from lightning_decgan.utils.random_state import RandomState
 from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
@@ -28,6 +30,7 @@ class Evaluations:
     Attributes:
         setting: the strategy's argument `evaluate`.
         means: casts this worker's vote on whether to average all workers' models.
+        epoch_ends: decides whether the hooks at the end of an epoch get that average.
         has_mean: whether the workers average their models for the current validation.
         has_collectives: whether the user's code calls collectives in validation steps; None until that is known.
         validates_as: the rank and the world size for which the validation loaders were made.
@@ -38,6 +41,7 @@ class Evaluations:
         self._run = run
         self.setting = setting
         self.means = Means(run)
+        self.epoch_ends = EpochEnds(run)
         self.has_mean = True
         self.has_collectives: bool | None = None
         self.validates_as: tuple[int, int] | None = None
@@ -45,7 +49,8 @@ class Evaluations:
         self._last_state: dict[str, Any] = {}
         self._calls_before_batches = 0
         self._has_saved_itself = False
-        self._lacked_mean_at: int | None = None  # the batch of the last validation without the mean
+        self._validated: tuple[int, bool] | None = None  # the last validation's batch, and whether it had the mean
+        self._epoch_end_has_mean: bool | None = None  # None outside of those hooks
         self._until_predicted = ExitStack()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -74,16 +79,28 @@ class Evaluations:
             else choice.why_program_may_choose(trainer)
         )
 
-    def see_users_checkpoint(self) -> None:
-        """Take the mean in all later validations, as the user's code saves checkpoints and may choose among them."""
+    def see_users_checkpoint(self) -> bool:
+        """Take the mean for later scores, as the user's code saves checkpoints and may choose among them.
+
+        Returns:
+            Whether this checkpoint must hold the first worker's own model, because its hook may have scored that.
+        """
         run = self._run
-        is_unforeseen = self.setting == "consensus" and run.stage is Stage.TRAINING and not self.why_mean()
+        may_choose = self.setting == "consensus" and run.stage is Stage.TRAINING
+        is_unforeseen = may_choose and not self.why_mean()
         self._has_saved_itself = True
-        if is_unforeseen and self._lacked_mean_at == run.trainer.fit_loop.total_batch_idx and run.peers.world.is_first:
+        if may_choose and self._epoch_end_has_mean is not None:
+            self.epoch_ends.see_checkpoint(self._epoch_end_has_mean)
+            return not self._epoch_end_has_mean
+        if is_unforeseen and self._has_just_validated(with_mean=False) and run.peers.world.is_first:
             _log.warning(
                 "each worker has just validated its own model, so the scores are not exactly those of this checkpoint."
                 " Later validations wait for the average of all models, which their checkpoints then hold"
             )
+        return False
+
+    def _has_just_validated(self, with_mean: bool) -> bool:
+        return self._validated == (self._run.trainer.fit_loop.total_batch_idx, with_mean)
 
     def begin_training(self) -> None:
         """Start the timer for means, and warn if checkpoints will not hold the model that is scored."""
@@ -102,7 +119,8 @@ class Evaluations:
         """Save the script's random state and forget the last `fit`'s validations, at the start of a `fit`."""
         self.scripts_state = get_random_state()
         self._last_state = {}
-        self.validates_as = self.has_collectives = None
+        self.validates_as = self.has_collectives = self._validated = None
+        self.epoch_ends.forget()
 
     def end_fit(self) -> None:
         """Keep the training's random state, for a checkpoint that the script saves after `fit`."""
@@ -113,7 +131,8 @@ class Evaluations:
         """The random state and the seeds from which a resumed run should continue."""
         if self._run.stage is None or self._run.draws is None:
             return self._last_state
-        return (self._run.draws.saved_state or get_random_state()) | {"draws": self._run.draws.state_dict()}
+        state = self._run.draws.saved_state or RandomState.capture()
+        return state.for_checkpoint() | {"draws": self._run.draws.state_dict()}
 
     def prepare_validation(self) -> None:
         """Save the random state and update the loaders, when a validation is due after this batch."""
@@ -132,8 +151,8 @@ class Evaluations:
         run = self._run
         if run.stage is None:
             return
-        if not self.has_mean:
-            self._lacked_mean_at = run.trainer.fit_loop.total_batch_idx
+        if not run.trainer.sanity_checking:
+            self._validated = run.trainer.fit_loop.total_batch_idx, self.has_mean
         # In the sanity check all workers still have the same model.
         if self.has_mean and not (run.trainer.sanity_checking and self.model == "consensus"):
             self.apply_mean()
@@ -142,27 +161,20 @@ class Evaluations:
 
     @contextmanager
     def ending_epoch(self, logged_before: Collection[str]) -> Iterator[None]:
-        """Give the model the average within the block, if `on_train_epoch_end` may compute the score of a checkpoint.
+        """Give the model the average within the block, if the hooks at the end of this epoch need it.
 
         All workers must call this. `logged_before` has the names that this worker has logged in other hooks.
         """
-        run, trainer = self._run, self._run.trainer
-        savers = [
-            each for each in internals.savers_by_score(trainer) if internals.saves_at_end_of_this_epoch(trainer, each)
-        ]
-        is_scored = self.setting == "consensus" and choice.saves_itself_at_end_of_epoch(trainer)
-        if savers and self.model == "consensus" and not is_scored:
-            # A worker that has just joined may not have logged anything yet.
-            reports = run.gather_values([saver.monitor in logged_before for saver in savers], "a look for scores")
-            is_scored = not all(map(any, zip(*reports, strict=False)))
-        if not is_scored:
+        engine, was_validated = self._run.engine, self._has_just_validated(with_mean=True)
+        assert engine is not None
+        has_mean = self.model == "consensus" and self.epoch_ends.needs_mean(was_validated, logged_before, self.is_fast)
+        if has_mean:
+            self.means.require()
+            self.apply_mean()
+        with changed(self, _epoch_end_has_mean=has_mean):
             yield
-            return
-        assert run.engine is not None
-        self.means.require()
-        self.apply_mean()
-        yield
-        run.engine.consensus.restore()
+        if has_mean:
+            engine.consensus.restore()
 
     def choose_predictions(self, is_for_one_device: bool) -> None:
         """Let each worker predict all samples as rank 0 of 1, if the script expects that. All workers must call this.

@@ -49,10 +49,14 @@ def users_objects(trainer: Any) -> dict[str, Any]:
     return {name: thing for name, thing in named.items() if not is_library(type(thing).__module__)}
 
 
-def has_hook(trainer: Any, *names: str) -> bool:
-    """Whether the user has written one of these hooks."""
-    hooks = (getattr(type(thing), name) for thing in users_objects(trainer).values() for name in names)
-    return any(not is_library(hook.__module__) for hook in hooks)
+def find_hook(trainer: Any, *names: str) -> str:
+    """Return the first of these hooks that the user has written, as `Class.hook`; "" if there is none."""
+    for owner in (trainer.lightning_module, *trainer.callbacks):
+        for name in names:
+            is_assigned = name in vars(owner)  # as in a LambdaCallback
+            if is_assigned or not is_library(getattr(getattr(type(owner), name), "__module__", "")):
+                return f"{type(owner).__name__}.{name}"
+    return ""
 
 
 class ProgramState:
@@ -204,6 +208,8 @@ class ProgramState:
         keys = value if isinstance(value, dict) and has_state(value) else ()
         if any(self.declared(f"{path}.{key}") is Declared.OWN for key in keys):
             return False
+        if not _is_of_group(path) and (declared := self.declared(path)) is not None:
+            return declared is Declared.SHARED  # as the policy would say, which remembers nothing
         return self._sharing.allows(path.partition(".")[2] if _is_of_group(path) else path.removeprefix("self."), value)
 
     def name_staying(self, paths: Iterable[str]) -> None:

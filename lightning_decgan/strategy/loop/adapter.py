@@ -27,6 +27,7 @@ from lightning_decgan.strategy.introspection.program import ProgramState
 from lightning_decgan.strategy.introspection.state_transfer import COPY_BYTES, StateTransfer
 from lightning_decgan.strategy.introspection.step_changes import StepChanges
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
+from lightning_decgan.strategy.traits import monitored_names
 
 _MOST_ITEMS = 16  # how many items of a list in the module's attributes are searched for schedulers
 # These settings of the Trainer must be the same on all workers.
@@ -195,7 +196,7 @@ class TrainerAdapter:
         trainer = self._trainer
         if not sharing.is_private():
             return dict(trainer.callback_metrics)
-        monitors = [getattr(owner, "monitor", None) for owner in (*trainer.callbacks, *trainer.lr_scheduler_configs)]
+        monitors = monitored_names(trainer)
         return {
             name: without_rest_of_storage(value)
             for name, value in trainer.callback_metrics.items()

@@ -11,8 +11,8 @@ from lightning_decgan.gossip.averaging.edits import Edits
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import Lane
+from lightning_decgan.strategy.introspection.program import find_hook
 
-_LIBRARIES = ("lightning.", "pytorch_lightning.", "lightning_decgan.")
 _BULK_BYTES = 1 << 16  # a larger notice is sent at low priority, so that it does not delay control messages
 _UNPROMISED_SECONDS = 10.0  # the longest wait for a notice that was not promised
 
@@ -39,9 +39,7 @@ class Notices:
     @property
     def is_due_each_epoch(self) -> bool:
         """Whether the model has buffers or the user has written epoch hooks, so that any epoch may bring changes."""
-        owners = (self._trainer.lightning_module, *self._trainer.callbacks)
-        hooks = (getattr(type(owner), f"on_train_epoch_{when}") for owner in owners for when in ("start", "end"))
-        return self._edits.has_buffers or any(not hook.__module__.startswith(_LIBRARIES) for hook in hooks)
+        return self._edits.has_buffers or bool(find_hook(self._trainer, "on_train_epoch_start", "on_train_epoch_end"))
 
     def exchange(self) -> None:
         """Before each batch, send a notice if this is the first worker and one is due, and apply those received."""

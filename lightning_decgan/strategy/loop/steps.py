@@ -1,6 +1,6 @@
 """The part of the training loop that is the same whether or not slower workers skip batches.
 
-`rerouting.py` routes three methods of Lightning's loop to `Steps`. Each runs at a moment: a tuple that names a point in
+`routes.py` routes three methods of Lightning's loop to `Steps`. Each runs at a moment: a tuple that names a point in
 the training. Collectives of different workers are paired if they are called at the same moment.
 
     advance       a batch               moment (epoch, batch, 0)
@@ -26,7 +26,7 @@ from lightning_decgan.strategy.checkpoints.own_model import OwnModel
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
-from lightning_decgan.strategy.introspection.program import has_hook
+from lightning_decgan.strategy.introspection.program import find_hook
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
 from lightning_decgan.strategy.loop.hook_edits import Notices
 from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
@@ -70,7 +70,7 @@ class Steps:
         self._stream_ends = Ends("fetched", engine.peers, engine.clock)
         # For epochs that `on_train_batch_start` ends by returning -1.
         self._early_ends = Ends("begun", engine.peers, engine.clock)
-        self._may_end_early = has_hook(self._trainer, "on_train_batch_start")
+        self._may_end_early = bool(find_hook(self._trainer, "on_train_batch_start"))
         self._group_may_end_early: bool | None = None  # a script may give a callback to one rank alone
         self.own_model = OwnModel(run, checkpoints)
         assert run.draws is not None

@@ -18,6 +18,7 @@ from lightning_decgan.gossip.sharing.policy import token_for
 from lightning_decgan.peers.backend import reduction
 from lightning_decgan.strategy import internals, like_ddp
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.traits import monitored_names
 
 
 class Logs:
@@ -71,9 +72,9 @@ class Logs:
     def _is_monitored(self, name: str) -> bool:
         """Whether to reduce this step value because a callback or a scheduler monitors it, and all must agree."""
         trainer = self._run.trainer
-        monitors = [getattr(owner, "monitor", None) for owner in (*trainer.callbacks, *trainer.lr_scheduler_configs)]
-        name_lists = [monitor if isinstance(monitor, list | tuple | set | dict) else [monitor] for monitor in monitors]
-        if not any(name in names or f"{name}_step" in names for names in name_lists):
+        names, tokens = (name, f"{name}_step"), self._run.traits.monitored
+        is_monitored_anywhere = bool(tokens) and any(token_for(each) in tokens for each in names)
+        if not is_monitored_anywhere and monitored_names(trainer).isdisjoint(names):  # a monitor may change later
             return False
         # At their own pace, workers reduce only the last value before an epoch ends or a validation begins.
         is_last = trainer.training and (trainer.is_last_batch or internals.is_validation_due(trainer))
