@@ -82,7 +82,7 @@ class Batches(Callback):
             self.times.append(time.time())
             trainer.should_stop |= self.times[-1] - self.times[0] > self.seconds
 
-    def on_validation_end(self, *_: Any) -> None:
+    def on_validation_start(self, *_: Any) -> None:  # a hook at its end might keep a model, and so needs the mean
         self.validations += bool(self.times)
 
 
