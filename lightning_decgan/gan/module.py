@@ -33,6 +33,7 @@ from lightning_decgan.gan.ema import (
     update_average,
 )
 from lightning_decgan.gan.losses import LossSpec, get_loss
+from lightning_decgan.gan.networks.memory_format import allowing_channels_last
 from lightning_decgan.gan.objective import Objective
 from lightning_decgan.gan.penalties import LazyPenalty, Penalty
 from lightning_decgan.gan.replay import Replay
@@ -61,6 +62,11 @@ SCHEDULES = {
 
 # These betas did better than (0.5, 0.9) with the hinge loss, the default loss, WGAN-GP and R3GAN.
 DEFAULT_OPTIMIZER = functools.partial(OptimisticAdam, betas=(0.0, 0.99))
+
+_OF_THE_OBJECTIVE = (
+    *("generate", "discriminate", "discriminator_loss", "generator_loss", "paired_loss", "penalty"),
+    *("manual_backward", "backward", "on_before_backward"),
+)
 
 LOOK_EVERY = 50
 """Batches between two looks at the losses on a GPU, where looking waits for the device."""
@@ -447,7 +453,8 @@ class DecentralizedGANModule(LightningModule, Objective):
             with self._own_random_numbers():  # a subclass may draw its latents in another way
                 latent = self.sample_latent(len(real))
             step = SCHEDULES[self.schedule]
-            self._losses = step(self, real, latent, discriminator_optimizer, generator_optimizer, labels)
+            with allowing_channels_last(self._has_only_our_objective()):
+                self._losses = step(self, real, latent, discriminator_optimizer, generator_optimizer, labels)
             if generator_optimizer is not None:
                 self._update_ema_generator(latent, labels)
         for config in self.trainer.lr_scheduler_configs:
@@ -461,6 +468,13 @@ class DecentralizedGANModule(LightningModule, Objective):
             show_in_progress_bar(self.trainer, shown)
         for name, loss in self._losses.items():
             self.log(name, loss, batch_size=len(real))
+
+    def _has_only_our_objective(self) -> bool:
+        """Whether the losses, the penalties and the calls of the networks are all this package's."""
+        methods = [getattr(self, name) for name in _OF_THE_OBJECTIVE]
+        parts = [*methods, type(self.loss), *(each.function for each in self._penalties)]
+        packages = {str(getattr(part, "__module__", "")).partition(".")[0] for part in parts}
+        return packages <= {"lightning_decgan", "lightning", "pytorch_lightning"}
 
     def _update_ema_generator(self, latent: Tensor, labels: Tensor | None) -> None:
         """Let the averaged generator follow a step that was taken with these latents and labels."""

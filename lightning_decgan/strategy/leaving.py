@@ -1,4 +1,4 @@
-"""Brings a worker that has got SIGTERM out of its waits, and under `decgan run` to where it can save.
+"""Brings a worker that was asked to leave `decgan run` to where it can save, before it is killed.
 
 Lightning acts on SIGTERM between two batches. But before it gets there, the worker may wait minutes for a mean, a swap
 or a file, and that wait may begin after the signal. So the signal is repeated until the worker leaves.
@@ -69,10 +69,7 @@ class Leaving:
             return  # the signal comes again
         # A loader process that has died while it sent a batch would be waited for without end.
         is_still_loading = was_asked and interruptions.is_within(frame, _LOADERS)
-        if has_waited_long or is_still_loading or self._run.is_outside:
-            raise SIGTERMException
-        # Under other launchers all workers get the signal, and may still finish a checkpoint together.
-        if self._run.settings.mode.is_open and self._run.peers.collectives.missing:
+        if has_waited_long or is_still_loading or self._run.is_outside or self._run.peers.collectives.missing:
             raise SIGTERMException
 
     def see_child_end(self, handler: Callable[..., None], number: int, frame: FrameType | None) -> None:

@@ -129,13 +129,14 @@ def wrap_signal_handlers(run: Run) -> None:
     if threading.current_thread() is not threading.main_thread():  # no other thread may set signal handlers
         return
     world = run.peers.world
-    leaving = Leaving(run)
+    leaving = Leaving(run) if run.settings.mode.is_open else None
 
     def note_sigterm(handler: Callable[..., None], number: int, frame: FrameType | None) -> None:
-        if not leaving.is_asked:  # `Leaving` repeats the signal
+        if not (leaving and leaving.is_asked):  # `Leaving` repeats the signal
             with world.among(Participants.ECHO):
                 handler(number, frame)
-        leaving.see_signal(frame)
+        if leaving:
+            leaving.see_signal(frame)
 
     patch_signal(signal.SIGTERM, note_sigterm)
     # Under `decgan run` the strategy has another environment, but Lightning's handlers follow this one.
@@ -144,7 +145,7 @@ def wrap_signal_handlers(run: Run) -> None:
         number = environment.requeue_signal
         if callable(handler := signal.getsignal(number)):
             run.until_return.enter_context(Requeue(run, number, handler).listening())
-    if run.settings.mode.is_open and hasattr(signal, "SIGCHLD"):  # Windows signals no group of processes
+    if leaving and hasattr(signal, "SIGCHLD"):  # Windows signals no group of processes
         _set_SIGCHLD_handler()  # torch would set it with the first loader process
         patch_signal(signal.SIGCHLD, leaving.see_child_end)
         run.until_return.push(leaving.see_error)

@@ -2,8 +2,11 @@
 
 import pytest
 import torch
+from lightning.pytorch import Trainer
 from torch.nn import functional
+from torch.nn.modules.module import register_module_forward_hook
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGANModule
 from lightning_decgan.gan import (
@@ -63,47 +66,67 @@ def test_r1_and_r2_run_in_bfloat16_but_not_in_float16(autocast, expected):
     assert (gradient - exact).norm() < 0.03 * exact.norm()
 
 
-@pytest.mark.parametrize("is_training", [True, False])
-def test_a_dcgan_has_its_channels_last_only_in_training_and_draws_plain_images(is_training):
-    size = {"channels": 3, "image_size": 16, "width": 4, "num_classes": 2}
-    networks = torch.nn.ModuleList([DCGANGenerator(4, **size, resize=True), DCGANDiscriminator(**size)])
-    labels = torch.tensor([0, 1])
-    networks.train(is_training)
-    with Convolutions() as seen:
-        images = networks[0](torch.randn(2, 4), labels)
-        logits = networks[1](images, labels)
-    logits.sum().backward()
-    assert seen.have_channels_last == {is_training}
-    assert images.is_contiguous()
-    assert all(weight.is_contiguous() and weight.grad.is_contiguous() for weight in networks.parameters())
+def dcgan(kind=DecentralizedGANModule, discriminator=DCGANDiscriminator, **settings):
+    return kind(DCGANGenerator(4, 3, 16, 4, resize=True), discriminator(3, 16, 4), ema_decay=None, **settings)
 
 
-@pytest.mark.parametrize("kind", [DCGANDiscriminator, PatchDiscriminator])
-def test_the_slopes_of_a_users_penalty_have_the_usual_layout(kind):
-    images = torch.randn(2, 3, 16, 16, requires_grad=True)
-    (slopes,) = torch.autograd.grad(kind(3, 16, 4)(images).sum(), images, create_graph=True)
-    assert slopes.is_contiguous()
+def train(gan):
+    trainer = Trainer(accelerator="cpu", max_epochs=1, barebones=True)
+    trainer.fit(gan, DataLoader(torch.rand(4, 3, 16, 16) * 2 - 1, 2))
 
 
-class Views(torch.nn.Module):
-    def forward(self, maps):
-        return maps.view(len(maps), -1).view_as(maps)
+def test_a_dcgan_has_its_channels_last_only_in_the_packages_own_step():
+    gan = dcgan()
+    with Convolutions() as outside:
+        gan.discriminator(gan.generator(torch.randn(2, 4)))
+    with Convolutions() as within:
+        train(gan)
+    assert outside.have_channels_last == {False}
+    assert True in within.have_channels_last
+    assert all(weight.is_contiguous() for weight in gan.parameters())
 
 
-@pytest.mark.parametrize("way", ["hook", "global hook", "layer", "some layers"])
-def test_a_users_code_inside_a_dcgan_gets_the_usual_layout(way, request):
-    generator, discriminator, seen = DCGANGenerator(4, 3, 16, 4), DCGANDiscriminator(3, 16, 4), []
+@pytest.mark.parametrize("discriminator", [DCGANDiscriminator, PatchDiscriminator])
+@pytest.mark.parametrize("way", ["penalty", "loss", "augment", "hook", "global hook", "hook on a weight", "layer"])
+def test_a_users_code_sees_only_the_usual_layout(way, discriminator, request):
+    seen = []
 
-    def look(layer, inputs, output):
-        seen.append(output.is_contiguous())
+    def look(*tensors):
+        seen.extend(tensor.is_contiguous() for tensor in tensors)
 
-    for layers in (generator.layers, discriminator.layers):
+    def penalty(judge, real, fake):
+        real = real.detach().requires_grad_()
+        look(*torch.autograd.grad(judge(real).sum(), real, create_graph=True))
+        return real.sum() * 0
+
+    def augment(images):
+        if images.requires_grad:
+            (images := images.clone()).register_hook(look)
+        return images
+
+    class WeighsByGradients(DecentralizedGANModule):
+        def discriminator_loss(self, real_logits, fake_logits):
+            loss = super().discriminator_loss(real_logits, fake_logits)
+            look(*torch.autograd.grad(real_logits.sum(), [*self.discriminator.parameters()], retain_graph=True))
+            return loss
+
+    class Looks(torch.nn.Module):
+        def forward(self, maps):
+            look(maps)
+            return maps
+
+    kind = WeighsByGradients if way == "loss" else DecentralizedGANModule
+    gan = dcgan(kind, discriminator, **{"penalty": {"penalty": penalty}, "augment": {"augment": augment}}.get(way, {}))
+    for network in (gan.generator, gan.discriminator):
+        convolution = [layer for layer in network.modules() if isinstance(layer, torch.nn.modules.conv._ConvNd)][1]
         if way == "hook":
-            layers[3].register_forward_hook(look)
-        elif way == "layer":
-            layers.insert(3, Views())
-    if way == "global hook":
-        request.addfinalizer(torch.nn.modules.module.register_module_forward_hook(look).remove)
-    discriminator(generator(torch.randn(2, 4)))
-    look(None, None, generator.layers[:5](torch.randn(2, 4)))
+            convolution.register_forward_hook(lambda layer, inputs, output: look(output))
+        elif way == "hook on a weight":
+            next(weight for weight in convolution.parameters() if weight.ndim == 4).register_hook(look)
+    if way == "layer":
+        gan.generator.layers.insert(4, Looks())
+    elif way == "global hook":
+        request.addfinalizer(register_module_forward_hook(lambda layer, inputs, output: look(*inputs[:1])).remove)
+    train(gan)
+    assert seen
     assert all(seen)

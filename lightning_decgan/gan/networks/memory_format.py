@@ -1,10 +1,14 @@
 """Puts the channels of feature maps last in memory, which makes a training step on a CPU about a tenth faster.
 
-`Tensor.view` fails on that layout, so a network uses it only where no code of the user's can get hold of such a tensor.
-Evaluation keeps the usual layout, so that a checkpoint always draws the same bits and exports need no special care.
+`Tensor.view` fails on that layout, and it spreads to the gradients of inputs and weights. So a network uses it only
+within the package's own training step, and only while it has no layer or hook that the user has written.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 
 import torch
 from torch import Tensor, nn
@@ -13,26 +17,34 @@ from torch.nn.modules import module as torch_module
 _KNOWN_LAYERS = "torch.nn.", "lightning_decgan."
 _HOOKS = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
 
+_is_allowed = ContextVar("channels_last", default=False)
+
+
+@contextmanager
+def allowing_channels_last(is_allowed: bool) -> Iterator[None]:
+    """Declare whether the block calls networks and takes their gradients without any code of the user's."""
+    token = _is_allowed.set(is_allowed)
+    try:
+        yield
+    finally:
+        _is_allowed.reset(token)
+
 
 def may_put_channels_last(network: nn.Module, inputs: Tensor) -> bool:
-    """Whether the layout pays in this call of a network, and only layers of torch and this package would see it."""
-    if not network.training or not inputs.is_cpu or torch.compiler.is_compiling():  # the compiler chooses for itself
+    """Whether the layout pays in this call of a network, and only torch and this package would see it."""
+    if torch.compiler.is_compiling() or not (_is_allowed.get() and inputs.is_cpu):  # the compiler chooses for itself
         return False
-    return is_closed(network)
-
-
-def is_closed(network: nn.Module) -> bool:
-    """Whether a network has no layer, hook or `forward` that the user has written."""
-    if any(getattr(torch_module, f"_global{hooks}") for hooks in _HOOKS):
-        return False
-    return all(map(_is_unchanged, network.modules()))
+    has_global_hooks = any(getattr(torch_module, f"_global{hooks}") for hooks in _HOOKS)
+    return not has_global_hooks and all(map(_is_unchanged, network.modules()))
 
 
 def _is_unchanged(layer: nn.Module) -> bool:
     attributes = vars(layer)
     forward = getattr(type(layer), "forward", None)  # TorchScript's classes have none
-    is_known = getattr(forward, "__module__", "").startswith(_KNOWN_LAYERS) and "forward" not in attributes
-    return is_known and not any(map(attributes.get, _HOOKS))
+    if not getattr(forward, "__module__", "").startswith(_KNOWN_LAYERS) or "forward" in attributes:
+        return False
+    has_hooks_on_weights = any(weight is not None and weight._backward_hooks for weight in layer._parameters.values())
+    return not has_hooks_on_weights and not any(map(attributes.get, _HOOKS))
 
 
 def channels_last(maps: Tensor) -> Tensor:

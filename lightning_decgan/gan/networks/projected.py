@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from lightning_decgan.gan.networks.dcgan import DCGANDiscriminator
 from lightning_decgan.gan.networks.layers import LabelledSequential, ProjectionHead, normalize_spectra
-from lightning_decgan.gan.networks.memory_format import is_closed
+from lightning_decgan.gan.networks.memory_format import may_put_channels_last
 from lightning_decgan.gan.networks.patches import PatchDiscriminator
 from lightning_decgan.gan.networks.pretrained import MIXED_WIDTH, WIDTHS, feature_maps, mix
 from lightning_decgan.utils.checks import check_choice, check_integer
@@ -85,7 +85,7 @@ class ProjectedDiscriminator(nn.Module):
             images = F.interpolate(images, self._size, mode="bilinear")
         maps = feature_maps(images.expand(-1, 3, -1, -1), self.weights)
         maps = mix(maps) if self.patches else maps
-        if not torch.compiler.is_compiling() and not is_closed(self):
+        if not may_put_channels_last(self, images):
             maps = [each.contiguous() for each in maps]  # the ResNet's maps have their channels last
         of_features = [judge(each, labels) for judge, each in zip(self.judges, maps, strict=True)]
         if isinstance(self.pixels, PatchDiscriminator):
