@@ -60,3 +60,13 @@ def test_watched_generators_draw_the_usual_numbers_and_their_copies_are_ordinary
         assert b"lightning_decgan" not in pickle.dumps(function)
     assert copy.deepcopy(np.random.mtrand._rand).randn() == np.random.randn() == np.random.RandomState(3).randn()
     assert [random.gauss(), random.randrange(99)] == [(own := random.Random(3)).gauss(), own.randrange(99)]
+
+
+@pytest.mark.parametrize("name", ["python", "numpy"])
+def test_the_same_seed_again_counts(name):
+    (seed, draw), mark = SEED_AND_DRAW[name], marker(name)
+    seed(42)
+    draw(1)
+    before = mark()
+    seed(42)
+    assert mark() != before

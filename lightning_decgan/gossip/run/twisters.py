@@ -20,18 +20,19 @@ _REMEMBERED_STATES = 256
 
 
 class _SeedMark:
-    """Stands for the seed of one generator. A state that is saved and put back brings its seed's mark back.
+    """Numbers the seeds of one generator. A state that is saved and put back brings its seed's number back.
 
     Attributes:
-        value: a hash of the seed or of the state that it has given, which is only valid within this process.
+        value: the number of the seed from which the present state comes.
     """
 
     def __init__(self) -> None:
-        self.value = 0
+        self.value = self._seeds = 0
         self._of_saved_states = OrderedDict[int, int]()
 
-    def see_seeded(self, seed: Hashable) -> None:
-        self.value = hash(seed)
+    def see_seed(self) -> None:
+        self._seeds += 1
+        self.value = self._seeds
 
     def see_saved(self, state: Hashable) -> None:
         key = hash(state)
@@ -42,8 +43,10 @@ class _SeedMark:
 
     def see_loaded(self, state: Hashable) -> None:
         """A state from elsewhere counts as a new seed."""
-        key = hash(state)
-        self.value = self._of_saved_states.get(key, key)
+        if (key := hash(state)) in self._of_saved_states:
+            self.value = self._of_saved_states[key]
+        else:
+            self.see_seed()
 
 
 _of_python, _of_numpy = _SeedMark(), _SeedMark()
@@ -54,7 +57,7 @@ class _PythonTwister(_random.Random):
 
     def seed(self, *arguments: Any) -> None:
         super().seed(*arguments)
-        _of_python.see_seeded(super().getstate())
+        _of_python.see_seed()
 
     def getstate(self) -> Any:
         state = super().getstate()
@@ -76,7 +79,7 @@ class MT19937(np.random.MT19937):
 
     def _legacy_seeding(self, seed: Any) -> None:
         super()._legacy_seeding(seed)
-        _of_numpy.see_seeded(seed if isinstance(seed, int) else _hashable(super().state))  # reading a state is slow
+        _of_numpy.see_seed()
 
     @property
     def state(self) -> Any:
