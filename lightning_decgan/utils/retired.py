@@ -7,6 +7,7 @@ it, so a reader may pass over both.
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any, TypeVar, cast
@@ -29,5 +30,6 @@ def wrapped_by_legacy(function: _Function) -> _Function:
     def call(*args: Any, **kwargs: Any) -> Any:
         return call.target(*args, **kwargs)  # type: ignore[attr-defined]
 
-    call.target = function  # type: ignore[attr-defined]
+    # Lightning reads the arguments by `getfullargspec`, which does not follow `__wrapped__`.
+    vars(call).update(target=function, __signature__=inspect.signature(function))
     return cast(_Function, call)

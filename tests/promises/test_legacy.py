@@ -3,6 +3,7 @@
 import contextlib
 import gzip
 import importlib
+import inspect
 import math
 import pickle
 import subprocess
@@ -533,3 +534,7 @@ def test_the_others_go_on_when_a_worker_leaves():
 def test_legacy_changes_no_function_that_is_not_marked():
     with pytest.raises(AttributeError, match="target"):
         restore.around(restore, "tell")(print)
+
+
+def test_a_marked_constructor_shows_its_arguments():
+    assert "generator" in inspect.getfullargspec(DecentralizedGANModule.__init__).args, "Lightning filters by these"
