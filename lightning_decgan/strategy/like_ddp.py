@@ -27,6 +27,7 @@ from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.leaving import Leaving
 from lightning_decgan.strategy.requeue import Requeue
+from lightning_decgan.utils.temporary import changed
 
 
 class Unwrapped(Proxy):
@@ -139,6 +140,7 @@ def wrap_signal_handlers(run: Run) -> None:
             leaving.see_signal(frame)
 
     patch_signal(signal.SIGTERM, note_sigterm)
+    run.until_return.enter_context(changed(run.peers.mesh, interrupt=run.check_signal))
     # Under `decgan run` the strategy has another environment, but Lightning's handlers follow this one.
     environment = run.trainer._accelerator_connector.cluster_environment
     if isinstance(environment, SLURMEnvironment) and environment.auto_requeue and environment.requeue_signal:

@@ -78,6 +78,7 @@ class Mesh(Dispatcher):
             which takes effect at the next `World.refresh`.
         session: the number of the current `fit`, `test` or similar call. All workers count these calls alike.
         error_name: the type of the error that has ended this session, if any. The others learn it when this one leaves.
+        interrupt: is called in a wait that has lasted `NEWS_SECONDS` while no large message travels. It may raise.
     """
 
     def __init__(
@@ -92,6 +93,7 @@ class Mesh(Dispatcher):
         own = Row(name, self.place.worker, endpoint=endpoint, given=self.place.workers)
         super().__init__(Members(own, timeout, is_open=not self.place.workers))
         self.worker = own.number
+        self.interrupt: Callable[[], None] = lambda: None
         self.board = Switchboard(self, self.place)
         self._handlers |= {
             "ping": lambda message: True,
@@ -226,6 +228,8 @@ class Mesh(Dispatcher):
                 waited_for = [worker for worker in missing() if worker != self.worker]
                 self.check(waited_for)
                 seconds = time.perf_counter() - began
+                if seconds > NEWS_SECONDS and not any(map(self.is_busy, waited_for)):
+                    self.interrupt()
                 is_logged = bool(waited_for) and current_transfer() is None  # the lines of a transfer say more
                 if seconds > timeout and not any(map(self.is_busy, waited_for)):
                     if not self.members.is_open or not waited_for:
