@@ -33,13 +33,28 @@ class ResetsWeight(TorchCheckpointIO):
         return checkpoint
 
 
+class DropsSecret(TorchCheckpointIO):
+    def save_checkpoint(self, checkpoint, *arguments, **options):
+        del checkpoint["notes"]["secret"]
+        super().save_checkpoint(checkpoint, *arguments, **options)
+
+
+class ReadsOneFile(TorchCheckpointIO):
+    def load_checkpoint(self, path, weights_only=True):
+        self.first_path = getattr(self, "first_path", path)
+        return super().load_checkpoint(self.first_path, weights_only=weights_only)
+
+
 class NotesStart(Apart):
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["notes"] = {"secret": 1}
+
     def on_train_start(self):
         self.start = self.weight.item(), self.optimizers().param_groups[0]["lr"]
 
 
 @pytest.mark.filterwarnings("ignore:your CheckpointIO")
-@pytest.mark.parametrize("plugin", [WritesOnFirst, LowersRate, ResetsWeight])
+@pytest.mark.parametrize("plugin", [WritesOnFirst, LowersRate, ResetsWeight, DropsSecret, ReadsOneFile])
 @simulated
 def test_a_run_resumes_with_what_the_plugin_returns(lab, plugin):
     path = lab.folder / "saved.ckpt"
@@ -58,7 +73,7 @@ def test_a_run_resumes_with_what_the_plugin_returns(lab, plugin):
     steps, weights, rates = zip(*(worker.result for worker in workers), strict=True)
     average = torch.load(path)["state_dict"]["weight"].item()
     assert (steps, rates) == ((8, 8), (0.01 if plugin is LowersRate else 0.1,) * 2)
-    if plugin is LowersRate:
+    if plugin in (LowersRate, DropsSecret):
         assert weights[0] < average < weights[1], "each worker goes on from its own weights"
     else:
         assert weights == (-1.0 if plugin is ResetsWeight else average,) * 2

@@ -10,6 +10,7 @@ file. Nothing is unpickled unless the user passes `weights_only=False`. Earlier 
 from __future__ import annotations
 
 import contextlib
+import copy
 import errno
 import os
 import re
@@ -112,7 +113,18 @@ def make_manifest(
 def as_checkpoint(shard: Mapping[str, Any]) -> dict[str, Any]:
     """Give a shard the form of a checkpoint, so that a user's plugin can edit it as it does the checkpoint."""
     others = {key: value for key, value in shard.items() if key != "checkpoint"}
-    return {**shard.get("checkpoint", {}), _OWN_KEY: others}
+    return {**_with_own_containers(shard.get("checkpoint", {})), _OWN_KEY: others}
+
+
+def _with_own_containers(value: Any) -> Any:
+    """Copy the dictionaries and lists in a value, or an edit of the shard would change the checkpoint too."""
+    if isinstance(value, list):
+        return [*map(_with_own_containers, value)]
+    if not isinstance(value, dict):
+        return value
+    copied = copy.copy(value)  # a state dict has an attribute too
+    copied.update({key: _with_own_containers(entry) for key, entry in value.items()})
+    return copied
 
 
 def write_shard(
@@ -177,7 +189,11 @@ def read_shard(
     shard: dict[str, Any] = {}
     problem = ""
     try:
-        shard = open_shard(path, manifest["shards"][rank], weights_only, load)
+        entry = manifest["shards"][rank]
+        shard = open_shard(path, entry, weights_only, load)
+        # A plugin may return one file for all paths, or rank 0's file on all ranks.
+        if MANIFEST_KEY in shard or shard.get("worker", entry["worker"]) != entry["worker"]:
+            problem = "it has got another file than its shard"
     except Exception as error:  # a plugin may raise anything, and the others wait for this worker
         problem = str(error) if isinstance(error, CheckpointError) else f"{type(error).__name__}: {error}"
     problems = gather_values(problem)
