@@ -1,6 +1,7 @@
 """What is noticed of a program's own state, and what another worker makes of it."""
 
 import copy
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -97,6 +98,21 @@ def test_every_change_of_a_still_layer_is_noticed(code, path):
     assert not attributes._restless, "one pass checks them all"
     exec(code, {"layer": layer, "shared": shared})
     assert path in attributes.changes()
+
+
+def test_a_dictionary_stays_watched_when_it_loses_the_path_of_another_attribute():
+    counter, attributes, shared = SimpleNamespace(calls=0), Attributes(), {"total": 0}
+    counter.options = shared
+    attributes.watch("counter", counter)
+    attributes.changes()
+    attributes.watch("holder", {"same": shared})
+    for step in range(80):
+        counter.calls += 1
+        if step == 40:
+            counter.options = {}
+        shared["total"] += 1
+        changes = attributes.changes()
+        assert step == 40 or changes.keys() - {"counter.calls"}, step
 
 
 def test_a_worker_that_skips_copies_what_is_shared_and_keeps_what_is_its_own():

@@ -128,7 +128,8 @@ class Attributes:
         self._checks = 0
         self._stillness = Stillness()  # of the owners that are not among the restless
         self._restless: dict[tuple[str, str], _Owner] = {}
-        self._has_replaced_still = False  # what refers to the replaced object must then watch it by itself
+        # Whether a dictionary that `_stillness` follows has lost its path. Another attribute may still refer to it.
+        self._has_replaced_still = False
 
     def watch(self, path: str, thing: Any, only: Collection[str] | None = None, skipped: Collection[str] = ()) -> None:
         """Watch an object or a dictionary under `path`. It may already be watched, or replace another at that path."""
@@ -222,7 +223,7 @@ class Attributes:
         if (before := self._owners.get((owner.path, kind))) is not None:
             self._watched.discard(id(before.entries))
             owner.versions = before.versions
-            self._has_replaced_still |= (owner.path, kind) not in self._restless
+            self._has_replaced_still |= self._stillness.follows(before.entries)
         owner.changed_at = self._checks
         self._owners[owner.path, kind] = self._restless[owner.path, kind] = owner
         self._watched.add(id(owner.entries))
@@ -260,8 +261,9 @@ class Attributes:
         if now.keys() != before.keys() or not assigned.isdisjoint(owner.followed_keys()):
             owner.changed_at = self._checks
         watched = owner.watched_keys()
+        # If an object is replaced, another key may still refer to it, so all keys are read. A number affects no other.
         if all(is_constant(now[key]) and is_constant(before.get(key)) for key in assigned.intersection(watched)):
-            watched = [key for key in watched if key in assigned]  # otherwise another object may have lost its path
+            watched = [key for key in watched if key in assigned]
         for key in watched:
             if owner.depth and owner.versions.get(key, Version()).identity != id(now[key]):
                 self._enter(f"{owner.path}.{key}", now[key], owner.depth - 1)

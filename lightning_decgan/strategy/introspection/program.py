@@ -209,7 +209,7 @@ class ProgramState:
         if any(self.declared(f"{path}.{key}") is Declared.OWN for key in keys):
             return False
         if not _is_of_group(path) and (declared := self.declared(path)) is not None:
-            return declared is Declared.SHARED  # as the policy would say, which remembers nothing
+            return declared is Declared.SHARED  # the policy would give the same answer, without a cache
         return self._sharing.allows(path.partition(".")[2] if _is_of_group(path) else path.removeprefix("self."), value)
 
     def name_staying(self, paths: Iterable[str]) -> None:

@@ -34,6 +34,7 @@ class Stillness:
     def __init__(self) -> None:
         self._containers: list[Any] = []  # dictionaries and lists
         self._readers: list[Callable[[Any], Iterable[Any]]] = []  # each returns the followed items of its container
+        self._ids: set[int] = set()
         self._lengths: list[int] = []
         self._items: list[Any] = []
         self._parameters: list[Parameter] = []
@@ -55,6 +56,10 @@ class Stillness:
                 for parameter in (item for item in value if isinstance(item, Parameter)):
                     self._add_tensor(parameter)
 
+    def follows(self, entries: dict[str, Any]) -> bool:
+        """Whether this dictionary is among those that were added."""
+        return id(entries) in self._ids
+
     def holds(self) -> bool:
         """Whether nothing has changed since it was added."""
         if [*map(len, self._containers)] != self._lengths:
@@ -70,6 +75,7 @@ class Stillness:
     def _add_container(self, container: Any, read: Callable[[Any], Iterable[Any]]) -> None:
         self._containers.append(container)
         self._readers.append(read)
+        self._ids.add(id(container))
         self._lengths.append(len(container))
         self._items += read(container)
 
