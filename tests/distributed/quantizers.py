@@ -102,7 +102,7 @@ class Tokenizer(LightningModule):
     def on_train_batch_end(self, *_):
         self.averaged.update_parameters(self.generator)
 
-    def on_train_epoch_end(self):
+    def on_train_epoch_end(self):  # with `evaluate="fast"` it sees this worker's own model
         self.own = {name: value.clone() for name, value in self.state_dict().items()}
 
     def configure_optimizers(self):

@@ -99,7 +99,7 @@ def count_collectives(settings):
 
 def fit(folder, settings, checkpoint=None):
     seed_everything(0, verbose=False)
-    module, strategy = Tokenizer(), DecentralizedGossipStrategy(**settings)
+    module, strategy = Tokenizer(), DecentralizedGossipStrategy(evaluate="fast", **settings)
     start = {name: value.clone() for name, value in module.state_dict().items()}
     saver = ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
     trainer = make_trainer(strategy, 4, max_epochs=4, callbacks=[saver], enable_checkpointing=True)

@@ -44,7 +44,8 @@ class Watch(Callback):
         self._note("last", module)
 
     def on_train_epoch_end(self, trainer: Trainer, module: LightningModule) -> None:
-        self._note("after", module)
+        with trainer.strategy.engine.consensus.own_values():  # the hook itself may get the average again
+            self._note("after", module)
 
     def on_train_end(self, trainer: Trainer, module: LightningModule) -> None:
         self._note("end of fit", module)

@@ -68,7 +68,7 @@ class CountCalls(Callback):
     def on_train_batch_start(self, *_: Any) -> None:
         self.training = True
 
-    def on_train_epoch_end(self, trainer: Any, *_: Any) -> None:
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         self.training = trainer.global_step < trainer.max_steps
 
 

@@ -290,6 +290,7 @@ class Regression(LightningModule):
 def fit(strategy="decentralized_gossip", samples=32, ckpt_path=None, **arguments):
     torch.manual_seed(0)
     module, trainer = Regression(), make_trainer(strategy, 2, num_nodes=2, **arguments)
+    trainer.strategy.evaluate = "fast"  # so that the end of an epoch sees each worker's own weights
     trainer.fit(module, DataLoader(torch.arange(float(samples))[:, None], 2), ckpt_path=ckpt_path)
     return module, trainer
 

@@ -7,7 +7,7 @@ import time
 import pytest
 import torch
 from lightning.pytorch import Callback, LightningModule
-from lightning.pytorch.callbacks import LambdaCallback, LearningRateMonitor
+from lightning.pytorch.callbacks import LambdaCallback, LearningRateMonitor, ModelCheckpoint
 from lightning.pytorch.loggers import Logger
 from torch.utils.data import DataLoader
 
@@ -110,6 +110,26 @@ def test_a_checkpoint_at_an_epochs_end_holds_what_its_hook_has_seen(lab, pace, s
     assert [epoch for epoch in means if epoch < 6] == averaged
     assert len(seen) == len(saved)
     assert {file: torch.load(file)["state_dict"]["weight"].item() for file in seen} == seen
+
+
+@simulated
+def test_that_holds_also_if_a_callback_has_just_saved_the_mean(lab):
+    def callbacks(_):
+        return [Saves(lab.folder, [1], seen), ModelCheckpoint(lab.folder, every_n_train_steps=4)]
+
+    seen = {}
+    fit(lab, "equal", callbacks, limit_val_batches=0, enable_checkpointing=True)
+    assert [torch.load(file)["state_dict"]["weight"].item() for file in seen] == [seen[lab.folder / "1.ckpt"]]
+
+
+@simulated
+def test_a_subclass_of_model_checkpoint_saves_the_mean(lab):
+    class Uploads(ModelCheckpoint):
+        def _save_checkpoint(self, trainer, filepath):
+            super()._save_checkpoint(trainer, filepath)
+
+    means = fit(lab, "equal", lambda _: [Uploads(lab.folder)], limit_val_batches=0, enable_checkpointing=True)
+    assert {0, 1, 2, 3} <= {*means}
 
 
 @simulated

@@ -157,7 +157,7 @@ class Optimizers:
                 self._after_step(self._steps[-1].optimizer)
 
     def used_rates(self) -> dict[str, float]:
-        """Return the learning rate of each group's last step, named as by `LearningRateMonitor`.
+        """Return the learning rate of each group's last step, under names such as `lr-Adam` and `lr-Adam-1/pg2`.
 
         It has all factors in it: √N as far as that has risen, the sites' damping, and the factor for this worker's
         pace. Reading a rate that is on a GPU waits for the device.

@@ -101,13 +101,15 @@ def agree(
         return None
     names, tokens, workers, do_skip, are_recent, votes, (needs_first, *_) = zip(*offers, strict=True)
     name = names[0] if all(names) else os.path.basename(path)  # sites do not tell theirs
+    if keeps_seen_model:
+        return Agreement(name, tokens[0], workers[0], has_mean=False)
     is_evaluating = bool(engine and engine.consensus.is_applied)
     if engine and not all(are_recent):  # the model may have changed on only one worker
         engine.consensus.restore()
         engine.consensus.forget()
         *_, writer = min(zip(means.are_behind(votes), do_skip, workers, strict=True))
         takes_mean = means.is_taken(votes) or (needs_first and means.is_first_outdated(votes))
-        if keeps_seen_model or not takes_mean:
+        if not takes_mean:
             return Agreement(name, tokens[0], workers[0] if needs_first else writer, has_mean=False)
         evaluations.means.take(is_evaluated=evaluations.model == "consensus")
         if is_evaluating:

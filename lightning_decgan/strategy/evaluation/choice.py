@@ -1,7 +1,7 @@
 """Finds out whether a score may choose or name a checkpoint. Then the score must be that of the saved model.
 
 A doubt counts as yes, and costs the time of a mean. The answer is no for a program that keeps only its latest
-checkpoint, and has no code that runs between the last validation step and the next batch.
+checkpoint, and has no code that runs between the last validation step and the next training step.
 """
 
 from __future__ import annotations
@@ -14,8 +14,11 @@ from lightning_decgan.strategy.introspection.access_tracking import is_library
 from lightning_decgan.strategy.introspection.program import find_hook
 
 _FIELD = re.compile(r"\{(?!(epoch|step)[:}])")  # in a checkpoint's name
-# These hooks can read the scores while the weights are still those that were validated.
-_AFTER_VALIDATION = "on_validation_epoch_end", "on_validation_end", "on_train_epoch_end", "on_train_epoch_start"
+# These hooks can read the scores before the next step has changed the weights.
+_AFTER_VALIDATION = (
+    *("on_validation_batch_end", "on_validation_epoch_end", "on_validation_end", "on_save_checkpoint"),
+    *("on_train_epoch_end", "on_train_epoch_start", "on_train_batch_start"),
+)
 
 
 def why_callbacks_choose(trainer: Any) -> str:

@@ -73,5 +73,5 @@ class EpochEnds:
             checkpoint[SAVES_KEY] = self._run.traits.saves_at_epoch_end
 
     def load(self, checkpoint: Mapping[str, Any]) -> None:
-        """Take that from a checkpoint that is resumed. One that does not tell is a doubt."""
+        """Read that from a checkpoint that is resumed. If it lacks the entry, the hook is assumed to save."""
         self._run.traits = self._run.traits._replace(saves_at_epoch_end=bool(checkpoint.get(SAVES_KEY, True)))

@@ -73,7 +73,7 @@ _NEVER_MET = Mark(samples=-1, host="?")  # matches none
 
 
 def present_sites(strategy: Any) -> Marks:
-    """Return the marks of the sites that take part. Where there can be only one, it is unknown."""
+    """Return the marks of the sites that take part. The only site of a closed run gets a mark that matches any."""
     if not _may_have_sites(strategy):
         return [[*_UNKNOWN]]
     run: Run = strategy.run

@@ -89,7 +89,7 @@ class Evaluations:
         may_choose = self.setting == "consensus" and run.stage is Stage.TRAINING
         is_unforeseen = may_choose and not self.why_mean()
         self._has_saved_itself = True
-        if may_choose and self._epoch_end_has_mean is not None:
+        if may_choose and self._epoch_end_has_mean is not None and run.traits.has_epoch_end_hook:
             self.epoch_ends.see_checkpoint(self._epoch_end_has_mean)
             return not self._epoch_end_has_mean
         if is_unforeseen and self._has_just_validated(with_mean=False) and run.peers.world.is_first:
