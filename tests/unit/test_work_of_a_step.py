@@ -89,7 +89,7 @@ def test_a_dcgan_has_its_channels_last_only_in_the_packages_own_step():
 @pytest.mark.parametrize("discriminator", [DCGANDiscriminator, PatchDiscriminator])
 @pytest.mark.parametrize("way", ["penalty", "loss", "augment", "hook", "global hook", "hook on a weight", "layer"])
 def test_a_users_code_sees_only_the_usual_layout(way, discriminator, request):
-    seen = []
+    seen, images = [], torch.rand(2, 3, 16, 16)
 
     def look(*tensors):
         seen.extend(tensor.is_contiguous() for tensor in tensors)
@@ -107,7 +107,7 @@ def test_a_users_code_sees_only_the_usual_layout(way, discriminator, request):
     class WeighsByGradients(DecentralizedGANModule):
         def discriminator_loss(self, real_logits, fake_logits):
             loss = super().discriminator_loss(real_logits, fake_logits)
-            look(*torch.autograd.grad(real_logits.sum(), [*self.discriminator.parameters()], retain_graph=True))
+            look(*torch.autograd.grad(self.discriminator(images).sum(), [*self.discriminator.parameters()]))
             return loss
 
     class Looks(torch.nn.Module):
