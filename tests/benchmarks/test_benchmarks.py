@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -69,6 +71,22 @@ def test_a_table_names_every_commit_that_it_was_measured_on(tmp_path: Path, monk
         harness.measure_all([{"seed": seed} for seed in range(seeds)], lambda case: {}, options)
     harness.write_report("table", options)
     assert "; commit first and second\n" in (tmp_path / "some.md").read_text()
+
+
+def is_in_history(commit):
+    command = ["git", "merge-base", "--is-ancestor", commit, "HEAD"]
+    return bool(shutil.which("git")) and not subprocess.run(command, cwd=BENCHMARKS, capture_output=True).returncode
+
+
+def test_each_stored_table_names_commits_of_this_repository():
+    if not is_in_history("830b7e6"):  # the first release
+        pytest.skip("needs the repository's history")
+    named = {
+        table.name: re.findall(r"\b[0-9a-f]{7,40}\b", table.read_text().splitlines()[0].partition("; commit ")[2])
+        for table in harness.RESULTS.glob("*.md")
+    }
+    assert named
+    assert [name for name, commits in named.items() if not (commits and all(map(is_in_history, commits)))] == []
 
 
 def answer(failing: int) -> int:

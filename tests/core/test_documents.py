@@ -9,6 +9,9 @@ import pytest
 from tests.pages import run_page
 
 ROOT = Path(__file__).parents[2]
+PAGES_OUTSIDE_THE_MANUAL = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"] + [
+    f"benchmarks/{name}.md" for name in ("README", "methods", "studies")
+]
 
 
 @pytest.mark.processes
@@ -17,7 +20,7 @@ def test_the_code_of_the_readme_trains(tmp_path, monkeypatch):
     run_page(ROOT / "README.md")
 
 
-@pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md"])
+@pytest.mark.parametrize("page", PAGES_OUTSIDE_THE_MANUAL)
 def test_links_to_files_lead_somewhere(page):
     text = (ROOT / page).read_text()
     links = re.findall(r"\]\(([^)#]+)", text) + re.findall(r'src="([^"]+)"', text)
