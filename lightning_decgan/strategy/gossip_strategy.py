@@ -137,9 +137,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         max_mbit: Mbit/s that this worker's gossip with other machines may use on average, in each direction; it implies
             `"auto"`.
         lr_scale: a factor on the learning rates, applied inside the optimizers' steps, so schedules do not see it.
-            `"auto"` is √N for Adam and similar optimizers, so that DDP's rate can stay, and 1 for others. N counts
-            groups, so it is 2 for two machines of eight GPUs. A number applies to all optimizers, and 1 turns scaling
-            off, which suits a GAN. `None` means `"auto"`, but 1 with `overlap=False` and for a checkpoint that was
+            `"auto"` is √N for Adam and similar optimizers, so that the workers' mean moves as far as under DDP, and 1
+            for others. N counts groups, so it is 2 for two machines of eight GPUs. A number applies to all optimizers,
+            and 1 turns scaling off. `None` means `"auto"`, but 1 with `overlap=False` and for a checkpoint that was
             trained without the factor. `"auto"` falls if machines have their own data and their weights stay far apart.
         data: `"own"`: each machine has data of its own, which its workers share and which stays there; the pace is then
             `"own"` by default. `"shared"`: all machines have the same data. `None`: the workers compare their data to
