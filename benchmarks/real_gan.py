@@ -3,10 +3,10 @@
     sudo .venv/bin/python benchmarks/real_gan.py --cifar FOLDER
 
 `DecentralizedGANModule` trains the class-conditional DCGAN of `support/photo_gan.py` on CIFAR-10: the hinge loss,
-spectral normalization, simultaneous steps of optimistic Adam at a constant learning rate, and the same batch size on
-every machine. `--clothes` takes the GAN of `support/clothes_gan.py` instead. `support/homes.py` says how the network
-is emulated and the time is counted. Each method tries the same learning rates on the first seed, and keeps the one that
-scores best over the second half of its run.
+spectral normalization, simultaneous steps of optimistic SOAP at a constant learning rate, and the same batch size on
+every machine. One more machine takes optimistic Adam. `--clothes` takes the GAN of `support/clothes_gan.py` instead,
+where all take Adam. `support/homes.py` says how the network is emulated and the time is counted. Each method tries the
+same learning rates on the first seed, and keeps the one that scores best over the second half of its run.
 
 The score is a Frechet distance of the averaged generator; lower is better. During a run, gossip is scored by the first
 machine's own generator. Its last score is that of the average of all machines.
@@ -18,12 +18,22 @@ from __future__ import annotations
 
 import argparse
 import statistics
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from support.clothes_gan import Clothes
 from support.harness import Result, group, make_parser, say, write_report
-from support.homes import ALONE, BATCH_SIZE, DDP, ConditionalGAN, Snapshot, measure_at_best_rate, train
+from support.homes import (
+    ALONE,
+    ALONE_WITH_ADAM,
+    BATCH_SIZE,
+    DDP,
+    ConditionalGAN,
+    Snapshot,
+    measure_at_best_rate,
+    train,
+)
 from support.photo_gan import Photos
 from support.real_gan_report import (
     DDP_SLOWDOWN,
@@ -41,7 +51,7 @@ from torch import nn
 from lightning_decgan.malloc import keep_freed_memory
 
 RATES, SCORES, JUDGINGS = (5e-4, 1e-3, 2e-3), 10, 4
-LONGER = 3
+LONGER = {ALONE: 2.6, ALONE_WITH_ADAM: 2.0}
 """One machine trains this many times the steps of four machines."""
 
 
@@ -58,9 +68,11 @@ def measure(case: Result, task: ConditionalGAN, steps: int) -> Result:
     Its `scatter` is the standard deviation of the last score with other latents.
     """
     every, form = steps // SCORES, case["form"]
+    if form == ALONE_WITH_ADAM:
+        task = replace(task, has_soap=False)
     moments = {*range(every, steps + 1, every), *range(steps, case["steps"] + 1, 2 * every)}
     if form == DDP:  # this is how far it would come on the homes' links
-        moments |= {max(int(times * steps / DDP_SLOWDOWN), 1) for times in (1, LONGER)}
+        moments |= {max(int(times * steps / DDP_SLOWDOWN), 1) for times in (1, LONGER[ALONE])}
     snapshots = [*train(task, case, MACHINES, moments)]
     curve = [[each.steps, each.seconds, task.score(_generator(task, each))] for each in snapshots]
     found = {"curve": curve, "score": curve[-1][2], "bits": snapshots[-1].bits}
@@ -84,9 +96,9 @@ def parse_options() -> argparse.Namespace:
     data = parser.add_mutually_exclusive_group(required=True)
     data.add_argument("--cifar", type=Path, help="the folder with CIFAR-10")
     data.add_argument("--clothes", action="store_true", help="train on Fashion-MNIST; give another --name too")
-    parser.add_argument("--steps", type=int, default=1500, help="of four machines; one machine trains longer")
+    parser.add_argument("--steps", type=int, default=3000, help="of four machines; one machine trains longer")
     parser.add_argument("--batch-size", type=int, default=BATCH_SIZE, help="of each machine")
-    parser.add_argument("--forms", nargs="+", default=FORMS, choices=FORMS, help="only gossip needs an idle machine")
+    parser.add_argument("--forms", nargs="+", choices=[*FORMS, ALONE_WITH_ADAM], help="gossip needs an idle machine")
     parser.add_argument("--step-seconds", type=float, default=0.5, help="the cores must manage four steps in this time")
     parser.add_argument("--rates", type=float, nargs="+", default=RATES)
     parser.add_argument("--seeds", type=int, default=3)
@@ -101,16 +113,17 @@ def main() -> None:
     options = parse_options()
     keep_freed_memory()
     settings = {"step_seconds": options.step_seconds, "batch_size": options.batch_size}
-    task = Clothes(**settings) if options.clothes else Photos(**settings, root=options.cifar)
+    task = Clothes(**settings) if options.clothes else Photos(**settings, has_soap=True, root=options.cifar)
+    all_forms = [*FORMS, ALONE_WITH_ADAM] if task.has_soap else FORMS
     cases = [
-        {"form": form, "steps": options.steps * (LONGER if form == ALONE else 1), "step_seconds": task.step_seconds}
-        for form in options.forms
+        {"form": form, "steps": round(options.steps * LONGER.get(form, 1)), "step_seconds": task.step_seconds}
+        for form in options.forms or all_forms
     ]
     measure_case = partial(measure, task=task, steps=options.steps)
     results = measure_at_best_rate(
         task, cases, options.rates, measure_case, options, late_score, ("steps", "batch_size")
     )
-    if len(group(results, "form")) < len(FORMS):
+    if len(group(results, "form")) < len(all_forms):
         say("the report needs all methods: add the others with --resume")
         return
     write_report(table(results), options)

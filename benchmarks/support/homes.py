@@ -33,15 +33,16 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
-from lightning_decgan import DecentralizedGANModule
+from lightning_decgan import DecentralizedGANModule, OptimisticSOAP
 from lightning_decgan.malloc import keep_freed_memory
 from support.harness import Result, group, make_trainer, measure_all, own_number, run_workers
 from support.shaped_network import ShapedNetwork
 
 ALONE, DDP, GOSSIP = "one machine", "DDP", "gossip"
+ALONE_WITH_ADAM = "one machine with Adam"
 BITS, BATCH_SIZE = 0.15, 16
 _LIGHTNING = "Lightning's own time"
-STRATEGIES = {ALONE: "auto", DDP: "ddp", GOSSIP: "decentralized_gossip"}
+STRATEGIES = {ALONE: "auto", ALONE_WITH_ADAM: "auto", DDP: "ddp", GOSSIP: "decentralized_gossip"}
 
 
 class Paced(LightningModule):
@@ -88,14 +89,18 @@ class PacedGAN(Paced, DecentralizedGANModule):
 
 @dataclass
 class ConditionalGAN(ABC):
-    """A task: two class-conditional networks with the hinge loss, and the module's default optimizer."""
+    """A task: two class-conditional networks with the hinge loss. They take optimistic Adam, or optimistic SOAP."""
 
     step_seconds: float = 0.0
     batch_size: int = BATCH_SIZE
+    has_soap: bool = False
     optimizers = 2
 
     def module(self, rate: float, steps: int) -> PacedGAN:
-        return PacedGAN(*self.networks(), loss="hinge", ema_decay=0.995, generator_lr=rate, discriminator_lr=rate)
+        settings: dict[str, Any] = {"generator_lr": rate, "discriminator_lr": rate}
+        if self.has_soap:
+            settings["optimizer"] = OptimisticSOAP
+        return PacedGAN(*self.networks(), loss="hinge", ema_decay=0.995, **settings)
 
     def loader(self) -> DataLoader:
         return DataLoader(self.images(), self.batch_size, shuffle=True, drop_last=True)
@@ -186,7 +191,8 @@ def train(task: Task, case: Result, machines: int, moments: Container[int] = ())
 
     A case has a `form`, `rate`, `steps` and `seed`. With `lightning_seconds`, its time is counted instead of measured.
     """
-    is_gossip, machines = case["form"] == GOSSIP, 1 if case["form"] == ALONE else machines
+    is_gossip = case["form"] == GOSSIP
+    machines = machines if case["form"] in (GOSSIP, DDP) else 1
     homes = emulated_homes(task, machines) if is_gossip else {}
     with tempfile.TemporaryDirectory() as folder:
         fit_seconds = run_workers(machines, _fit, task, case, moments, Path(folder), seconds=4 * 3600, **homes)
