@@ -10,6 +10,7 @@ import torch
 from lightning_decgan.gossip import Exchange, FlatVector, Neighborhood
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.peers.transport.link import Link
+from lightning_decgan.peers.transport.speed import Speedometer
 from lightning_decgan.topology import Ring
 from tests.peers.processes import run
 
@@ -47,3 +48,14 @@ def test_messages_become_small_on_a_slow_network_and_large_again() -> None:
     assert sent == its
     assert abs(moved + its_move).max() < 1e-5
     assert abs(moved).max() > 1
+
+
+def test_messages_that_arrive_at_once_after_a_lost_packet_do_not_make_a_slow_line_look_fast() -> None:
+    meter = Speedometer()
+    meter.latencies.extend([0.02] * 3)
+    for seconds in (0.2, 0.2, 0.2, 0.9, 0.0, 0.0, 0.2, 0.8, 0.0, 0.02, 0.2):  # the line carries 45 kB a second
+        meter.count(9000, seconds)
+        assert meter.rough_rate < 70_000
+    for _ in range(8):
+        meter.count(1 << 16, 0.001)
+    assert meter.speed.bytes_a_second > 6e7, "a line that stays fast is believed"

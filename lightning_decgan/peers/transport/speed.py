@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections import deque
 from typing import NamedTuple
 
@@ -13,7 +14,8 @@ _FIRST_TIMED_BYTES = 1 << 13  # `timed_bytes` before the first measurement
 _TIMED_SECONDS = 0.03  # a message that is expected to take this long is large enough to show the bandwidth
 _LEAST_SECONDS = 0.008  # minimum time that a small message counts as, since it may have arrived in one read
 _LEAST_MEASUREMENTS = 3  # measurements that an estimate needs, so that one pause changes nothing
-_KEPT_RATES = 5
+_RECENT_RATES, _KEPT_RATES = 5, 15
+_MOST_OF_MEDIAN = 1.5  # the estimate is at most this many times the median of the kept rates
 
 
 class Speed(NamedTuple):
@@ -71,10 +73,15 @@ class Speedometer:
         """Record how long a message took to arrive.
 
         Messages that share the connection seem slower than it is, so the estimate is the second highest recent rate.
+        But a message whose first packet was lost seems to arrive all at once. Believing two of those would make the
+        next messages far too large, and lose more packets. So the median of a longer time limits the estimate.
         """
         if size_bytes >= self.timed_bytes:
             is_too_small = size_bytes < MOST_TIMED_BYTES and seconds < _LEAST_SECONDS
             counted_seconds = _LEAST_SECONDS if is_too_small else max(seconds, 1e-6)
             self._rates.append((size_bytes / counted_seconds, is_too_small))
-            rates = sorted(self._rates)
-            self._rate, self._is_lower_bound = rates[-2] if len(rates) >= _LEAST_MEASUREMENTS else rates[-1]
+            recent = sorted([*self._rates][-_RECENT_RATES:])
+            rate, is_lower_bound = recent[-2] if len(recent) >= _LEAST_MEASUREMENTS else recent[-1]
+            median = statistics.median_high(math.inf if is_bound else each for each, is_bound in self._rates)
+            self._rate = min(rate, _MOST_OF_MEDIAN * median)
+            self._is_lower_bound = is_lower_bound and median == math.inf
