@@ -300,11 +300,17 @@ class Roster:
         return fastest[index_among_slow % len(fastest)]
 
     def line_speed(self) -> Speed | None:
-        """Return the speed of the link from the next leader, or None until it is measured. A follower needs none."""
+        """Return the speed of this machine's line, or None until it is measured. A follower needs none.
+
+        The link from the next leader is measured. That leader need not be a neighbour, so at first others stand in.
+        """
         me = self._mesh.worker
         others = set() if self.is_follower else {*self.leaders.values()} - {me}
         next_worker = min(others, key=lambda worker: (worker < me, worker), default=None)
-        return Speed(math.inf, 0.0) if next_worker is None else self._mesh.measure(next_worker)
+        if next_worker is None:
+            return Speed(math.inf, 0.0)
+        with self._mesh.changed:
+            return self._mesh.measure(next_worker) or self._mesh.router.slowest_speed()
 
     def bandwidth_for(self, size_bytes: int) -> float:
         """Return the bytes a second of `line_speed`, or infinity. For a large transfer, wait a little to learn them."""

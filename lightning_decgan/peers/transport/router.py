@@ -15,7 +15,7 @@ import numpy as np
 from lightning_decgan.peers.membership.members import Members, View
 from lightning_decgan.peers.membership.routes import Route, find_routes
 from lightning_decgan.peers.transport.link import Admit, Head, Lane, Link
-from lightning_decgan.peers.transport.speed import Speedometer
+from lightning_decgan.peers.transport.speed import Speed, Speedometer
 from lightning_decgan.peers.transport.tunnel import Tunnel
 
 _WINDOW_PIECES = 32  # pieces in flight per lane, over all of a worker's tunnels: 2 MB, or 160 Mbit/s at 100 ms
@@ -100,6 +100,11 @@ class Router:
     def speedometer(self, name: int) -> Speedometer:
         """Return the speedometer of the link or tunnel that carries messages to a worker."""
         return (self._links.get(name) or self._tunnel(name)).speedometer
+
+    def slowest_speed(self) -> Speed | None:
+        """Return the speed of the slowest link to another machine that has been measured, if there is one."""
+        speeds = (link.speedometer.speed for link in self._links.values() if not link.is_local)
+        return min(filter(None, speeds), default=None)
 
     def _tunnel(self, name: int) -> Tunnel:
         """Return the tunnel to a worker, and create it if there is none."""
