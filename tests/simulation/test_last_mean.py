@@ -77,7 +77,7 @@ def are_equal(first, *others):
 
 @pytest.mark.parametrize(
     ("workers", "kinds", "most_bits"),
-    [(2, ["origin", "point"], 3.2), (2, ["origin", "differing"], 6.2), (2, [], 14.4), (3, ["origin"], 11)],
+    [(2, ["origin", "point"], 3.2), (2, ["origin", "differing"], 6.2), (2, [], 14.4), (3, ["origin"], 11.7)],
     ids=str,
 )
 def test_a_short_mean_is_the_same_everywhere_and_much_nearer_to_the_exact_one_than_a_worker(workers, kinds, most_bits):
@@ -176,6 +176,17 @@ def test_the_last_mean_is_sent_once_in_plain_sight_and_survives_a_break(lab, out
         assert returned - last_batch < 16 + 1.2 * outage_seconds
         lines = [float(line.split()[0]) for line in lab.story if f"{home.worker.name}: averaging" in line]
         assert longest_gap([last_batch, *lines, returned]) < 5
+
+
+@simulated
+def test_each_of_four_homes_knows_its_slow_line_at_the_last_mean(lab):
+    with mock.patch.object(Consensus, "take", autospec=True, side_effect=Consensus.take) as take:
+        first = Home(lab, 1.0, workers=4)
+        for _ in range(3):
+            Home(lab, 1.0, first, workers=4)
+        lab.finish()
+    bandwidths = [call.args[4] for call in take.call_args_list]
+    assert 0 < max(bandwidths) < 1e5, bandwidths
 
 
 @pytest.mark.parametrize("flags", [{}, {"evaluate": "fast"}])
@@ -299,4 +310,4 @@ def messages_of_a_mean(peers):
 def test_four_workers_on_a_thin_line_send_few_bits_in_bursts_that_fit_a_short_queue():
     for sizes in run_peers(4, messages_of_a_mean).values():
         assert 3 * max(sizes) < 16_000
-        assert 8 * sum(sizes) / noise(0).numel() < 1.5 * (4 + 3 + 0.5), "each number goes out 1.5 times"
+        assert 8 * sum(sizes) / noise(0).numel() < 1.5 * (4 + 4 + 0.5), "each number goes out 1.5 times"

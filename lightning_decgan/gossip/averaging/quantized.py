@@ -9,7 +9,8 @@ A worker sends the rounded difference between its tensor and a reference that al
 
 Each tensor takes the reference that needs the fewest bits to keep the error below a tolerance. That is two thirds of
 the workers' distance from their mean, so that the result is nearer to the exact mean than any worker. Where workers
-nearly agree, it is what 8 bits lose of the way from the origin. Both shrink with the learning rate.
+nearly agree, it is what 8 bits lose of the way from the origin. Both shrink with the learning rate. A moving average
+has half the tolerance of its source: the workers' averages are nearer to each other, and are what users sample from.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ References = Mapping[str, Mapping[str, Tensor]]
 _LEAST_NUMBERS = 4096  # smaller tensors, such as biases and the statistics of normalization layers, stay exact
 _DTYPES = torch.float32, torch.bfloat16, torch.float16
 _SAMPLED_NUMBERS, _SAMPLED_BLOCKS = 128, 64  # of each tensor: to estimate the workers' distance, and a rounding error
-_TOLERANCE = 2 / 3
+_TOLERANCE, _OF_SOURCE = 2 / 3, 1 / 2
 _BITS = (2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16)
 _PASS_BITS = 8  # the most bits of one rounding; with more, its error is rounded and sent as well
 _SOURCE_DISTANCE = 0.5  # a moving average is at most this fraction of its norm away from its source
@@ -139,7 +140,8 @@ class QuantizedAverage:
             if name in tolerances:
                 offers.append(self._offer(name, known[name], tolerances[name]))
             elif source := sources.get(name):
-                offers.append(self._offer(name, {f"mean of {source}": self._tensors[source]}, tolerances[source]))
+                tolerance = _OF_SOURCE * tolerances[source]
+                offers.append(self._offer(name, {f"mean of {source}": self._tensors[source]}, tolerance))
             else:
                 offers.append({})
         offers_by_worker = self._collectives.gather_values("a comparison of weights", offers)

@@ -31,7 +31,7 @@ Weights = Mapping[int, float] | None
 _BLOCK = 256  # numbers are divided only at multiples of this, so that an encoder may round them in blocks
 _PART_NUMBERS = 1 << 16  # most numbers that are averaged at a time, so that they stay in the CPU core's cache
 _PIECE_SECONDS, _LEAST_PIECE_BYTES, _MOST_PIECE_BYTES = 1.5, 1 << 16, 1 << 24  # pieces in transit take memory
-_THIN_BYTES_A_SECOND, _THIN_PIECE_BYTES = 125_000, 20_000
+_THIN_BYTES_A_SECOND, _THIN_PIECE_SECONDS, _THIN_PIECE_BYTES = 125_000, 0.25, (8_000, 20_000)
 _SPARE_SECONDS, _MOST_SPARE_BYTES = 0.05, 1 << 16  # what a worker may send in addition, to save a phase
 
 
@@ -113,7 +113,8 @@ def _piece_bytes(bytes_a_second: float, workers: int) -> float:
     then repeat a third of their bytes.
     """
     if workers > 2 and bytes_a_second < _THIN_BYTES_A_SECOND:
-        return _THIN_PIECE_BYTES
+        least, most = _THIN_PIECE_BYTES
+        return min(max(_THIN_PIECE_SECONDS * bytes_a_second, least), most)
     return min(max(_PIECE_SECONDS * bytes_a_second, _LEAST_PIECE_BYTES), _MOST_PIECE_BYTES)
 
 
