@@ -102,9 +102,10 @@ class Router:
         return (self._links.get(name) or self._tunnel(name)).speedometer
 
     def slowest_speed(self) -> Speed | None:
-        """Return the speed of the slowest link to another machine that has been measured, if there is one."""
-        speeds = (link.speedometer.speed for link in self._links.values() if not link.is_local)
-        return min(filter(None, speeds), default=None)
+        """Return the speed of the slowest link or tunnel to another machine that has been measured, if there is one."""
+        remote = [link for link in self._links.values() if not link.is_local]
+        meters = [link.speedometer for link in remote] + [tunnel.speedometer for tunnel in self._tunnels.values()]
+        return min(filter(None, (meter.speed for meter in meters)), default=None)
 
     def _tunnel(self, name: int) -> Tunnel:
         """Return the tunnel to a worker, and create it if there is none."""
