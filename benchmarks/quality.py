@@ -23,7 +23,7 @@ Machines with several devices have one line for them all. They train in groups, 
 from __future__ import annotations
 
 import multiprocessing
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
@@ -61,8 +61,12 @@ def cases(task: str, seed: int, steps: int) -> Iterator[Result]:
             yield run(GOSSIP, machines * devices, HOME_BITS, part="devices", devices=devices, is_grouped=is_grouped)
     for workers in sorted({count for machines, devices in shapes for count in (devices, machines * devices)} - {4, 16}):
         yield run(DDP, workers, part="devices")  # the main part has the other two
-    if seed:
-        return
+    if seed == 0:
+        yield from _side_studies(run, best, usual, steps, is_gan)
+
+
+def _side_studies(run: Callable[..., Result], best: float, usual: float, steps: int, is_gan: bool) -> Iterator[Result]:
+    """Yield the runs that only the first seed has."""
     for rate in sorted({round(best / 3, 4), round(best * 3, 4)} - {usual}):
         yield run(ALONE, part="rates", rate=rate)
     if not is_gan:

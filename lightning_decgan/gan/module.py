@@ -213,6 +213,42 @@ class DecentralizedGANModule(LightningModule, Objective):
             discriminator = discriminator[0] if len(discriminator) == 1 else nn.ModuleList(discriminator)
         self._takes_input = type(self).generator_input is not DecentralizedGANModule.generator_input
         check_networks(generator, discriminator, with_classes=not self._takes_input)
+        self._set_inputs(generator, latent_dim, mirror)
+        self._set_turns(schedule, generator_every_steps, discriminator_every_steps)
+        if ema_decay is not None:
+            check_number("ema_decay", ema_decay, "[0, 1)")
+        for player, norm in (("generator", generator_clip_norm), ("discriminator", discriminator_clip_norm)):
+            if norm is not None:
+                check_number(f"{player}_clip_norm", norm, "(0, inf)")
+        self.generator_clip_norm, self.discriminator_clip_norm = generator_clip_norm, discriminator_clip_norm
+        self.ema_decay, self.ema_warmup = ema_decay, ema_warmup
+        self.terminate_on_nan, self.keep_memory = terminate_on_nan, keep_memory
+        self.compile_networks = compile_networks
+        self.generator_lr, self.discriminator_lr = float(generator_lr), float(discriminator_lr)
+        self._make_optimizer, self._make_scheduler = get_optimizer(optimizer), lr_scheduler
+        self._joint, self.joint = joint, bool(joint)
+
+        self.loss = get_loss(loss)
+        self.relative = self.relative or getattr(self.loss, "relative", False)  # a subclass may have its own loss
+        self._penalties = _lazy_penalties(penalty, penalty_weight, penalty_every_steps)
+        self.augment = DiffAugment(augment) if isinstance(augment, str) else augment
+        self.generator, self.discriminator = generator, discriminator
+        self.ema_generator = None if ema_decay is None else averaged_copy(generator)
+        self._averaged_at: int | None = None  # the batch of the run in which that was last updated
+        self.batches_seen = 0
+        self.class_replay = Replay()  # stands in for the images of sites that have left
+        self.own_slots = ()  # with a `class_table`: the slot of each label of this site
+        given = {
+            "loss": loss, "penalty": penalty, "augment": augment, "optimizer": optimizer, "lr_scheduler": lr_scheduler,
+        }  # fmt: skip
+        defaults = inspect.signature(DecentralizedGANModule).parameters
+        self._given = {name: _is_plain(value) for name, value in given.items() if value != defaults[name].default}
+        self._has_checked_range, self._rates = False, ""
+        self._losses: Losses = {}
+        self._last_finite = "none"
+
+    def _set_inputs(self, generator: nn.Module, latent_dim: int | None, mirror: bool) -> None:
+        """Check and keep what the networks are given: latents, classes, and mirror images."""
         if self._takes_input:  # in an autoencoder or a U-Net, attributes of these two names mean something else
             self.latent_dim = 0 if latent_dim is None else check_integer("latent_dim", latent_dim, 0)
             self.num_classes = None
@@ -230,6 +266,9 @@ class DecentralizedGANModule(LightningModule, Objective):
         if mirror and self._takes_input:
             raise ValueError("mirror must be False for a generator with an input: flip both images in your data set")
         self.mirror = bool(mirror)
+
+    def _set_turns(self, schedule: str, generator_every_steps: int, discriminator_every_steps: int) -> None:
+        """Check and keep when each player moves."""
         check_choice("schedule", schedule, SCHEDULES)
         self.schedule = schedule
         self.generator_every_steps = check_integer("generator_every_steps", generator_every_steps, 1)
@@ -239,42 +278,6 @@ class DecentralizedGANModule(LightningModule, Objective):
                 "generator_every_steps or discriminator_every_steps must be 1, or nobody would move on some batches,"
                 f" found {generator_every_steps} and {discriminator_every_steps}"
             )
-        if ema_decay is not None:
-            check_number("ema_decay", ema_decay, "[0, 1)")
-        for player, norm in (("generator", generator_clip_norm), ("discriminator", discriminator_clip_norm)):
-            if norm is not None:
-                check_number(f"{player}_clip_norm", norm, "(0, inf)")
-        self.generator_clip_norm, self.discriminator_clip_norm = generator_clip_norm, discriminator_clip_norm
-        self.ema_decay, self.ema_warmup = ema_decay, ema_warmup
-        self.terminate_on_nan, self.keep_memory = terminate_on_nan, keep_memory
-        self.compile_networks = compile_networks
-        self.generator_lr, self.discriminator_lr = float(generator_lr), float(discriminator_lr)
-        self._make_optimizer, self._make_scheduler = get_optimizer(optimizer), lr_scheduler
-        self._joint, self.joint = joint, bool(joint)
-
-        self.loss = get_loss(loss)
-        self.relative = self.relative or getattr(self.loss, "relative", False)  # a subclass may have its own loss
-        penalties: Any = penalty if isinstance(penalty, list) else [penalty]
-        self._penalties = [
-            one if isinstance(one, LazyPenalty) else LazyPenalty(one, penalty_weight, penalty_every_steps)
-            for one in penalties
-            if one is not None
-        ]
-        self.augment = DiffAugment(augment) if isinstance(augment, str) else augment
-        self.generator, self.discriminator = generator, discriminator
-        self.ema_generator = None if ema_decay is None else averaged_copy(generator)
-        self._averaged_at: int | None = None  # the batch of the run in which that was last updated
-        self.batches_seen = 0
-        self.class_replay = Replay()  # stands in for the images of sites that have left
-        self.own_slots = ()  # with a `class_table`: the slot of each label of this site
-        given = {
-            "loss": loss, "penalty": penalty, "augment": augment, "optimizer": optimizer, "lr_scheduler": lr_scheduler,
-        }  # fmt: skip
-        defaults = inspect.signature(DecentralizedGANModule).parameters
-        self._given = {name: _is_plain(value) for name, value in given.items() if value != defaults[name].default}
-        self._has_checked_range, self._rates = False, ""
-        self._losses: Losses = {}
-        self._last_finite = "none"
 
     # What depends on the gossip strategy
 
@@ -591,6 +594,12 @@ class DecentralizedGANModule(LightningModule, Objective):
         self._last_finite = described
 
     on_validation_start = on_train_epoch_end = _check_losses  # before the model is evaluated and saved
+
+
+def _lazy_penalties(penalty: Any, weight: float, every_steps: int) -> list[LazyPenalty]:
+    """Return a list of penalties, in which those without a weight and an interval of their own have these."""
+    penalties = [one for one in (penalty if isinstance(penalty, list) else [penalty]) if one is not None]
+    return [one if isinstance(one, LazyPenalty) else LazyPenalty(one, weight, every_steps) for one in penalties]
 
 
 def _is_plain(value: object) -> bool:

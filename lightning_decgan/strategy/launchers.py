@@ -62,6 +62,15 @@ _run_name = ""  # the name by which the other workers find this process
 _launches = 0  # counts launches with several workers; it is the same in all of them
 
 
+def _end_with_first_worker() -> None:
+    """End this worker if the first one, which started it, exits before they connect. It would keep waiting for it."""
+    if "DECGAN_RUN" in os.environ and not is_connected():
+        first_pid = int(os.environ["DECGAN_RUN"].partition("-")[0])  # the first worker may already have exited
+        if mp.parent_process():  # the script trains in a process that it has started itself
+            first_pid = os.getppid()
+        end_after(first_pid, is_connected)
+
+
 class ScriptLauncher(_SubprocessScriptLauncher):
     """Lightning's launcher for a script's other processes, changed so that they survive if one dies in training."""
 
@@ -75,12 +84,7 @@ class ScriptLauncher(_SubprocessScriptLauncher):
         global _run_name, _launches
         _check_missing_main_guard()  # loader processes that are not forked (as in Python 3.14) import the script
         self.cluster_environment.validate_settings(num_devices=self.num_processes, num_nodes=self.num_nodes)
-        # End this worker if the first one, which started it, exits before they connect. It would keep waiting for it.
-        if "DECGAN_RUN" in os.environ and not is_connected():
-            first_pid = int(os.environ["DECGAN_RUN"].partition("-")[0])  # the first worker may already have exited
-            if mp.parent_process():  # the script trains in a process that it has started itself
-                first_pid = os.getppid()
-            end_after(first_pid, is_connected)
+        _end_with_first_worker()
         is_first = not self.cluster_environment.creates_processes_externally
         if is_first:
             # The other processes get a name for this run that is unique on this machine.

@@ -90,6 +90,8 @@ class Storm:
         self.calm_until = min(self.calm_until, lab.kernel.now)
         self.calm_from = max(self.calm_from, lab.kernel.now + seconds)
         self._struck |= {climber.machine} if what in ("freeze", "kill", "fail", "leave") else set()
+        if what in ("kill", "power off", "fail", "leave", "stop"):
+            self._end(what, climber, living)
         match what:
             case "sleep":
                 asleep = seconds * draw.uniform(0.5, 1.0)
@@ -106,10 +108,13 @@ class Storm:
                 self._join()
             case "speed":
                 climber.seconds = STEP_SECONDS * draw.choice(SLOWER)
+
+    def _end(self, what, climber, living):
+        match what:
             case "kill":
                 climber.worker.kill()
             case "power off":
-                lab.network.cut(machines, math.inf)
+                self.lab.network.cut([climber.machine], math.inf)
                 for each in living:
                     if each.machine is climber.machine:
                         each.worker.kill()

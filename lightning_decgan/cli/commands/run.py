@@ -11,10 +11,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer, number, usable_cores
 from lightning_decgan.cli.launch.command import worker_command
@@ -40,6 +41,36 @@ _GPU_DRIVERS = "/proc/driver/nvidia", "/dev/nvidiactl", "/dev/dxg", "/dev/kfd"  
 
 def main(argv: Sequence[str]) -> int:
     """Runs `decgan run`."""
+    arguments = _make_parser().parse_args(argv)
+    if arguments.join:
+        hide_key(arguments.join)
+    line = _line_for_others(arguments)
+    command = worker_command(arguments.script, arguments.arguments, arguments.module)
+    check_flags(arguments)
+    if arguments.join:
+        run, listener = arguments.join, reserve(arguments.join.port)
+    else:
+        run, listener = invite(arguments.address, arguments.port)
+    if advice := explain_short_key(run.key):
+        print(f"decgan run: {advice}", file=sys.stderr, flush=True)
+    workers = arguments.workers or _count_gpus() or 1
+    print(_greeting(arguments, run, workers, line), flush=True)
+    os.environ.setdefault("OMP_NUM_THREADS", str(max(usable_cores() // workers, 1)))
+    variables = {} if "MASTER_ADDR" in os.environ else {"MASTER_ADDR": run.address, "MASTER_PORT": str(run.port)}
+    place = _Place.find(arguments, run)
+    with _folder_for_notes() as folder:
+        launch = _describe_launch(arguments, place, folder, has_port=listener is not None)
+        supervisor = Supervisor(command, launch, arguments.restarts, workers, variables)
+        _meet_and_start(supervisor, arguments, place, listener, line)
+        # A sweep of `decgan train` may find all its runs done.
+        must_connect = arguments.script != "train" and not {"-h", "--help"} & {*arguments.arguments}
+        code = supervisor.wait(must_connect)
+        if arguments.script != "train" or code:  # at its end, `decgan train` names its files itself
+            _name_checkpoint(launch.journal, arguments.script, has_finished=code in (0, WORKERS_LOST))
+        return code
+
+
+def _make_parser() -> Parser:
     parser = Parser(
         "run",
         "Run a script with a Trainer, with Fabric or with a Node on this machine; its workers gossip, also if it names"
@@ -107,75 +138,98 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("-m", "--module", action="store_true", help="SCRIPT is a module, as for python -m")
     parser.add_argument("script", metavar="SCRIPT", help="a Python file, a command, or train: what decgan train does")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="...", help="what the script is given")
-    arguments = parser.parse_args(argv)
-    if arguments.join:
-        hide_key(arguments.join)
+    return parser
+
+
+def _line_for_others(arguments: argparse.Namespace) -> str:
+    """Return what other machines type after their flags."""
     words = arguments.arguments
     if arguments.script == "train" and not arguments.module:
         from lightning_decgan.cli.options.join_line import words_for_others
 
         words = words_for_others(words)
-    line = shlex.join([*(["-m"] if arguments.module else []), arguments.script, *words])
-    command = worker_command(arguments.script, arguments.arguments, arguments.module)
-    check_flags(arguments)
-    if arguments.join:
-        run, listener = arguments.join, reserve(arguments.join.port)
-    else:
-        run, listener = invite(arguments.address, arguments.port)
-    if advice := explain_short_key(run.key):
-        print(f"decgan run: {advice}", file=sys.stderr, flush=True)
-    workers = arguments.workers or _count_gpus() or 1
+    return shlex.join([*(["-m"] if arguments.module else []), arguments.script, *words])
+
+
+def _greeting(arguments: argparse.Namespace, run: Invitation, workers: int, line: str) -> str:
+    """Return the command's first lines. They promise no late joining: only workers know if the script allows it."""
     text = f"{workers} worker{'s' * (workers > 1)} on {socket.gethostname()}."
-    if not arguments.join:  # else whoever has typed the line has it
-        advice = ", if DECGAN_KEY is set to the same text there" if os.environ.get("DECGAN_KEY") else ""
-        # This promises no late joining: only the workers find out whether the script allows it.
-        text += f" The command for other machines{advice}:\n  decgan run --join {shlex.quote(printed(run))} {line}"
-        if not arguments.address and (advice := explain_private_address(run.address, run.port)):
-            text += f"\n{advice}"
-    print(text, flush=True)
-    os.environ.setdefault("OMP_NUM_THREADS", str(max(usable_cores() // workers, 1)))
-    names = *RUN_OPTIONS, *MACHINE_OPTIONS
-    options = {name: value for name in names if (value := getattr(arguments, name)) is not None}
-    variables = {} if "MASTER_ADDR" in os.environ else {"MASTER_ADDR": run.address, "MASTER_PORT": str(run.port)}
-    # A sweep of `decgan train` may find all its runs done.
-    must_connect = arguments.script != "train" and not {"-h", "--help"} & {*arguments.arguments}
+    if arguments.join:  # whoever has typed the command for joining has it
+        return text
+    advice = ", if DECGAN_KEY is set to the same text there" if os.environ.get("DECGAN_KEY") else ""
+    text += f" The command for other machines{advice}:\n  decgan run --join {shlex.quote(printed(run))} {line}"
+    if not arguments.address and (advice := explain_private_address(run.address, run.port)):
+        text += f"\n{advice}"
+    return text
+
+
+class _Place(NamedTuple):
+    """Where this machine is in relation to the run.
+
+    Attributes:
+        address: where others reach this machine; empty if its workers have yet to find that out.
+        invitations: the ways to call the run. The last is the one that this machine tries first.
+        begins_here: whether the run's first worker is on this machine.
+        has_runs_address: whether calls to the run arrive at this machine.
+    """
+
+    address: str
+    invitations: list[Invitation]
+    begins_here: bool
+    has_runs_address: bool
+
+    @classmethod
+    def find(cls, arguments: argparse.Namespace, run: Invitation) -> _Place:
+        address = arguments.address or ("" if arguments.join else run.address)
+        # Not every router lets a machine call itself by the address that others use.
+        local = [replace(run, address="127.0.0.1")] if address == run.address else []
+        begins_here = not arguments.join or is_here(arguments.join.address)
+        return cls(address, [run, *local], begins_here, begins_here or address == run.address)
+
+
+@contextmanager
+def _folder_for_notes() -> Iterator[Path]:
+    """Yield a temporary folder for what this command and its workers tell each other."""
     with tempfile.TemporaryDirectory(prefix="decgan-run-") as folder:
         with suppress(OSError, ImportError):  # Windows and some file servers have no such lock
             import fcntl
 
             fcntl.flock(os.open(folder, os.O_RDONLY), fcntl.LOCK_SH)  # or systemd would remove it after ten days
-        file = Path(folder, "invitations")
-        address = arguments.address or ("" if arguments.join else run.address)
-        # Not every router lets a machine call itself by the address that others use.
-        local = [replace(run, address="127.0.0.1")] if address == run.address else []
-        file.write_text("".join(f"{invitation}\n" for invitation in (run, *local)))
-        begins_here = not arguments.join or is_here(arguments.join.address)
-        is_own_address = begins_here or address == run.address
-        launch = Launch(
-            invitations=str(file),
-            address=address,
-            options=options,
-            joins=not is_own_address or listener is None,
-            port_is_taken=listener is None,
-            worker_per_gpu=not arguments.workers,
-            parent=os.getpid(),
-            began=time.time(),
-        )
-        supervisor = Supervisor(command, launch, arguments.restarts, workers, variables)
-        if is_own_address and listener is not None:
-            supervisor.watch_address = _AddressWatch(run, line).look
-            supervisor.host(listener, run.key, arguments.min_workers or 1)
-        else:
-            if listener is not None:
-                listener.close()  # this machine's first worker will listen there
-            supervisor.look_for(local[0] if local else run, arguments.wait, must_find=not is_own_address)
-        # The first worker of a new run has nobody to look for; the others wait until it has begun.
-        first = arguments.wait if arguments.join else 0
-        supervisor.start_all(first, first + (SIBLING_SECONDS if begins_here else RETURN_SECONDS))
-        code = supervisor.wait(must_connect)
-        if arguments.script != "train" or code:  # at its end, `decgan train` names its files itself
-            _name_checkpoint(launch.journal, arguments.script, has_finished=code in (0, WORKERS_LOST))
-        return code
+        yield Path(folder)
+
+
+def _describe_launch(arguments: argparse.Namespace, place: _Place, folder: Path, has_port: bool) -> Launch:
+    """Write the invitations into the folder, and return what all workers are told."""
+    file = folder / "invitations"
+    file.write_text("".join(f"{invitation}\n" for invitation in place.invitations))
+    names = *RUN_OPTIONS, *MACHINE_OPTIONS
+    return Launch(
+        invitations=str(file),
+        address=place.address,
+        options={name: value for name in names if (value := getattr(arguments, name)) is not None},
+        joins=not place.has_runs_address or not has_port,
+        port_is_taken=not has_port,
+        worker_per_gpu=not arguments.workers,
+        parent=os.getpid(),
+        began=time.time(),
+    )
+
+
+def _meet_and_start(
+    supervisor: Supervisor, arguments: argparse.Namespace, place: _Place, listener: socket.socket | None, line: str
+) -> None:
+    """Host the run or look for it, and then start the workers."""
+    run = place.invitations[0]
+    if place.has_runs_address and listener is not None:
+        supervisor.watch_address = _AddressWatch(run, line).look
+        supervisor.host(listener, run.key, arguments.min_workers or 1)
+    else:
+        if listener is not None:
+            listener.close()  # this machine's first worker will listen there
+        supervisor.look_for(place.invitations[-1], arguments.wait, must_find=not place.has_runs_address)
+    # The first worker of a new run has nobody to look for; the others wait until it has begun.
+    first = arguments.wait if arguments.join else 0
+    supervisor.start_all(first, first + (SIBLING_SECONDS if place.begins_here else RETURN_SECONDS))
 
 
 def _lr_scale(text: str) -> float | str:

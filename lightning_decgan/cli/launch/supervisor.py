@@ -63,6 +63,7 @@ class Supervisor:
         self._processes: dict[int, subprocess.Popen] = {}
         self._deaths: list[float] = []  # of the last day, after which a worker was started again
         self._failed: dict[int, tuple[int, float]] = {}  # the exit code and time of those that wait for their group
+        self._code, self._has_one_ended_well = 0, False  # the code is that of the first worker that stays out
         self._journal = launch.journal
         self._signals: list[int] = []  # those that ask this command to end
         self._first_signals = 0  # how many of them had come when the workers were asked to leave
@@ -117,7 +118,6 @@ class Supervisor:
 
     def wait(self, must_connect: bool = True) -> int:
         """Wait until all have ended; returns the exit code. A worker that has never looked for the run is an error."""
-        code, has_ended_well = 0, False
         while self._processes or self._failed:
             time.sleep(_LOOK_SECONDS)
             self._follow_requeue_signals()
@@ -128,31 +128,40 @@ class Supervisor:
             for place, process in list(self._processes.items()):
                 if time.perf_counter() > min(self._kill_at, self._end_of_grace(place)):
                     process.kill()
-                if process.poll() is None:
-                    continue
-                del self._processes[place]
-                self._journal.remove(Note.REQUEUE_SIGNAL, place)
-                for folder in self._journal.checkpoint_folders():
-                    remove_unfinished(Path(folder))
-                if self._journal.has(Note.GIVEN_UP):  # a worker that has joined this one would train from the start
-                    code, self._kill_at = BAD_INPUT, -math.inf
-                    continue
-                if self._journal.has(Note.ABSENT, place):  # the script lists no GPU for this worker
-                    continue
-                has_connected = self._journal.has(Note.CONNECTED, place)
-                if must_connect and not has_connected and not process.returncode and not self._signals:
-                    say(f"worker {place} of this machine {_NEVER_CONNECTED}")
-                    process.returncode = BAD_INPUT
-                has_ended_well |= process.returncode in (0, WORKERS_LOST)
-                if process.returncode and not self._signals:
-                    self._failed[place] = process.returncode, time.perf_counter()
+                if process.poll() is not None:
+                    self._reap(place, must_connect)
             for failure in self._restart_failed():
-                code = code or (failure if failure > 0 else 128 - failure)
+                self._code = self._code or (failure if failure > 0 else 128 - failure)
         if self._rendezvous is not None:
             self._rendezvous.close()
+        return self._exit_code()
+
+    def _reap(self, place: int, must_connect: bool) -> None:
+        """Clean up after a worker that has ended, and note whether it has failed."""
+        code = self._processes.pop(place).returncode
+        self._journal.remove(Note.REQUEUE_SIGNAL, place)
+        for folder in self._journal.checkpoint_folders():
+            remove_unfinished(Path(folder))
+        if self._journal.has(Note.GIVEN_UP):  # a worker that has joined this one would train from the start
+            self._code, self._kill_at = BAD_INPUT, -math.inf
+            return
+        if self._journal.has(Note.ABSENT, place):  # the script lists no GPU for this worker
+            return
+        has_connected = self._journal.has(Note.CONNECTED, place)
+        if must_connect and not has_connected and not code and not self._signals:
+            say(f"worker {place} of this machine {_NEVER_CONNECTED}")
+            code = BAD_INPUT
+        self._has_one_ended_well |= code in (0, WORKERS_LOST)
+        if code and not self._signals:
+            self._failed[place] = code, time.perf_counter()
+
+    def _exit_code(self) -> int:
+        """Return the command's exit code, once all workers have ended."""
         if self._signals:
             return 128 + self._signals[0]
-        return WORKERS_LOST if code and has_ended_well and self._journal.has(Note.OVER) else code
+        if self._code and self._has_one_ended_well and self._journal.has(Note.OVER):
+            return WORKERS_LOST
+        return self._code
 
     def _group(self, place: int) -> list[int]:
         """Return the workers that stand or fall with this one. After the training each is on its own."""

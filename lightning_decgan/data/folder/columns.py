@@ -105,61 +105,93 @@ def choose_columns(
         ValueError: If no column has classes, or it is not clear which.
     """
     width = max(map(len, [header, *rows]))
-    cells = {at: [cell for row in rows if (cell := _cell(row, at))] for at in range(width) if at != place}
-    names = {at: header[at].strip() if at < len(header) else "" for at in cells}
-    keys = {at: column_key(name) for at, name in names.items()}
-    others = [at for at in cells if (keys[at] not in ROW_NUMBERS if header else cells[at])]
-    wanted = choice.column
-    for parts in [[wanted], wanted.split("+")] if wanted else [[name] for name in LABEL_COLUMNS]:
-        found = [[at for at in keys if keys[at] == column_key(part)] for part in parts]
-        if all(len(places) == 1 for places in found):
-            chosen = {at: names[at] for (at,) in found}
-            if not wanted and any(re.fullmatch(_LISTS, cell) for cell in cells[found[0][0]]):
-                raise _refusal("lists", names[found[0][0]], choice.option(names[found[0][0]]))
-            return Columns(chosen)
-
-    kinds = {at: _kind(keys[at], set(cells[at])) for at in others}
-    if len(others) == 1 and not wanted:
-        name, kind = names[others[0]], kinds[others[0]]
-        if kind and not choice.file:
-            raise _refusal(kind, name, option(name or table))
-        doubt = f"has no column 'label', so {printable(name)} gives the classes; if it has none: data.labels=false"
-        return Columns({others[0]: name}, doubt if name and (kind or not choice.file) else "")
+    columns = [_Column.read(at, header, rows) for at in range(width) if at != place]
+    if named := _named_columns(columns, choice):
+        return named
+    others = [column for column in columns if (column.key not in ROW_NUMBERS if header else column.cells)]
+    if len(others) == 1 and not choice.column:
+        return _only_column(others[0], table, choice)
     if not header or not others:
         raise ValueError("needs a row with the names of its columns, one of them 'label'")
+    possible = [column for column in others if not column.kind]
+    if len(possible) > 1 and all(column.is_binary for column in possible) and not choice.column:
+        return Columns({column.place: column.name for column in possible})
+    raise _unclear(others, choice)
 
-    possible = [at for at in others if not kinds[at]]
-    binary = [at for at in possible if _is_binary(cells[at])]
-    if len(binary) > 1 and binary == possible and not wanted:
-        return Columns({at: names[at] for at in binary})
-    columns = f"has the columns {listed([names[at] for at in others])}"
+
+class _Column(NamedTuple):
+    """One column of a table, with those of its cells that are not empty."""
+
+    place: int
+    name: str
+    cells: list[str]
+
+    @classmethod
+    def read(cls, place: int, header: Sequence[str], rows: Sequence[Sequence[str]]) -> _Column:
+        name = header[place].strip() if place < len(header) else ""
+        return cls(place, name, [cell for row in rows if (cell := _cell(row, place))])
+
+    @property
+    def key(self) -> str:
+        return column_key(self.name)
+
+    @property
+    def kind(self) -> str:
+        """What it has instead of classes, judged by its name or by most of its values; "" if it may have classes."""
+        cells = set(self.cells)
+        for kind, (name, value) in _NO_CLASSES.items():
+            fitting = sum(bool(re.fullmatch(value, cell, re.IGNORECASE)) for cell in cells if not _is_whole(cell))
+            if re.fullmatch(name, self.key) or 2 * fitting > len(cells):
+                return kind
+        return ""
+
+    @property
+    def is_binary(self) -> bool:
+        """Whether nearly all cells say yes or no. A mistyped one is reported with its row later."""
+        return sum(not (_YES.fullmatch(cell) or _NO.fullmatch(cell)) for cell in self.cells) <= len(self.cells) / 10
+
+
+def _named_columns(columns: Sequence[_Column], choice: Choice) -> Columns | None:
+    """Return the columns that the user has named. If the user has named none, return one with a usual name."""
+    wanted = choice.column
+    for names in [[wanted], wanted.split("+")] if wanted else [[name] for name in LABEL_COLUMNS]:
+        found = [[column for column in columns if column.key == column_key(name)] for name in names]
+        if all(len(alike) == 1 for alike in found):
+            first = found[0][0]
+            if not wanted and any(re.fullmatch(_LISTS, cell) for cell in first.cells):
+                raise _refusal("lists", first.name, choice.option(first.name))
+            return Columns({column.place: column.name for (column,) in found})
+    return None
+
+
+def _only_column(column: _Column, table: str, choice: Choice) -> Columns:
+    """Take the only column beside the images' names. It must look like classes, unless the user has named the table."""
+    name, kind = column.name, column.kind
+    if kind and not choice.file:
+        raise _refusal(kind, name, option(name or table))
+    doubt = f"has no column 'label', so {printable(name)} gives the classes; if it has none: data.labels=false"
+    return Columns({column.place: name}, doubt if name and (kind or not choice.file) else "")
+
+
+def _unclear(columns: Sequence[_Column], choice: Choice) -> ValueError:
+    """Return the error for a table in which the user must choose, with options to type."""
+    found = f"has the columns {listed([column.name for column in columns])}"
+    possible = [column for column in columns if not column.kind]
     if not possible:
-        raise ValueError(
-            f"{columns}, which look like {' and '.join(dict.fromkeys(kinds.values()))}, not classes; to take one all"
-            f" the same: {choice.option(names[others[0]])}"
+        kinds = " and ".join(dict.fromkeys(column.kind for column in columns))
+        return ValueError(
+            f"{found}, which look like {kinds}, not classes; to take one all the same: {choice.option(columns[0].name)}"
         )
-    choices = [names[at] for at in possible if at not in binary or len(binary) == 1][:1]
-    choices += ["+".join(names[at] for at in binary)] * (len(binary) > 1)
-    raise ValueError(f"{columns}; choose one, as in {' or '.join(map(choice.option, choices))}")
+    binary = [column.name for column in possible if column.is_binary]
+    choices = [column.name for column in possible if not column.is_binary or len(binary) == 1][:1]
+    if len(binary) > 1:
+        choices.append("+".join(binary))
+    return ValueError(f"{found}; choose one, as in {' or '.join(map(choice.option, choices))}")
 
 
 def _cell(row: Sequence[str], place: int) -> str:
     cell = row[place].strip() if place < len(row) else ""
     return "" if cell in NO_LABEL else cell
-
-
-def _kind(key: str, cells: set[str]) -> str:
-    """What a column has instead of classes, judged by its name or by most of its values; "" if it may have classes."""
-    for kind, (name, value) in _NO_CLASSES.items():
-        fitting = sum(bool(re.fullmatch(value, cell, re.IGNORECASE)) for cell in cells if not _is_whole(cell))
-        if re.fullmatch(name, key) or 2 * fitting > len(cells):
-            return kind
-    return ""
-
-
-def _is_binary(cells: Sequence[str]) -> bool:
-    """Whether nearly all cells say yes or no. A mistyped one is reported with its row later."""
-    return sum(not (_YES.fullmatch(cell) or _NO.fullmatch(cell)) for cell in cells) <= len(cells) / 10
 
 
 def _is_whole(cell: str) -> bool:

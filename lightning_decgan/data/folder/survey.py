@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -63,22 +64,11 @@ def survey(source: Source, image_size: int, channels: int, cache: Cache) -> tupl
     new, folders = np.flatnonzero(facts["key"] == 0), set()
 
     def leave_out(row: int, error: UnreadableError) -> None:
-        path, reason = source.paths[row], error.reason
-        is_loss = not isinstance(error, NoImageError)
-        if not is_loss and os.path.splitext(path)[1].lower() in _ENDINGS:
-            is_loss, reason = True, "no image in spite of the name" if source.sizes[row] else "empty"
-        source.left_out.add(path, reason, detail=error.detail, is_loss=is_loss)
-        folders.update([path.rpartition("/")[0]] * is_loss)
-
-    def look_at(row: int) -> tuple[tuple[object, ...], bytes] | UnreadableError:
-        try:
-            with opened(source, row, image_size) as picture:
-                found, pixels = _facts_of(picture, image_size, channels)
-        except UnreadableError as error:
-            return type(error)(error.reason, error.detail)  # without the frames that hold its pixels
-        return (source.keys[row], *found), pixels
+        if _count_left_out(source, row, error):
+            folders.add(source.paths[row].rpartition("/")[0])
 
     def squares() -> Iterator[bytes]:
+        look_at = partial(_look_at, source, image_size, channels)
         for row, found in zip(new.tolist(), in_threads(look_at, new, source.root, source.sizes), strict=True):
             if isinstance(found, NoImageError):
                 facts["key"][row] = source.keys[row]
@@ -101,6 +91,28 @@ def survey(source: Source, image_size: int, channels: int, cache: Cache) -> tupl
         if os.path.basename(source.paths[row]).lower() not in TABLES:
             leave_out(row, NoImageError("no image"))
     return facts, folders
+
+
+def _look_at(
+    source: Source, image_size: int, channels: int, row: int
+) -> tuple[tuple[object, ...], bytes] | UnreadableError:
+    """Return a file's facts and its square, or why it has none."""
+    try:
+        with opened(source, row, image_size) as picture:
+            found, pixels = _facts_of(picture, image_size, channels)
+    except UnreadableError as error:
+        return type(error)(error.reason, error.detail)  # without the frames that hold its pixels
+    return (source.keys[row], *found), pixels
+
+
+def _count_left_out(source: Source, row: int, error: UnreadableError) -> bool:
+    """Note a file that is left out, and return whether an image is lost with it."""
+    path, reason = source.paths[row], error.reason
+    is_loss = not isinstance(error, NoImageError)
+    if not is_loss and os.path.splitext(path)[1].lower() in _ENDINGS:
+        is_loss, reason = True, "no image in spite of the name" if source.sizes[row] else "empty"
+    source.left_out.add(path, reason, detail=error.detail, is_loss=is_loss)
+    return is_loss
 
 
 def glance(source: Source) -> tuple[int, bool]:

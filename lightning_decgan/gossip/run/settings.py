@@ -21,6 +21,15 @@ from lightning_decgan.utils.checks import check_choice, check_integer, check_num
 
 DEFAULT_TOPOLOGY = "one_peer_exponential"
 
+_CHOICES: dict[str, tuple[Any, ...]] = {
+    "data": (None, "own", "shared"),
+    "overlap": (True, False),
+    "buffers": ("local", "average"),
+    "on_failure": ("continue", "raise"),
+    "pace": (None, "own", "equal"),
+    "site_correction": (None, True, False),
+}
+
 
 @dataclass
 class Settings:
@@ -100,35 +109,40 @@ class Settings:
         if self.data == "own":
             options = {**options, "data": "own"}
         vars(self).update({name: options[name] for name in RUN_OPTIONS if name in options and name in self._given})
-        check_choice("data", self.data, (None, "own", "shared"))
+        self._check_values()
+        self._build_compression()
+        self._check_conflicts()
+        self._fill_defaults()
+
+    def _check_values(self) -> None:
+        """Check each setting by itself."""
+        for name, choices in _CHOICES.items():
+            check_choice(name, getattr(self, name), choices)
         for name, least in (("rounds", 1), ("gossip_every", 1), ("seed", 0), ("min_workers", 1)):
             setattr(self, name, check_integer(name, getattr(self, name), least))
         if self.max_delay is not None:
             self.max_delay = check_integer("max_delay", self.max_delay, 0)
-        check_choice("overlap", self.overlap, (True, False))
-        check_choice("buffers", self.buffers, ("local", "average"))
-        check_choice("on_failure", self.on_failure, ("continue", "raise"))
-        check_choice("pace", self.pace, (None, "own", "equal"))
         if isinstance(self.lr_scale, str) and self.lr_scale != "auto":
             raise ValueError(f"lr_scale must be None, 'auto' or a positive number, found {self.lr_scale!r}")
         if self.lr_scale not in (None, "auto"):
             self.lr_scale = check_number("lr_scale", self.lr_scale, "(0, inf)")
-        # Without overlap, training follows the paper's equations, which have no factor.
-        if self.lr_scale is None and not self.overlap:
-            self.lr_scale = 1.0
-        check_choice("site_correction", self.site_correction, (None, True, False))
-        if self.site_correction is None and not self.overlap:  # nor do they have a correction
-            self.site_correction = False
         if self.timeout is not None:
             _check_duration("timeout", self.timeout)
         _check_duration("world_timeout", self.world_timeout)
         if self.outer is not None and not isinstance(self.outer, OuterNesterov):
             raise TypeError(f"outer must be None or OuterNesterov(lr, momentum), found {self.outer!r}")
+
+    def _build_compression(self) -> None:
+        """Replace a compression's name by the object, which follows `max_mbit`."""
         codec = self.compression = build_compression(self.compression)
         if self.max_mbit is not None:
             if codec is not None and not isinstance(codec, Auto):
                 raise ValueError(f"compression must be 'auto' with max_mbit, which it follows, found {codec}")
-            codec = self.compression = Auto(self.max_mbit)
+            self.compression = Auto(self.max_mbit)
+
+    def _check_conflicts(self) -> None:
+        """Refuse settings that are valid one by one, but do not go together."""
+        codec = self.compression
         if self.buffers == "average" and codec not in (None, Exact(), BFloat16()) and not isinstance(codec, Auto):
             raise ValueError(f"buffers must be 'local' with {codec}, whose errors could make variances negative")
         if self.outer is not None and self.buffers == "average":
@@ -137,6 +151,14 @@ class Settings:
             raise ValueError(f"max_delay must be 0 with overlap=False, found {self.max_delay}")
         if self.pace == "own" and not self.overlap:
             raise ValueError("pace must be 'equal' with overlap=False, where each step waits, found 'own'")
+
+    def _fill_defaults(self) -> None:
+        """Choose the settings that are None, and whose defaults depend on others."""
+        # Without overlap, training follows the paper's equations, which have neither a factor nor a correction.
+        if self.lr_scale is None and not self.overlap:
+            self.lr_scale = 1.0
+        if self.site_correction is None and not self.overlap:
+            self.site_correction = False
         if self.pace is None:
             machines_may_differ = self.mode.is_open or self.data == "own"
             self.pace = "own" if machines_may_differ and self.overlap else "equal"

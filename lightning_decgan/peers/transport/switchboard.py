@@ -194,11 +194,7 @@ class Switchboard:
 
         If `name` is not 0, only the worker with that name accepts the link.
         """
-        keys: dict[Key, str] = {kind: key for kind, key in self._place.keys.items() if kind is not Key.PUBLIC}
-        if Key.PUBLIC in self._place.keys and self._accepts(Key.PUBLIC, is_caller=True):
-            if not self._mesh.is_trusted:  # the run has no secret key, so there is no use in trying one
-                keys.clear()
-            keys[Key.PUBLIC] = ""
+        keys = self._keys_to_try()
         for attempt, (kind, key) in enumerate(keys.items(), start=1):
             try:
                 link, answer = await dial.call(*address, kind, key, self._greeting() | {"to": name})
@@ -230,6 +226,15 @@ class Switchboard:
             if endpoint != self._members.own.endpoint:
                 self._mesh.update(endpoint=endpoint)
         return link.name
+
+    def _keys_to_try(self) -> dict[Key, str]:
+        """Return the keys with which this worker calls another, in the order in which it tries them."""
+        keys: dict[Key, str] = {kind: key for kind, key in self._place.keys.items() if kind is not Key.PUBLIC}
+        if Key.PUBLIC in self._place.keys and self._accepts(Key.PUBLIC, is_caller=True):
+            if not self._mesh.is_trusted:  # the run has no secret key, so there is no use in trying one
+                keys.clear()
+            keys[Key.PUBLIC] = ""
+        return keys
 
     # ---- answering ----
 
