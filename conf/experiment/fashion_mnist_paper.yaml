@@ -2,6 +2,7 @@
 # The comparison of the DPOSG paper (Liu et al. 2020, arXiv:1910.12999) in a size for two cores: a narrow DCGAN with the loss
 # of WGAN-GP, whose players step at the same time with optimistic Adam. It is the short form of cifar10_paper.
 defaults:
+  - override /callbacks: same_real_images
   - override /data: fashion_mnist
   - override /loss: wgan_gp
   - override /lr_schedule: linear
@@ -21,6 +22,3 @@ model:
     width: 8
 trainer:
   limit_val_batches: 16  # of each worker: scores compare with 1,024 real images
-callbacks:
-  fidelity:
-    reset_real_features: false  # compute the features of the real images only once
