@@ -128,7 +128,7 @@ class FidelityCallback(Callback):
             )
         self.history: list[dict[str, float]] = []
         self._real_place = (0, 0)  # among how many workers the known real images were split, and this one's rank
-        self._needs_real = True
+        self._needs_real, self._is_resumed = True, False
         self._scores_apart = False
         self._mirrors = False
         self._real_labels: list[Tensor] = []  # of the same images: their labels, or the generator's inputs
@@ -161,6 +161,7 @@ class FidelityCallback(Callback):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Takes the history back."""
+        self._is_resumed = True
         if len(state_dict["history"]) > len(self.history):  # else an earlier checkpoint is tested after `fit`
             self.history = [dict(entry) for entry in state_dict["history"]]
 
@@ -172,7 +173,7 @@ class FidelityCallback(Callback):
         if self.min_real_images and not hasattr(datamodule, "train_dataset"):
             raise ValueError(f"min_real_images needs a DataModule with a train_dataset, found {datamodule!r}")
         if stage == "fit":
-            self.history = []  # of an earlier one; a resumed run gets its own back after this
+            self.history, self._is_resumed = [], False  # a resumed run gets its own back after this
         self.fidelity.real_features = []  # `validate` may have been given other images than `fit`
 
     def check_real_images(self, count: int) -> None:
@@ -349,7 +350,7 @@ class FidelityCallback(Callback):
         if getattr(trainer.strategy, "is_outside", False):  # it is about to join a run, and gets the scores of that
             return True
         # Not by numbers of batches, which workers may have different ones of: all must decide alike.
-        return trainer.num_sanity_val_steps != math.inf or bool(self.history)
+        return trainer.num_sanity_val_steps != math.inf or bool(self.history) or self._is_resumed
 
     @wrapped_by_legacy
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:

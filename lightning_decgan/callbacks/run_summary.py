@@ -41,6 +41,7 @@ class RunSummary(Callback):
     `relative_consensus_distance`, `features` (the feature network's name), `scores_before`, `scores`,
     `sites_changed` (whether sites have joined or left, so that these two cannot be compared), `scores_lack_site`
     (whether the last scores lack a site of the best checkpoint, and did not count for it),
+    `best_checkpoint` (which may be in the folder of a run that this one goes on from),
     `last_sample_grid`, `file_suffix` (of checkpoints and logs, where they have other names than usual),
     `checkpoint_elsewhere` (MACHINE:FILE of the last one, if another worker has written it), `data` (what each worker
     trains on, see `ClassHistogram.facts`), `machines` (what each has trained, sent and waited since this `fit` began,
@@ -206,6 +207,7 @@ class RunSummary(Callback):
             "scores": getattr(scores, "scores", None),
             "sites_changed": hasattr(strategy, "scored_sites") and strategy.scored_sites.have_changed,
             "scores_lack_site": getattr(find_callback(trainer, BestCheckpoint), "lacks_site", False),
+            "best_checkpoint": getattr(find_callback(trainer, BestCheckpoint), "best_model_path", None) or None,
             "last_sample_grid": str(grid.last_path) if grid and grid.last_path else None,
             "file_suffix": getattr(getattr(strategy, "files", None), "suffix", "") or None,
             # Others than the first worker write this file only with `decgan run`.

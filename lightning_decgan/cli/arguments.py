@@ -75,6 +75,14 @@ class Parser(argparse.ArgumentParser):
             help="also load classes of other packages that the checkpoint names, which runs their code",
         )
 
+    def add_drawing(self) -> None:
+        """Which images a generator draws."""
+        self.add_argument("--class", dest="label", metavar="NAME", help="of a conditional GAN: draw this class only")
+        text = "draw from the generator of the last step, not from its moving average"
+        self.add_argument("--no-ema", action="store_true", help=text)
+        text = "shrink the latents by this factor: 0.7 gives more typical samples with less variety (default: 1)"
+        self.add_argument("--truncation", type=number(), default=1.0, metavar="PSI", help=text)
+
     def add_output(self, default: str, *endings: str) -> None:
         """-o, a picture that goes into the run's folder by default."""
         text = f"a {' or '.join(endings)} (default: {default} in the run's folder)"
@@ -98,7 +106,11 @@ class Parser(argparse.ArgumentParser):
     @wrapped_by_legacy
     def parse_args(self, *args: Any, **kwargs: Any) -> Any:
         """Read the command line, as argparse does."""
-        return super().parse_args(*args, **kwargs)
+        arguments = super().parse_args(*args, **kwargs)
+        if getattr(arguments, "run", None) is SMALL_GENERATOR:
+            text = f"no RUN was named, so this is the package's small generator of clothes; for yours: {self.prog} RUN"
+            print(f"{self.prog}: {text}", file=sys.stderr, flush=True)
+        return arguments
 
 
 def _existing(text: str) -> Path:

@@ -10,9 +10,8 @@ import logging
 import math
 import os
 import re
-import shlex
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -20,7 +19,7 @@ from typing import Any
 import torch
 from hydra.errors import HydraException, InstantiationException
 from hydra.utils import instantiate
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import MissingMandatoryValue, OmegaConfBaseException
 from torch.nn import Module
 
@@ -28,16 +27,19 @@ from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.callbacks.fidelity import is_mirrored
 from lightning_decgan.cli.arguments import UsageError, as_usage_error, one_line
 from lightning_decgan.cli.callbacks.absent_sites import AbsentSites
+from lightning_decgan.cli.callbacks.forget_scores import ForgetScores
+from lightning_decgan.cli.callbacks.health import Health
 from lightning_decgan.cli.callbacks.log_file import LogFile
 from lightning_decgan.cli.callbacks.own_curves import OwnCurves
 from lightning_decgan.cli.callbacks.sites import OwnResults, SharedClasses
 from lightning_decgan.cli.callbacks.stopping import SaveAndStop
-from lightning_decgan.cli.checkpoint import CLASSES_KEY, EmbedConfig, version_advice
+from lightning_decgan.cli.changes import Changes
+from lightning_decgan.cli.checkpoint import EmbedConfig
 from lightning_decgan.cli.contradictions import contradictions
 from lightning_decgan.cli.options import joining
-from lightning_decgan.cli.options.config import check_keys, is_referred_to, trained_steps
+from lightning_decgan.cli.options.spelling import EPOCHS, check_keys, is_referred_to
 from lightning_decgan.cli.options.words import nearest
-from lightning_decgan.cli.run_folder.runs import OWN_CURVES
+from lightning_decgan.cli.run_folder.runs import OWN_CURVES, TROUBLE
 from lightning_decgan.compat.lightning_api import (
     Checkpoint,
     LightningEnvironment,
@@ -47,15 +49,11 @@ from lightning_decgan.compat.lightning_api import (
     _SubprocessScriptLauncher,
 )
 from lightning_decgan.data import ImageDataModule, ImageFolderDataModule
-from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import ClassTable
 from lightning_decgan.gan import DecentralizedGANModule, ProjectedDiscriminator
 from lightning_decgan.gan.checks import check_classes
 from lightning_decgan.gan.networks.pretrained import feature_maps
-from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import is_open_run
-from lightning_decgan.launch.journal import Note
-from lightning_decgan.strategy.checkpoints.format import CheckpointError, lacks_shards, verify
 from lightning_decgan.utils.checks import check_integer
 from lightning_decgan.utils.files import import_from_here
 from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
@@ -75,10 +73,12 @@ _SET_ELSEWHERE = {
 
 
 @wrapped_by_legacy
-def make_run(config: DictConfig, offer: joining.RunOffer | None = None) -> tuple[Trainer, Any, Any]:
+def make_run(
+    config: DictConfig, offer: joining.RunOffer | None = None, typed: Mapping[str, str] | None = None
+) -> tuple[Trainer, Any, Any]:
     """Makes the Trainer, the LightningModule and the LightningDataModule that a configuration names.
 
-    `offer` is that of the run which this machine joins.
+    `offer` is that of the run which this machine joins, and `typed` are the options of the command line.
 
     Raises:
         UsageError: if something cannot be made with the values given; it names the section.
@@ -87,14 +87,21 @@ def make_run(config: DictConfig, offer: joining.RunOffer | None = None) -> tuple
     _refuse_epochs(config)
     check_keys(config)
     _check_trainer(config)
-    datamodule, model = make(config, "data"), make(config, "model")
-    if offer is not None:
-        joining.check_classes(config, offer, datamodule)
+    changes = None if config.ckpt_path is None else Changes(config, typed or {})
+    datamodule = _make_data(config, offer, changes, typed or {})
+    model = make(config, "model")
     for_sites = _for_sites(config, model, datamodule)
     _check_model(config, model, datamodule)
+    if changes is not None:
+        changes.check_networks(model)
+        changes.follow_images(make(config, "data"))  # a copy reads them, so that little travels to the workers
+        for news in changes.lines:
+            log.info("%s", news)
     named = {name: _make_callback(config, name, model) for name, entry in config.callbacks.items() if entry is not None}
     last = Path(config.run_dir, "checkpoints", "last.ckpt")
-    callbacks = [*for_sites, *named.values(), EmbedConfig(config), LogFile(), SaveAndStop(last)]
+    callbacks = [*for_sites, *named.values(), EmbedConfig(config, changes.earlier_split if changes else "")]
+    callbacks += [LogFile(), Health(Path(config.run_dir, TROUBLE)), SaveAndStop(last)]
+    callbacks += [ForgetScores()] * bool(changes and changes.has_other_images)
     callbacks += [OwnResults(last), OwnCurves(Path(config.run_dir, OWN_CURVES))] * is_open_run()
     saves = any(isinstance(callback, Checkpoint) for callback in callbacks)
     if saves and is_open_run():
@@ -125,6 +132,30 @@ def make_run(config: DictConfig, offer: joining.RunOffer | None = None) -> tuple
         raise UsageError(line)
     _check_amount(config, trainer, named)
     return trainer, model, datamodule
+
+
+def _make_data(
+    config: DictConfig, offer: joining.RunOffer | None, changes: Changes | None, typed: Mapping[str, str]
+) -> Any:
+    """Make the data, with its classes in the order of the run that is resumed or joined."""
+    if changes is not None:
+        changes.check_length()
+        changes.check_folder()
+        if "data.class_order" not in typed:  # the folders may have been renamed once more
+            with open_dict(config):
+                config.data.pop("class_order", None)
+    data = make(config, "data")
+    order = changes.follow_classes(data) if changes else None
+    if offer is not None and order is None:
+        order = joining.order_of_classes(config, offer, data)
+    if order is not None:
+        OmegaConf.update(config, "data.class_order", order, force_add=True)
+        data = make(config, "data")
+    if offer is not None:
+        joining.check_classes(config, offer, data)
+    if changes is not None:
+        changes.follow_length(data)
+    return data
 
 
 def _make_callback(config: DictConfig, name: str, model: Any) -> Any:
@@ -220,7 +251,7 @@ def warnings_logged_once(told: str = "") -> Iterator[None]:
 
 def _refuse_epochs(config: DictConfig) -> None:
     """Says how many steps the epochs are that somebody has asked for."""
-    for key in ("epochs", "max_epochs", "num_epochs", "n_epochs"):
+    for key in EPOCHS:
         if key in config and not is_referred_to(key, config):
             steps: int | str = "N"
             if isinstance(config[key], int | float) and isinstance(data := make(config, "data"), ImageDataModule):
@@ -231,7 +262,7 @@ def _refuse_epochs(config: DictConfig) -> None:
 
 
 def _check_trainer(config: DictConfig) -> None:
-    """Refuses what is set elsewhere, and a run that would end elsewhere than `steps` says, or before it begins."""
+    """Refuses what is set elsewhere, and a run that would end elsewhere than `steps` says."""
     for key, advice in _SET_ELSEWHERE.items():
         if key in config.trainer:
             raise UsageError(f"trainer.{key} has no effect here: say {advice}")
@@ -240,21 +271,11 @@ def _check_trainer(config: DictConfig) -> None:
         if found not in (None, -1):
             advice = f"steps={found}" if key == "max_steps" else "steps=N, the batches that each worker trains on"
             raise UsageError(f"trainer.{key}={found} does not set the length of a run: say {advice}")
-    if config.ckpt_path is not None:
-        if not Path(config.ckpt_path).is_file():
-            raise UsageError(f"ckpt_path must be a checkpoint to go on from, found no {config.ckpt_path}")
-        trained = trained_steps(config.ckpt_path)
-        # A worker that has died in the last validation is started again with all steps done.
-        is_again = Launch.read().journal.has(Note.RUN_FOLDER, os.environ.get("LOCAL_RANK", "0"))
-        if trained >= config.steps and not is_again:
-            raise UsageError(
-                f"steps must be more than the {trained} done before, found {config.steps}: say steps=+2000"
-            )
 
 
 @wrapped_by_legacy
 def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
-    """Refuses what every worker would: networks that do not fit the data, the optimizer or the checkpoint."""
+    """Refuses what every worker would: networks that do not fit the data or the optimizer."""
     if isinstance(model, DecentralizedGANModule):
         if isinstance(model.discriminator, ProjectedDiscriminator):
             # A download happens here too, once for all workers.
@@ -270,39 +291,6 @@ def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
         except (ValueError, TypeError, RuntimeError) as error:
             if "not attached to a `Trainer`" not in str(error):  # a subclass may ask for it, which it has later
                 raise UsageError(f"model.optimizer or model.lr_scheduler: {one_line(error)}") from error
-    if config.ckpt_path is not None and getattr(model, "strict_loading", True):
-        content = torch.load(config.ckpt_path, map_location="cpu", weights_only=True, mmap=True)
-        older = version_advice(content)
-        found = {name: tuple(value.shape) for name, value in content["state_dict"].items()}
-        mine = {name: tuple(value.shape) for name, value in model.state_dict().items()}
-        other = [name for name in mine.keys() | found.keys() if mine.get(name) != found.get(name)]
-        if other:
-            name = min(other)
-            advice = (
-                "; to begin a new run with its weights, say init_from in the place of ckpt_path; to go on with that"
-                f" run's options: decgan train resume={shlex.quote(config.ckpt_path)}"
-            )
-            raise UsageError(
-                f"ckpt_path {config.ckpt_path} is of other networks than this run's: {name} is"
-                f" {found.get(name, 'missing')} there and {mine.get(name, 'missing')} here{advice}"
-                + older.replace("; install", "; or install")
-            )
-        before, now = content.get(CLASSES_KEY) or [], names_of_classes(datamodule)
-        moved = [name for name, other in zip(before, now, strict=False) if name != other and name in now]
-        if moved and getattr(model, "num_classes", None) is not None and config.get("class_slots") is None:
-            raise UsageError(
-                f"data: class {moved[0]} has another number than when {config.ckpt_path} was saved, because folders are"
-                f" numbered in the order of their names: let them be {', '.join(before)} again, found {', '.join(now)}"
-            )
-        try:
-            manifest = verify(config.ckpt_path, content) or {}
-        except CheckpointError as error:  # of an older version, or altered
-            raise UsageError(f"{one_line(error)}{older}") from error
-        if manifest.get("workers") == config.workers and lacks_shards(config.ckpt_path, manifest):
-            raise UsageError(
-                f"ckpt_path {config.ckpt_path} cannot be resumed: the hidden folder beside it is missing, which has the"
-                " state of each worker; copy it as well, or start from the average with another workers=N"
-            )
 
 
 def _check_amount(config: DictConfig, trainer: Trainer, callbacks: dict[str, Any]) -> None:

@@ -11,8 +11,8 @@ import copy
 import logging
 import unicodedata
 import warnings
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -26,14 +26,16 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.cli.arguments import SMALL_GENERATOR, UsageError, one_line
 from lightning_decgan.cli.callbacks.sites import SITE_KEY, TABLE_KEY
+from lightning_decgan.cli.drawn import taking_turns
+from lightning_decgan.cli.image_record import IMAGES_KEY, ImageRecord
 from lightning_decgan.cli.options.embedded import KEY, read_checkpoint
 from lightning_decgan.cli.options.joining import split_options
 from lightning_decgan.cli.run_folder.runs import find_checkpoint
-from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer, rank_zero_warn
+from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import ClassTable
-from lightning_decgan.gan import DecentralizedGANModule
+from lightning_decgan.gan import DecentralizedGANModule, ProjectedDiscriminator
 from lightning_decgan.gan.calls import accept_flat_latents
 from lightning_decgan.gan.sampling import in_proportion
 from lightning_decgan.strategy.checkpoints import format as shards
@@ -47,13 +49,16 @@ log = logging.getLogger(__name__)
 SPLIT_KEY = "decgan_split"
 CLASSES_KEY = "decgan_classes"
 VERSION_KEY = "decgan_version"
-BATCH_SIZE, MOST_BATCHES = 256, 2**20
 
 
 class EmbedConfig(Callback):
     r"""Writes the options of a run's model and data into its checkpoints, and which images were held back.
 
     A run that goes on from a checkpoint has the optimizer settings that its own options say.
+
+    Args:
+        config: the run's options.
+        earlier_split: that of a run which this one goes on from, if it held other images back.
 
     Example:
         >>> checkpoint = {}
@@ -67,7 +72,7 @@ class EmbedConfig(Callback):
 
     shared_attributes = (VERSION_KEY,)
 
-    def __init__(self, config: DictConfig) -> None:
+    def __init__(self, config: DictConfig, earlier_split: str = "") -> None:
         super().__init__()
         parts: Any = {key: OmegaConf.to_container(config[key], resolve=True) for key in ("model", "data")}
         if isinstance(parts["data"].get("root"), Path):
@@ -76,31 +81,24 @@ class EmbedConfig(Callback):
         shape = {key: value for key, value in parts["data"].items() if key in ("_target_", "image_size", "channels")}
         self._text_for_others: str = yaml.safe_dump(split_options(parts | {"data": shape})[0], sort_keys=False)
         self._resumes = False
-        self._earlier_split = ""  # of a run that this one goes on with, if it held other images back
+        self._earlier_split = earlier_split
 
     @wrapped_by_legacy
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Adds both, what the classes are called, and this package's version."""
+        """Adds both, what the classes are called, a record of the images, and this package's version."""
         checkpoint[KEY], checkpoint[VERSION_KEY] = self.text, __version__
         checkpoint[CLASSES_KEY] = list(names_of_classes(getattr(trainer, "datamodule", None)))
         if split := _split_of(trainer):
-            checkpoint[SPLIT_KEY] = split + self._earlier_split
+            checkpoint[SPLIT_KEY] = f"{split} after {self._earlier_split}" if self._earlier_split else split
+        if record := ImageRecord.of(getattr(trainer, "datamodule", None)):
+            checkpoint[IMAGES_KEY] = asdict(record)
         strategy = getattr(trainer, "strategy", None)
         if getattr(strategy, "is_open", False) or getattr(strategy, "may_have_sites", False):  # a site may come later
-            others = {KEY: self._text_for_others, SPLIT_KEY: None, CLASSES_KEY: None}
+            others = {KEY: self._text_for_others, SPLIT_KEY: None, CLASSES_KEY: None, IMAGES_KEY: None}
             checkpoint.setdefault(FOR_OTHER_SITES, {}).update(others)
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Says so where a resumed run holds other images back than the run that it goes on with."""
-        earlier = checkpoint.get(SPLIT_KEY, split := _split_of(trainer))
-        if split and earlier and earlier.startswith(f"{split} after "):  # that has been said before
-            self._earlier_split = earlier.removeprefix(split)
-        elif earlier != split:
-            self._earlier_split = f" after {earlier}"  # `decgan evaluate` then finds no images that were held back
-            rank_zero_warn(
-                "the data is not what it was when the checkpoint was saved (files, labels, validation_fraction or"
-                " seed): other images are held back now, so some of the validation images have been trained on"
-            )
+        """Leaves the schedules to the options of this run."""
         # What ReduceLROnPlateau has done depends on the scores so far: there the checkpoint's settings stay.
         goes_by_scores = any("num_bad_epochs" in state for state in checkpoint.get("lr_schedulers", ()))
         if isinstance(pl_module, DecentralizedGANModule) and not goes_by_scores:
@@ -145,6 +143,7 @@ class TrainedModel:
         split: `ImageDataModule.split_digest` of the data that it was trained on; None where nobody knows.
         class_names: what the data calls its classes; numbered where it does not say.
         site: which of the sites in the model's `class_table` has written the checkpoint.
+        images: what the checkpoint remembers of a folder's images.
     """
 
     model: DecentralizedGANModule
@@ -154,6 +153,7 @@ class TrainedModel:
     split: str | None = None
     class_names: list[str] = field(default_factory=list)
     site: str | None = None
+    images: ImageRecord | None = None
 
     @property
     def classes(self) -> list[int]:
@@ -182,7 +182,7 @@ class TrainedModel:
         table, names = self.model.class_table, names_of_classes(data)
         if table is None:
             has_labels = self.model.num_classes is not None and data.groups is None  # groups are of one size
-            return in_proportion(data.labels(part), samples) if has_labels else None
+            return taking_turns(in_proportion(data.labels(part), samples)) if has_labels else None
         if names and not any(site.groups for site in table.trained(self.site)):
             return torch.tensor([*map(self.label, names)])[in_proportion(data.labels(part), samples)]
         return torch.tensor(table.draw(samples, self.site))
@@ -210,8 +210,11 @@ class TrainedModel:
         """A checkpoint with the averaged generator alone, in half precision: a small file to give away."""
         generator = {f"generator.{name}": value for name, value in _averaged(self.model).state_dict().items()}
         half = {name: value.half() if value.is_floating_point() else value for name, value in generator.items()}
-        data = {name: value for name, value in self.config["data"].items() if name != "root"}
-        text = yaml.safe_dump({"model": self.config["model"], "data": data}, sort_keys=False)
+        options = copy.deepcopy(self.config)
+        options["data"] = split_options({name: value for name, value in options["data"].items() if name != "root"})[0]
+        if isinstance(self.model.discriminator, ProjectedDiscriminator):
+            options["model"]["discriminator"].pop("weights", None)  # a file on this machine, which only training reads
+        text = yaml.safe_dump(options, sort_keys=False)
         about: dict[str, Any] = {
             KEY: text,
             VERSION_KEY: __version__,
@@ -278,7 +281,8 @@ def load_trained(run: str | Path, *, trust_targets: bool = False) -> TrainedMode
             table = model.class_table = ClassTable.from_state(content[TABLE_KEY])
             names = [table.names[slot] for slot in table.shares()]
         split, site = content.get(SPLIT_KEY), content.get(SITE_KEY)
-        return TrainedModel(model.eval(), config, path, list(manifest["shards"]), split, names, site)
+        images = ImageRecord.read(content)
+        return TrainedModel(model.eval(), config, path, list(manifest["shards"]), split, names, site, images)
     except Exception as error:  # what a file says may be refused in any way
         raise UsageError(f"no model can be made of {path}: {one_line(error)}{version_advice(content)}") from error
 
@@ -311,8 +315,9 @@ def load_generator(run: str | Path = SMALL_GENERATOR, *, trust_targets: bool = F
 
     Returns:
         A module in evaluation mode: latents ``(n, latent_dim)`` and, where it has ``num_classes``, classes ``(n,)`` to
-        images ``(n, C, H, W)`` in [-1, 1]. That of `decgan run train FOLDER` has ``class_names`` too, and
-        ``class_shares``: how often to draw each class, so that the sites have their proportions.
+        images ``(n, C, H, W)`` in [-1, 1]. Its ``class_names`` lists the classes by their numbers. That of
+        `decgan run train FOLDER` has ``class_shares`` too: how often to draw each class, so that the sites have their
+        proportions.
 
     Raises:
         UsageError: as `load_trained`.
@@ -321,11 +326,14 @@ def load_generator(run: str | Path = SMALL_GENERATOR, *, trust_targets: bool = F
         >>> generator = load_generator()
         >>> generator(torch.randn(2, generator.latent_dim), torch.tensor([5, 8])).shape  # a sandal and a bag
         torch.Size([2, 1, 28, 28])
+        >>> generator.class_names[8]
+        'bag'
     """
-    return generator_of(load_trained(run, trust_targets=trust_targets).model)
+    trained = load_trained(run, trust_targets=trust_targets)
+    return generator_of(trained.model, trained.class_names)
 
 
-def generator_of(model: DecentralizedGANModule) -> nn.Module:
+def generator_of(model: DecentralizedGANModule, class_names: Sequence[str] = ()) -> nn.Module:
     """A copy of a model's averaged generator for use without the model."""
     generator = copy.deepcopy(_averaged(model)).eval().requires_grad_(False)
     for layer in list(generator.modules()):
@@ -334,6 +342,8 @@ def generator_of(model: DecentralizedGANModule) -> nn.Module:
     for name in ("latent_dim", "num_classes"):  # networks of one's own may lack these, or have properties
         if getattr(generator, name, "") != getattr(model, name):
             setattr(generator, name, getattr(model, name))
+    if not hasattr(generator, "class_names"):
+        vars(generator)["class_names"] = [*class_names][: model.num_classes or 0]
     accept_flat_latents(generator)
     return generator if model.class_table is None else TrainedClasses(generator, model.class_table).eval()
 
@@ -359,33 +369,6 @@ class TrainedClasses(nn.Module):
 
 def _averaged(model: DecentralizedGANModule) -> nn.Module:
     return model.generator if model.ema_generator is None else model.ema_generator
-
-
-def drawn_batches(
-    model: DecentralizedGANModule, samples: int, seed: int = 0, *, ema: bool = True, labels: Tensor | int | None = None
-) -> Iterator[Tensor]:
-    """Images of a model, at most 256 at a time, each batch from a seed of its own.
-
-    Args:
-        model: a GAN.
-        samples: images in all.
-        seed: of the latent points.
-        ema: draw from the averaged generator.
-        labels: of a conditional GAN: the classes (samples,), or one class for all; None: all in turn.
-
-    Yields:
-        (n, C, H, W) with values in [-1, 1], on the model's device.
-    """
-    labels = model.classes_in_turn(samples) if labels is None else labels
-    for number, first in enumerate(range(0, samples, BATCH_SIZE)):
-        count = min(BATCH_SIZE, samples - first)
-        wanted = labels[first : first + count] if isinstance(labels, Tensor) else labels
-        yield model.sample(count, seed=seed * MOST_BATCHES + number, ema=ema, labels=wanted)
-
-
-def draw(model: DecentralizedGANModule, samples: int, **how: Any) -> Tensor:
-    """All images of `drawn_batches`, on the CPU."""
-    return torch.cat([batch.cpu() for batch in drawn_batches(model, samples, **how)])
 
 
 add_retired_names("evaluate")

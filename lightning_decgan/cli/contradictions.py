@@ -15,7 +15,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.callbacks.batches import find_callback
-from lightning_decgan.cli.options.config import is_referred_to
+from lightning_decgan.cli.options.spelling import is_referred_to
 from lightning_decgan.compat.lightning_api import Trainer
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.gan import DecentralizedGANModule

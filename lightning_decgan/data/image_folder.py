@@ -76,6 +76,8 @@ class ImageFolderDataModule(ImageDataModule):
         background: The colour under transparent pixels; None: white, or black if most images would vanish on white.
         encoding: The code page of tables that are not UTF-8 or UTF-16, such as ``"cp1250"``; None: it is guessed.
         ignore_case: Whether "Cat" and "cat" are one class; None: in a table they are, but single letters are not.
+        class_order: The classes are sorted by name; ``[1, 0]`` puts the second of them first. ``decgan train`` sets
+            this when it resumes a run whose classes were renamed.
         **settings: See :class:`ImageDataModule`.
 
     Raises:
@@ -112,6 +114,7 @@ class ImageFolderDataModule(ImageDataModule):
         background: str | None = None,
         encoding: str | None = None,
         ignore_case: bool | None = None,
+        class_order: Sequence[int] | None = None,
         **settings: Any,
     ) -> None:
         super().__init__(**settings)
@@ -120,6 +123,7 @@ class ImageFolderDataModule(ImageDataModule):
         self.name = re.sub(r"\W+", "_", name or self.root.name).lower()
         self._choices = labels, value_range, background
         self._spelling = encoding, ignore_case
+        self._class_order = class_order
         self._read_folder()
         check_partition_labels(self)
 
@@ -133,6 +137,8 @@ class ImageFolderDataModule(ImageDataModule):
                 f" {self.root}: put every image into the folder of its class, or set labels=False, or"
                 ' labels="folders" to leave those out'
             )
+        if (order := getattr(self, "_class_order", None)) is not None:  # an earlier release's pickle lacks it
+            self._contents.order_classes(order)
         self.class_names, self._value_range = self._contents.class_names, self._contents.look.value_range
         self.num_classes = None if self.class_names is None else len(self.class_names)
         for warning in self._contents.warnings:

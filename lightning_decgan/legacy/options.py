@@ -16,7 +16,7 @@ from hydra.core.config_store import ConfigStore
 from hydra.utils import get_object
 from omegaconf import OmegaConf
 
-from lightning_decgan.cli.options import config
+from lightning_decgan.cli.options import config, spelling
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.legacy import restore
 from lightning_decgan.legacy.restore import Function
@@ -58,6 +58,14 @@ def _command_line(translate: Function, words: Sequence[str]) -> tuple[str, list[
     return _NAME, translated
 
 
+@restore.around(spelling, "check_typed")
+def _check_typed(check: Function, words: Sequence[str]) -> None:
+    """Former options are in none of today's lists, so only the check of the whole configuration can judge them."""
+    typed = {key: value for key, _, value in (word.lstrip("+").partition("=") for word in words)}
+    if not _former_options(words, typed):
+        check(words)
+
+
 def _former_options(words: Sequence[str], typed: Mapping[str, str]) -> list[str]:
     """Which of them are typed, or named in the files of a user's `--config-dir`."""
     chosen = {*typed, *(f"{key}={value}" for key, values in typed.items() for value in values.split(","))}
@@ -95,7 +103,7 @@ def _topology_of(experiment: str) -> str | None:
     return None
 
 
-@restore.around(config, "_arguments")
+@restore.around(spelling, "_arguments")
 def _arguments(find: Function, target: Any) -> Mapping[str, inspect.Parameter]:
     """Old arguments are in no signature, but somebody reads them."""
     former = getattr(target.__init__ if isinstance(target, type) else target, "former_arguments", ())  # type: ignore[misc]

@@ -23,14 +23,14 @@ def _content(config: DictConfig) -> dict[str, Any]:
 
 
 @restore.around(build, "make_run")
-def _make_run(make: Function, config: DictConfig, offer: Any = None) -> Any:
+def _make_run(make: Function, config: DictConfig, offer: Any = None, typed: Any = None) -> Any:
     if config.get("ckpt_path") is not None:
         content = _content(config)
         with open_dict(config):
             config.data.update(split.spelling_of(content, config.data))
             if not os.path.isfile(str(config.data.get("root"))):  # archives are new
                 config.data.update(split.options_with(split.reader_in(content), config.data))
-    return make(config, offer)
+    return make(config, offer, typed)
 
 
 @restore.around(build, "_check_model")

@@ -15,7 +15,8 @@ import lightning_decgan.metrics
 from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.build import make, make_run
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.config import check_keys, compose
+from lightning_decgan.cli.options.config import compose
+from lightning_decgan.cli.options.spelling import check_keys
 from lightning_decgan.cli.run_folder.runs import leaves
 from lightning_decgan.gossip.compression import Int8, PowerGossip
 from lightning_decgan.metrics import ClassifierFeatures
@@ -178,7 +179,7 @@ def test_every_choice_of_callbacks_is_made_and_ends_the_run(option, tmp_path, mo
     }
     assert all(isinstance(callback, Callback) for callback in callbacks.values())
     assert callbacks["stop"].steps == 7
-    assert ("fidelity" in callbacks) is (option in ("default", "debug", "dinov2", "early_stopping", "inception"))
+    assert ("fidelity" in callbacks) is (option not in ("no_scores", "none"))
 
 
 @pytest.mark.parametrize("option", options("logger"))

@@ -4,7 +4,6 @@ import functools
 import json
 import shutil
 import sys
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -14,12 +13,12 @@ from PIL import Image
 from torch import nn
 
 from lightning_decgan.cli.arguments import UsageError
-from lightning_decgan.cli.checkpoint import EmbedConfig, draw, drawn_batches, load_trained
+from lightning_decgan.cli.checkpoint import load_trained
 from lightning_decgan.cli.commands import evaluate
 from lightning_decgan.cli.commands.copies import find_copies
 from lightning_decgan.cli.commands.evaluate import features_of_samples
-from lightning_decgan.cli.options.config import compose
-from lightning_decgan.data import DigitsDataModule, ImageFolderDataModule
+from lightning_decgan.cli.drawn import draw, drawn_batches
+from lightning_decgan.data import DigitsDataModule
 from lightning_decgan.metrics import (
     ClassifierFeatures,
     ExtractorFeatures,
@@ -269,13 +268,13 @@ def test_a_mirrored_run_is_scored_by_a_classifier_of_both_ways_round(tmp_path, s
 
 
 def test_samples_are_the_same_however_many_are_drawn_and_have_the_classes_in_turn(tmp_path):
-    model = load_trained(tiny_checkpoint(tmp_path, "num_classes=10")).model
+    model = load_trained(tiny_checkpoint(tmp_path, "num_classes=10", "model.generator.latent_dim=7")).model
     images = draw(model, 300, seed=2)
-    torch.testing.assert_close(draw(model, 600, seed=2)[:256], images[:256])
-    asked = []
-    model.sample = lambda n, labels, **_: asked.extend(labels.tolist()) or torch.zeros(n)
-    list(drawn_batches(model, 300))
-    assert asked == [number % 10 for number in range(300)]
+    for count in (1, 45, 257):
+        assert torch.equal(draw(model, count, seed=2), images[:count])
+    assert torch.equal(draw(model, 300, seed=2, labels=7)[7::10], images[7::10])
+    model.sample = lambda n, labels, **_: labels
+    assert torch.cat([*drawn_batches(model, 300)]).tolist() == [number % 10 for number in range(300)]
 
 
 # Which images were held back
@@ -306,24 +305,3 @@ def test_images_that_may_have_been_trained_on_are_not_taken_for_held_out_ones(fo
         assert "--part test" in line
     torch.save(load_trained(checkpoint).without_training(), tmp_path / "small.ckpt")
     assert "the images or their split" in refused("evaluate", tmp_path / "small.ckpt", *words[1:])
-
-
-def test_a_resumed_run_with_other_images_says_so(folder_run, recwarn):
-    checkpoint, folder = folder_run
-    content = torch.load(checkpoint, weights_only=True)
-    callback = EmbedConfig(compose())
-
-    def load(fraction):
-        data = ImageFolderDataModule(folder, batch_size=4, image_size=8, channels=1, validation_fraction=fraction)
-        data.setup("fit")
-        callback.on_load_checkpoint(SimpleNamespace(datamodule=data), None, content)
-
-    load(0.5)
-    assert not [warning for warning in recwarn if "other images are held back" in str(warning.message)]
-    with pytest.warns(UserWarning, match="other images are held back now"):
-        load(0.4)
-    saved = {}
-    data = ImageFolderDataModule(folder, batch_size=4, image_size=8, channels=1, validation_fraction=0.4)
-    data.setup("fit")
-    callback.on_save_checkpoint(SimpleNamespace(datamodule=data), None, saved)
-    assert saved["decgan_split"] not in (content["decgan_split"], data.split_digest()), "evaluate refuses both"

@@ -1,16 +1,22 @@
 """Generators taken away: files for other programs, a small checkpoint, and a module for scripts."""
 
+import json
 import re
 import sys
+from pathlib import Path
 
 import pytest
 import torch
 
+import lightning_decgan
 from lightning_decgan import load_generator
 from lightning_decgan.cli.arguments import UsageError
-from lightning_decgan.cli.checkpoint import load_trained
+from lightning_decgan.cli.build import make
+from lightning_decgan.cli.checkpoint import EmbedConfig, load_trained
 from lightning_decgan.cli.commands.export import run_exported
+from lightning_decgan.cli.options.config import compose
 from tests.checkpoints import tiny_checkpoint
+from tests.pictures import fill
 
 
 @pytest.fixture(scope="module", params=[None, 10], ids=["plain", "by class"])
@@ -43,6 +49,30 @@ def test_every_kind_of_generator_can_be_exported(decgan, tmp_path, model):
         assert float(re.search(r"differ by at most (\S+)", ended.out)[1]) < 1e-3
 
 
+def test_an_export_names_its_classes_and_holds_no_path_of_this_machine(decgan, tmp_path):
+    onnxruntime = pytest.importorskip("onnxruntime")
+    photos = fill(tmp_path / "photos", {"ash": 10, "birch": 10})
+    words = "data=image_folder", f"data.root={photos}", "num_classes=2"
+    tiny_checkpoint(tmp_path, *words)
+    for ending in ("onnx", "pt2", "ckpt"):
+        assert "classes: 0 ash, 1 birch" in decgan("export", "gan.ckpt", "-o", f"small.{ending}", cwd=tmp_path).out
+        stored = (tmp_path / f"small.{ending}").read_bytes()
+        for path in (tmp_path, Path(lightning_decgan.__file__).parent, Path(torch.__file__).parent):
+            assert str(path).encode() not in stored
+    extra = {"class_names": ""}
+    torch.export.load(tmp_path / "small.pt2", extra_files=extra)
+    metadata = onnxruntime.InferenceSession(tmp_path / "small.onnx").get_modelmeta().custom_metadata_map
+    assert json.loads(extra["class_names"]) == json.loads(metadata["class_names"]) == ["ash", "birch"]
+    assert load_generator(tmp_path / "small.ckpt").class_names == ["ash", "birch"]
+
+
+def test_an_export_does_not_say_where_the_discriminators_resnet_was(tmp_path):
+    config = compose(["model=projected", "image_size=32", "model.discriminator.weights=/home/anna/resnet.safetensors"])
+    content = {"decgan": EmbedConfig(config).text, "state_dict": make(config, "model").state_dict()}
+    torch.save(content, tmp_path / "gan.ckpt")
+    assert "anna" not in load_trained(tmp_path / "gan.ckpt").without_training()["decgan"]
+
+
 def test_a_small_checkpoint_is_as_good_as_a_run_to_the_commands(checkpoint, decgan, tmp_path):
     assert decgan("export", checkpoint, "-o", "small.ckpt", cwd=tmp_path).code == 0
     assert (tmp_path / "small.ckpt").stat().st_size < checkpoint.stat().st_size / 4
@@ -60,6 +90,7 @@ def test_a_generator_for_scripts_draws_from_a_run(run):
 def test_the_package_draws_clothes_without_any_run(decgan, tmp_path):
     ended = decgan("sample", "--by-class", cwd=tmp_path)
     assert ended.out == "classes.png\n"
+    assert "this is the package's small generator of clothes; for yours: decgan sample RUN" in ended.err
     images = load_generator()(torch.randn(10, 64), torch.arange(10))
     assert images.std() > 0.3, "clothes on black"
 

@@ -86,7 +86,7 @@ def test_an_exported_generator_gets_room_for_other_machines_which_do_not_need_th
     monkeypatch.setenv("DECGAN_INVITATIONS", "a file")
     words = [f"data={home / 'three'}", f"init_from={SMALL_GENERATOR}"]
     config, pretrained = compose(words), Pretrained.read(SMALL_GENERATOR)
-    pretrained.take_networks(config, ())
+    pretrained.take_networks(config, {})
     gan = make(config, "model")
     assert "took the generator (DCGANGenerator) from" in pretrained.load_into(gan)
     assert (gan.num_classes, gan.sample(1).shape) == (config.class_slots, (1, 1, 28, 28))

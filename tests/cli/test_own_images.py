@@ -227,10 +227,6 @@ def test_a_folder_of_classes_trains_a_gan_that_knows_their_names(classes, decgan
     assert (trained.class_names, trained.model.num_classes) == (["circle", "rare", "square"], 3)
     with Image.open(tmp_path / "run" / "samples" / "step-000004-consensus.png") as grid:
         assert grid.height == 3 * 50 + 2, "a row for each class"
-    other = shutil.copytree(classes, tmp_path / "other")
-    (other / "circle").rename(other / "ring")
-    ended = decgan("train", "resume=run", f"data.root={other}", "steps=+1", cwd=tmp_path)
-    assert "class rare has another number than when" in ended.err
 
 
 def test_a_broken_image_is_named_once(tmp_path):

@@ -1,5 +1,6 @@
 """Pictures of runs: samples, walks and timelines; and what is refused to be made of a file."""
 
+import csv
 import pickle
 import shutil
 
@@ -8,9 +9,10 @@ import pytest
 import torch
 from PIL import Image
 
-from lightning_decgan.cli.checkpoint import draw, load_trained
+from lightning_decgan.cli.checkpoint import load_trained
 from lightning_decgan.cli.commands.interpolate import slerp, walk
 from lightning_decgan.cli.drawing.pictures import save_animation
+from lightning_decgan.cli.drawn import draw, latents_of, taking_turns
 from lightning_decgan.gan.sampling import in_proportion
 from tests.checkpoints import tiny_checkpoint
 
@@ -51,11 +53,34 @@ def test_samples_for_another_scorer_are_those_that_evaluate_scores(checkpoint, d
     for output in ("many/", "many.npz"):
         assert decgan("sample", checkpoint, "-n", 300, "-o", output, cwd=tmp_path).code == 0
     files = np.stack([np.asarray(Image.open(path)) for path in sorted((tmp_path / "many").iterdir())])
-    scored = draw(load_trained(checkpoint).model, 300, labels=in_proportion(torch.arange(10), 300))
+    scored = draw(load_trained(checkpoint).model, 300, labels=taking_turns(in_proportion(torch.arange(10), 300)))
     np.testing.assert_array_equal(files, scored[:, 0].add(1).mul(127.5).round())
     np.testing.assert_array_equal(np.load(tmp_path / "many.npz")["arr_0"], files[..., None])
     assert refused("sample", checkpoint, "-o", "many").startswith("--output must be a new or empty folder")
     assert "-o FOLDER/" in refused("sample", checkpoint, "-n", 50_000)
+
+
+def test_files_and_arrays_have_the_classes_in_turn_and_tell_their_names(checkpoint, decgan, tmp_path):
+    names = ["a, b", "猫", *"23456789"]
+    torch.save(torch.load(checkpoint, weights_only=True) | {"decgan_classes": names}, tmp_path / "gan.ckpt")
+    for words in (("-o", "all/"), ("-o", "all.npz"), ("-o", "cats.npz", "--class", "猫")):
+        assert decgan("sample", "gan.ckpt", "-n", 12, *words, cwd=tmp_path).code == 0
+    with (tmp_path / "all.labels.csv").open(encoding="utf-8") as file:
+        assert [*csv.reader(file)] == [["file", "label"], *([f"{n:02}.png", names[n % 10]] for n in range(12))]
+    array, cats = np.load(tmp_path / "all.npz"), np.load(tmp_path / "cats.npz")
+    assert array["class_names"][array["arr_1"]].tolist() == [*names, *names[:2]]
+    assert cats["arr_1"].tolist() == [1] * 12
+    np.testing.assert_array_equal(cats["arr_0"][1::10], array["arr_0"][1::10])
+
+
+def test_truncation_shrinks_the_latents_of_samples_and_of_walks(run, decgan, tmp_path):
+    model = load_trained(run).model
+    assert decgan("sample", run, "-n", 3, "--truncation", 0.5, "-o", "half.npz", cwd=tmp_path).code == 0
+    half = model.render(0.5 * latents_of(model, seed=0, batch=0)[:3]).add(1).mul(127.5).permute(0, 2, 3, 1)
+    np.testing.assert_allclose(np.load(tmp_path / "half.npz")["arr_0"], half, atol=0.51)
+    assert decgan("interpolate", run, "--truncation", 0, "--walks", 2, "-o", "still.png", cwd=tmp_path).code == 0
+    strip = np.asarray(Image.open(tmp_path / "still.png"))
+    np.testing.assert_array_equal(strip[2:50, 2:50], strip[52:100, -50:-2])
 
 
 def test_a_seed_stands_for_its_images(checkpoint, decgan, tmp_path):
@@ -136,8 +161,7 @@ def test_the_first_image_of_a_strip_is_a_sample(run, decgan, tmp_path):
         assert image.size == (5 * 50 + 2, 3 * 50 + 2)
         strip = np.array(image)
     model = load_trained(run).model
-    torch.manual_seed(7)
-    first = model.render(model.sample_latent(6))[0, 0].add(1).mul(127.5).round().clamp(0, 255).numpy()
+    first = draw(model, 1, seed=7)[0, 0].add(1).mul(127.5).round().clamp(0, 255).numpy()
     np.testing.assert_array_equal(strip[2:50:6, 2:50:6], first.astype(np.uint8))
 
 

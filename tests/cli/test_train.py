@@ -262,8 +262,8 @@ LOSS_SCALING = "trainer.plugins=[{_target_:lightning.pytorch.plugins.MixedPrecis
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        (["topology=triangle"], "trainer: topology must be one of complete, "),
-        (["loss=hing"], "Could not find 'loss/hing' Available options in 'loss': dragan "),
+        (["topology=triangle"], "topology must be one of complete, "),
+        (["loss=hing"], "found hing; did you mean 'hinge'?"),
         (["stpes=4"], "nothing reads stpes; did you mean 'steps'?"),
         (["experimnt=digits"], "nothing reads experimnt; did you mean 'experiment'?"),
         (["+learning_rate=0.1"], "nothing reads learning_rate; did you mean 'lr'?"),
@@ -307,7 +307,7 @@ def test_what_cannot_be_used_is_said_in_one_line_before_any_worker_starts(decgan
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        ((), "steps must be more than the 4 done before, found 4: say steps=+2000"),
+        ((), "steps must be more than the 4 done before, found 4; to train longer: decgan train resume="),
         (("optim.betas=[0,1]", "steps=+2"), "optim.betas=[0,1] cannot be given with resume"),
         (("loss=hinge", "steps=+2"), "loss=hinge cannot be given with resume"),
         (("model.generator.width=5", "steps=+2"), "is of other networks than this run's"),
@@ -351,13 +351,18 @@ def test_a_torchvision_that_was_built_for_another_torch_is_named(monkeypatch):
 # Accidents
 
 
+class Fails(Callback):
+    def on_train_start(self, trainer, pl_module):
+        raise KeyError("an accident")
+
+
 def test_an_accident_in_a_run_leaves_a_reason_and_a_summary_that_says_so(decgan, tmp_path):
-    words = ["model.optimizer=SGD", "lr=1e38", "hydra.run.dir=run"]
-    with pytest.raises(FloatingPointError):
-        decgan("train", *ALONE, *words, cwd=tmp_path)
+    with pytest.raises(KeyError):
+        decgan(
+            "train", *ALONE, "callbacks.fails._target_=tests.cli.test_train.Fails", "hydra.run.dir=run", cwd=tmp_path
+        )
     summary = summary_of(tmp_path / "run")
-    assert summary["status"] == "failed"
-    assert "terminate_on_nan=False" in summary["error"]
+    assert (summary["status"], summary["error"]) == ("failed", "KeyError: 'an accident'")
     assert "training failed: " in (tmp_path / "run" / "train.log").read_text()
 
 

@@ -21,7 +21,7 @@ import lightning_decgan
 from lightning.pytorch.trainer.connectors import signal_connector
 from lightning.pytorch import Trainer
 from lightning.pytorch.demos.boring_classes import BoringModel
-from lightning_decgan.cli.callbacks.stopping import SaveAndStop, stops_on_signals
+from lightning_decgan.cli.callbacks.stopping import SaveAndStop, StopOnSignals
 
 for module in pkgutil.walk_packages(lightning_decgan.__path__, "lightning_decgan."):
     importlib.import_module(module.name)
@@ -30,7 +30,7 @@ if sys.platform == "win32":  # Lightning has chosen its way at its import, and a
     signal_connector._IS_WINDOWS, signal_connector._SignalConnector._get_current_signal_handlers = True, dict
 model, stopper = BoringModel(), SaveAndStop(Path("stopped.ckpt"))
 trainer = Trainer(strategy="decentralized_gossip", accelerator="cpu", devices=2, max_steps=20, callbacks=[stopper])
-with stops_on_signals(stopper, None):
+with StopOnSignals(stopper, None):
     trainer.fit(model)
 trainer.save_checkpoint("end.ckpt")
 Path(f"end-{trainer.global_rank}").write_text(f"{trainer.world_size} {model.layer.weight.tolist()}")

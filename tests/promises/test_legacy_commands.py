@@ -7,7 +7,8 @@ from PIL import Image
 
 from lightning_decgan import PowerGossip
 from lightning_decgan.cli.build import make
-from lightning_decgan.cli.options.config import check_keys, compose
+from lightning_decgan.cli.options.config import compose
+from lightning_decgan.cli.options.spelling import check_keys
 from lightning_decgan.topology import Ring, Torus, build_topology
 from tests.promises.deprecations import deprecated
 

@@ -47,6 +47,7 @@ class LogFile(Callback):
         if self._job_logging and not HydraConfig.initialized():
             configure_log(OmegaConf.create(self._job_logging))
             tidy_terminal()
+            logging.raiseExceptions = False
             warnings.showwarning = _also_to_file(warnings.showwarning)
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:

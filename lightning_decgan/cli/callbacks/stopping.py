@@ -8,10 +8,10 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
+from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Self
 
 import torch
 
@@ -101,9 +101,8 @@ class SaveAndStop(Callback):
             self._batches[trainer.local_rank] = training_batches(trainer)
 
 
-@contextmanager
-def stops_on_signals(callback: SaveAndStop, summary: Path | None) -> Iterator[list[int]]:
-    """Lets the first Ctrl-C, SIGTERM or end of the terminal stop training with a checkpoint, and a second one at once.
+class StopOnSignals:
+    """Within the block, a first Ctrl-C, SIGTERM or hangup stops training with a checkpoint, and a second one at once.
 
     Workers end with this process: they would train on, and it would wait for them.
 
@@ -111,54 +110,62 @@ def stops_on_signals(callback: SaveAndStop, summary: Path | None) -> Iterator[li
         callback: of the trainer.
         summary: the run's file that says how it has ended.
 
-    Yields:
-        The signals that have come.
+    Attributes:
+        signals: those that have come.
 
     Raises:
         KeyboardInterrupt, SystemExit: at the end of the block, if a signal has ended training before its time.
     """
-    asked: list[int] = []
 
-    def handle(number: int, frame: object) -> None:
-        if number == _HANGUP:
-            signal.signal(number, signal.SIG_IGN)  # a shell that ends sends it twice
-        if asked and (is_open_run() or number == _HANGUP) and number != _ALARM:
-            return  # the same once more, by way of `decgan run`, which ends its workers itself; or the terminal closed
-        asked.append(number)  # first of all, because another signal may interrupt this handler
-        if len(asked) == 1 and callback.ask():
-            if number == signal.SIGTERM and summary is not None:
-                with suppress(OSError):  # now: Docker kills ten seconds later, when a validation may still go on
-                    if json.loads(summary.read_text())["status"] != "finished":
-                        mark_failed(summary, cause_of(SystemExit(128 + number)))
-            if number == signal.SIGTERM and _ALARM:
-                signal.alarm(SAVE_SECONDS)
-            with suppress(OSError):  # Ctrl-C has ended `tee` too
-                if not is_open_run():  # `decgan run` has said so
-                    print("\nSaving a checkpoint. Once more ends the run at once.", flush=True)
-        else:
-            end(asked[0])
+    def __init__(self, callback: SaveAndStop, summary: Path | None) -> None:
+        self._callback, self._summary = callback, summary
+        self.signals: list[int] = []
+        self._handlers: dict[signal.Signals, Any] = {}  # those from before the block
+        self._other_children: set[BaseProcess] = set()
 
-    def end(number: int) -> NoReturn:
-        raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(128 + number)
+    def __enter__(self) -> Self:
+        if threading.current_thread() is threading.main_thread():  # Python lets no other thread handle signals
+            for number in filter(None, (*_SIGNALS, _ALARM)):
+                if signal.getsignal(number) != signal.SIG_IGN:  # as of a program in the background
+                    self._handlers[number] = signal.signal(number, self._handle)
+        self._other_children = set(multiprocessing.active_children())
+        return self
 
-    before: dict[signal.Signals, Any] = {}
-    if threading.current_thread() is threading.main_thread():  # Python lets no other thread handle signals
-        for number in filter(None, (*_SIGNALS, _ALARM)):
-            if signal.getsignal(number) != signal.SIG_IGN:  # as of a program in the background
-                before[number] = signal.signal(number, handle)
-    others = set(multiprocessing.active_children())
-    try:
-        try:
-            yield asked
-        except SIGTERMException:  # what Lightning makes of a SIGTERM where there is one process
-            end(signal.SIGTERM)
-        if asked and callback.has_stopped:  # else it was at its end already
-            end(asked[0])
-    finally:
-        if _ALARM in before:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if _ALARM in self._handlers:
             signal.alarm(0)
-        for worker in set(multiprocessing.active_children()) - others:
+        for worker in set(multiprocessing.active_children()) - self._other_children:
             worker.kill()
             worker.join()
-        for number, handler in before.items():
+        for number, handler in self._handlers.items():
             signal.signal(number, handler or signal.SIG_DFL)
+        if isinstance(error, SIGTERMException):  # what Lightning makes of a SIGTERM where there is one process
+            _end(signal.SIGTERM)
+        if error is None and self.signals and self._callback.has_stopped:  # else it was at its end already
+            _end(self.signals[0])
+
+    def _handle(self, number: int, frame: object) -> None:
+        if number == _HANGUP:
+            signal.signal(number, signal.SIG_IGN)  # a shell that ends sends it twice
+        if self.signals and (is_open_run() or number == _HANGUP) and number != _ALARM:
+            return  # the same once more, by way of `decgan run`, which ends its workers itself; or the terminal closed
+        self.signals.append(number)  # first of all, because another signal may interrupt this handler
+        if len(self.signals) > 1 or not self._callback.ask():
+            _end(self.signals[0])
+        if number == signal.SIGTERM:
+            self._prepare_to_be_killed()
+        with suppress(OSError):  # Ctrl-C has ended `tee` too
+            if not is_open_run():  # `decgan run` has said so
+                print("\nSaving a checkpoint. Once more ends the run at once.", flush=True)
+
+    def _prepare_to_be_killed(self) -> None:
+        """Note the end now, and limit the time for saving. Docker kills after ten seconds, even during a validation."""
+        with suppress(OSError):
+            if self._summary is not None and json.loads(self._summary.read_text())["status"] != "finished":
+                mark_failed(self._summary, cause_of(SystemExit(128 + signal.SIGTERM)))
+        if _ALARM:
+            signal.alarm(SAVE_SECONDS)
+
+
+def _end(number: int) -> NoReturn:
+    raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(128 + number)

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from lightning_decgan.cli.checkpoint import drawn_batches
 from lightning_decgan.cli.drawing.pictures import Rows, draw_rows
+from lightning_decgan.cli.drawn import drawn_batches
 from lightning_decgan.metrics import check_memorization, real_features
 
 if TYPE_CHECKING:

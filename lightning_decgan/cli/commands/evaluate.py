@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import copy
 import os
+import shlex
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict, replace
@@ -207,23 +208,58 @@ def _load_data(arguments: argparse.Namespace, trained: TrainedModel) -> ImageDat
         options["download"] = False
     if arguments.data_root is not None:
         options["root"] = Path(arguments.data_root)  # a text with ${x} in it would be resolved
-    try:
-        data = instantiate(options, _convert_="all")
-    except HydraException as error:
-        reason = one_line(error.__cause__ or error)
-        raise UsageError(f"data: {reason}; --data-root says where it is on this machine") from error
+    options.pop("class_order", None)
+
+    def make(**more: Any) -> Any:
+        try:
+            return instantiate(options | more, _convert_="all")
+        except HydraException as error:
+            reason = one_line(error.__cause__ or error)
+            raise UsageError(f"data: {reason}; --data-root says where it is on this machine") from error
+
+    data = make()
     if not isinstance(data, ImageDataModule):
         raise UsageError(f"data must be an ImageDataModule to be scored, found {type(data).__name__}")
+    if order := _class_order(trained, data):
+        data = make(class_order=order)
     data.setup("fit")
     trained.model.check_data(data)  # another folder may have other classes, and samples are drawn by their numbers
-    unseen_needed = arguments.part == "validation" or arguments.memorization
-    if unseen_needed and trained.split not in (None, data.split_digest()):
+    if arguments.part == "validation" or arguments.memorization:
+        _check_held_back(arguments, trained, data)
+    return data
+
+
+def _class_order(trained: TrainedModel, data: ImageDataModule) -> list[int] | None:
+    """Return the order that gives a folder's classes the model's numbers, if they were renamed."""
+    from lightning_decgan.cli.image_record import match_classes
+    from lightning_decgan.data.base import names_of_classes
+
+    stored = trained.config["data"].get("class_order")
+    is_comparable = trained.model.class_table is None and len(trained.class_names) == len(names_of_classes(data)) > 0
+    if not is_comparable or not hasattr(data, "_contents"):
+        return stored
+    order = [number for number in match_classes(trained.class_names, trained.images, data) if number is not None]
+    if len(order) < len(trained.class_names):
+        return stored
+    return None if order == sorted(order) else order
+
+
+def _check_held_back(arguments: argparse.Namespace, trained: TrainedModel, data: ImageDataModule) -> None:
+    """Refuse validation images that are not the run's own, and say so if its own may have been trained on."""
+    last_split, _, earlier = (trained.split or data.split_digest()).partition(" after ")
+    command = ["decgan", "evaluate", str(arguments.run), *["--trust-targets"] * arguments.trust_targets]
+    command += [] if arguments.data_root is None else ["--data-root", arguments.data_root]
+    if last_split != data.split_digest():
         raise UsageError(
             f"data: the images or their split are not those that {trained.path} was trained on, so images held back"
-            " here may have been trained on; give the data of the run (--data-root), or without --memorization use"
-            " --part train or, where the data has test images, --part test"
+            " here may have been trained on; give the data of the run (--data-root), use --part test where the data has"
+            f" test images, or compare with all images: {shlex.join([*command, '--part', 'all'])}"
         )
-    return data
+    doubt = "the run was resumed on other images, so some of those that it holds back may have been trained on"
+    if earlier and arguments.memorization:
+        raise UsageError(f"--memorization needs unseen images, but {doubt}; for the scores: {shlex.join(command)}")
+    if earlier:
+        print(doubt, file=sys.stderr)
 
 
 def _load_features(arguments: argparse.Namespace, data: ImageDataModule, mirror: bool) -> Any:
@@ -258,7 +294,7 @@ def features_of_samples(
     """Features of generated images, (samples, num_features), on the CPU; never all images are in memory."""
     import torch
 
-    from lightning_decgan.cli.checkpoint import BATCH_SIZE, drawn_batches
+    from lightning_decgan.cli.drawn import BATCH_SIZE, drawn_batches
     from lightning_decgan.data.images import with_progress
     from lightning_decgan.metrics import extract
 

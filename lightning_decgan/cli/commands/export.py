@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import io
+import json
 import logging
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -42,6 +43,7 @@ def main(argv: Sequence[str]) -> int:
     import torch
 
     from lightning_decgan.cli.checkpoint import generator_of, load_trained
+    from lightning_decgan.data.folder.left_out import printable
     from lightning_decgan.utils.files import write_bytes_atomically
 
     if (
@@ -58,16 +60,17 @@ def main(argv: Sequence[str]) -> int:
         table = trained.table("--site", arguments.site)
         table.sites = table.trained(arguments.site)
         trained = replace(trained, site=arguments.site)
-    generator: Any = generator_of(trained.model)
+    generator: Any = generator_of(trained.model, trained.class_names)
     latent_shape = trained.model.sample_latent(1).shape[1:]
     torch.manual_seed(arguments.seed)
-    buffer = io.BytesIO()
+    names = generator.class_names if trained.model.class_table else trained.class_names[: generator.num_classes or 0]
+    buffer, metadata = io.BytesIO(), {"class_names": json.dumps(names)}
     if ending == ".ckpt":
         torch.save(trained.without_training(), buffer)
     elif ending == ".pt2":
-        torch.export.save(_program(generator, latent_shape), buffer)
+        torch.export.save(_program(generator, latent_shape), buffer, extra_files=metadata)
     else:
-        buffer.write(_onnx(_program(generator, latent_shape)))
+        buffer.write(_onnx(_program(generator, latent_shape), metadata))
     write_bytes_atomically(path, buffer.getbuffer())
 
     batches = [_inputs(generator, latent_shape, count) for count in (1, 5)]
@@ -82,6 +85,8 @@ def main(argv: Sequence[str]) -> int:
     if hasattr(generator, "class_shares"):
         shares = enumerate(zip(generator.class_names, generator.class_shares.tolist(), strict=True))
         print("shares of the classes:", ", ".join(f"{label} {name} {share:.1%}" for label, (name, share) in shares))
+    elif names:
+        print("classes:", ", ".join(f"{label} {printable(name)}" for label, name in enumerate(names)))
     print(path)
     return 0
 
@@ -117,10 +122,14 @@ def _program(generator: Any, latent_shape: Sequence[int]) -> ExportedProgram:
     inputs, batch = _inputs(generator, latent_shape, 5), torch.export.Dim("batch", max=_MOST_IMAGES)
     # A network of the user's own may do anything.
     with as_usage_error(Exception, prefix=f"{type(generator).__name__} cannot be exported by torch.export: "):
-        return torch.export.export(generator, inputs, dynamic_shapes=tuple({0: batch} for _ in inputs))
+        program = torch.export.export(generator, inputs, dynamic_shapes=tuple({0: batch} for _ in inputs))
+    for part in program.graph_module.modules():
+        for node in part.graph.nodes if isinstance(part, torch.fx.GraphModule) else ():
+            node.meta.pop("stack_trace", None)  # it has the paths of this machine's source files
+    return program
 
 
-def _onnx(program: ExportedProgram) -> bytes:
+def _onnx(program: ExportedProgram, metadata: Mapping[str, str]) -> bytes:
     import torch
 
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # it tells what it does not find of torchvision
@@ -134,6 +143,9 @@ def _onnx(program: ExportedProgram) -> bytes:
             simpler = {aten._native_batch_norm_legit_no_training.default: _batch_norm, aten.addcmul.default: _addcmul}
             exported = export(program.run_decompositions(simpler))
     assert exported is not None
+    for node in exported.model.graph.all_nodes():
+        node.metadata_props.pop("pkg.torch.onnx.stack_trace", None)
+    exported.model.metadata_props.update(metadata)
     return exported.model_proto.SerializeToString()
 
 

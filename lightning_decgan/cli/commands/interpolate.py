@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from lightning_decgan.cli.arguments import Parser, UsageError, announce_torch, integer
 from lightning_decgan.cli.run_folder.runs import run_folder
@@ -38,10 +38,7 @@ def main(argv: Sequence[str]) -> int:
         default=80,
         help="how long each frame is shown (default: 80)",
     )
-    parser.add_argument(
-        "--no-ema", action="store_true", help="draw from the generator of the last step, not from its moving average"
-    )
-    parser.add_argument("--class", dest="label", metavar="NAME", help="of a conditional GAN: draw this class only")
+    parser.add_drawing()
     parser.add_output("interpolation.png", ".png", ".gif", ".webp")
     arguments = parser.parse_args(argv)
     path = arguments.output or run_folder(arguments.run) / "interpolation.png"
@@ -55,14 +52,17 @@ def main(argv: Sequence[str]) -> int:
     from lightning_decgan.callbacks.sample_grid import image_grid, save_png, to_pil
     from lightning_decgan.cli.checkpoint import load_trained
     from lightning_decgan.cli.drawing.pictures import save_animation
+    from lightning_decgan.cli.drawn import latents_of, truncated
 
     trained = load_trained(arguments.run, trust_targets=arguments.trust_targets)
     model, label = trained.model, trained.label(arguments.label)
-    torch.manual_seed(arguments.seed)
-    anchors = model.sample_latent(points * arguments.walks).unflatten(0, (points, arguments.walks))
+    # Walk n begins at sample n of `decgan sample`, and is the same beside any number of others.
+    anchors = torch.stack([latents_of(model, arguments.seed, point)[: arguments.walks] for point in range(points)])
     # A subclass may draw latents with more axes, and angles are those between whole latents.
     latents = walk(anchors.flatten(2), arguments.steps, closed=moves).unflatten(2, anchors.shape[2:])
-    frames = [model.render(latent, labels=label, ema=not arguments.no_ema) for latent in latents]
+    torch.manual_seed(arguments.seed)  # for a generator that draws noise of its own
+    how: dict[str, Any] = {"labels": label, "ema": not arguments.no_ema}
+    frames = [model.render(truncated(model, latent, arguments.truncation), **how) for latent in latents]
     if moves:
         columns = math.ceil(math.sqrt(arguments.walks))
         save_animation([to_pil(image_grid(frame, columns)) for frame in frames], path, arguments.milliseconds)

@@ -22,6 +22,32 @@ _MOST_SAMPLES, _MOST_IN_GRID = 100_000_000, 10_000
 
 def main(argv: Sequence[str]) -> int:
     """Runs `decgan sample`."""
+    arguments = _parse(argv)
+    announce_torch("sample")
+    from lightning_decgan.cli.checkpoint import load_trained
+
+    trained = load_trained(arguments.run, trust_targets=arguments.trust_targets)
+    how = {"seed": arguments.seed, "ema": not arguments.no_ema, "truncation": arguments.truncation}
+    how["labels"] = trained.label(arguments.label)
+    if arguments.site is not None:
+        how["labels"] = trained.labels_of_site(arguments.site, arguments.samples)
+    if not _is_grid(arguments):
+        draw, name = _files, ""
+    elif arguments.by_site:
+        draw, name = _by_site, "sites.png"
+    elif arguments.by_class:
+        draw, name = _by_class, "classes.png"
+    elif arguments.per_worker:
+        draw, name = _per_worker, "workers.png"
+    else:
+        draw, name = _grid, "samples.png"
+    path = arguments.output or run_folder(arguments.run) / name
+    draw(trained, arguments, path, how)
+    print(path)
+    return 0
+
+
+def _parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = Parser("sample", "Draw images from the averaged generator of a run, into its folder.")
     parser.add_model()
     what = parser.add_mutually_exclusive_group()
@@ -35,12 +61,9 @@ def main(argv: Sequence[str]) -> int:
         action="store_true",
         help="a row for each worker's own generator, below the average of all workers",
     )
-    parser.add_argument("--class", dest="label", metavar="NAME", help="of a conditional GAN: draw this class only")
+    parser.add_drawing()
     parser.add_argument("--site", metavar="NAME", help="draw only what this site has; it is named after its machine")
     parser.add_argument("--columns", type=integer(1, 1000), default=8, metavar="N", help="images in a row (default: 8)")
-    parser.add_argument(
-        "--no-ema", action="store_true", help="draw from the generator of the last step, not from its moving average"
-    )
     parser.add_argument(
         "-o",
         "--output",
@@ -50,7 +73,7 @@ def main(argv: Sequence[str]) -> int:
         " FOLDER/ for single PNG files; or a .npz for one array",
     )
     arguments = parser.parse_args(argv)
-    is_grid = arguments.output is None or arguments.output.suffix.lower() == ".png"
+    is_grid = _is_grid(arguments)
     if not is_grid and (arguments.by_class or arguments.by_site or arguments.per_worker):
         parser.error("--by-class, --by-site and --per-worker draw a grid, so --output must end in .png")
     if is_grid and arguments.samples > _MOST_IN_GRID:
@@ -62,55 +85,11 @@ def main(argv: Sequence[str]) -> int:
         parser.error("--by-class draws all classes, --class one: use one of them")
     if (arguments.site is not None) + arguments.by_site + (arguments.label is not None) > 1:
         parser.error("--site, --by-site and --class each say what to draw: use one of them")
-    announce_torch("sample")
-    import torch
+    return arguments
 
-    from lightning_decgan.callbacks.sample_grid import image_grid, row_names, save_png
-    from lightning_decgan.cli.checkpoint import draw, load_trained
-    from lightning_decgan.cli.drawing.pictures import Rows, draw_rows
 
-    trained = load_trained(arguments.run, trust_targets=arguments.trust_targets)
-    folder = run_folder(arguments.run)
-    how = {"seed": arguments.seed, "ema": not arguments.no_ema, "labels": trained.label(arguments.label)}
-    if arguments.site is not None:
-        how["labels"] = trained.labels_of_site(arguments.site, arguments.samples)
-    if not is_grid:
-        path = arguments.output
-        _write_files(trained, arguments.samples, path, how)
-    elif arguments.by_site:
-        path, sites = arguments.output or folder / "sites.png", trained.table("--by-site").trained()
-        rows = [trained.labels_of_site(site.name, arguments.columns) for site in sites]
-        images = torch.stack([draw(trained.model, arguments.columns, **{**how, "labels": row}) for row in rows])
-        draw_rows(path, "site by site", Rows(images, row_names([site.name for site in sites])[0]))
-        for site in sites:
-            print(f"{site.name}: {site.weight / sum(each.weight for each in sites):.0%} of the samples")
-    elif arguments.by_class:
-        if trained.model.num_classes is None:
-            raise UsageError(f"--by-class needs a conditional GAN, found one without classes in {trained.path}")
-        path = arguments.output or folder / "classes.png"
-        # the same latents in every row: what changes down a column is the class alone
-        classes = dict(zip(trained.classes, trained.class_names, strict=False))
-        if arguments.site is not None:
-            classes = {label: classes[label] for label in trained.table("--site").shares(arguments.site)}
-        images = torch.stack([draw(trained.model, arguments.columns, **{**how, "labels": label}) for label in classes])
-        names, legend = row_names([*classes.values()])
-        draw_rows(path, "class by class", Rows(images, names))
-        for line in legend:
-            print(line)
-    elif arguments.per_worker:
-        path = arguments.output or folder / "workers.png"
-        consensus = draw(trained.model, arguments.columns, **how)
-        own = {worker: draw(model, arguments.columns, **how) for worker, model in trained.worker_models()}
-        labels = ["consensus", *(f"worker {worker}" for worker in own)]
-        draw_rows(path, "the same latents, worker by worker", Rows(torch.stack([consensus, *own.values()]), labels))
-        for worker, images in own.items():
-            distance = distance_from(consensus, images)
-            print(f"worker {worker}: differs from the consensus {distance:.3f} times as much as two samples do")
-    else:
-        path = arguments.output or folder / "samples.png"
-        save_png(image_grid(draw(trained.model, arguments.samples, **how), arguments.columns), path)
-    print(path)
-    return 0
+def _is_grid(arguments: argparse.Namespace) -> bool:
+    return arguments.output is None or arguments.output.suffix.lower() == ".png"
 
 
 def _output(text: str) -> Path:
@@ -122,19 +101,74 @@ def _output(text: str) -> Path:
     return path
 
 
-def _write_files(trained: TrainedModel, samples: int, path: Path, how: dict[str, Any]) -> None:
-    """Write the samples that `decgan evaluate` scores with the same seed, if the classes are equally frequent."""
-    from lightning_decgan.cli.checkpoint import BATCH_SIZE, drawn_batches
-    from lightning_decgan.cli.commands.sample_files import write_folder, write_npz
+def _grid(trained: TrainedModel, arguments: argparse.Namespace, path: Path, how: dict[str, Any]) -> None:
+    from lightning_decgan.callbacks.sample_grid import image_grid, save_png
+    from lightning_decgan.cli.drawn import draw
+
+    save_png(image_grid(draw(trained.model, arguments.samples, **how), arguments.columns), path)
+
+
+def _by_site(trained: TrainedModel, arguments: argparse.Namespace, path: Path, how: dict[str, Any]) -> None:
+    sites = trained.table("--by-site").trained()
+    rows = [(site.name, trained.labels_of_site(site.name, arguments.columns)) for site in sites]
+    _draw_rows(trained, rows, arguments.columns, path, "site by site", how)
+    for site in sites:
+        print(f"{site.name}: {site.weight / sum(each.weight for each in sites):.0%} of the samples")
+
+
+def _by_class(trained: TrainedModel, arguments: argparse.Namespace, path: Path, how: dict[str, Any]) -> None:
+    if trained.model.num_classes is None:
+        raise UsageError(f"--by-class needs a conditional GAN, found one without classes in {trained.path}")
+    names = dict(zip(trained.classes, trained.class_names, strict=False))
+    labels = names if arguments.site is None else trained.table("--site").shares(arguments.site)
+    rows = [(names[label], label) for label in labels]
+    for line in _draw_rows(trained, rows, arguments.columns, path, "class by class", how):
+        print(line)
+
+
+def _draw_rows(
+    trained: TrainedModel, rows: Sequence[tuple[str, Any]], columns: int, path: Path, title: str, how: dict[str, Any]
+) -> list[str]:
+    """Draw rows with these names and labels, all from the same latents. Return the legend, if names need one."""
+    import torch
+
+    from lightning_decgan.callbacks.sample_grid import row_names
+    from lightning_decgan.cli.drawing.pictures import Rows, draw_rows
+    from lightning_decgan.cli.drawn import draw
+
+    images = torch.stack([draw(trained.model, columns, **how | {"labels": labels}) for _, labels in rows])
+    names, legend = row_names([name for name, _ in rows])
+    draw_rows(path, title, Rows(images, names))
+    return legend
+
+
+def _per_worker(trained: TrainedModel, arguments: argparse.Namespace, path: Path, how: dict[str, Any]) -> None:
+    import torch
+
+    from lightning_decgan.cli.drawing.pictures import Rows, draw_rows
+    from lightning_decgan.cli.drawn import draw
+
+    consensus = draw(trained.model, arguments.columns, **how)
+    own = {worker: draw(model, arguments.columns, **how) for worker, model in trained.worker_models()}
+    names = ["consensus", *(f"worker {worker}" for worker in own)]
+    draw_rows(path, "the same latents, worker by worker", Rows(torch.stack([consensus, *own.values()]), names))
+    for worker, images in own.items():
+        distance = distance_from(consensus, images)
+        print(f"worker {worker}: differs from the consensus {distance:.3f} times as much as two samples do")
+
+
+def _files(trained: TrainedModel, arguments: argparse.Namespace, path: Path, how: dict[str, Any]) -> None:
+    """Write single files or one array, with the class of each sample."""
+    from lightning_decgan.cli.commands.sample_files import Classes, write_folder, write_npz
+    from lightning_decgan.cli.drawn import BATCH_SIZE, drawn_batches
     from lightning_decgan.data.images import with_progress
 
-    model = trained.model
-    has_named_classes = model.class_table is None and not trained.config["data"].get("groups")
-    if how["labels"] is None and has_named_classes and (labels := model.classes_in_turn(samples)) is not None:
-        how = how | {"labels": labels.sort().values}
-    batches = with_progress(drawn_batches(model, samples, **how), math.ceil(samples / BATCH_SIZE), "batches of samples")
+    count = arguments.samples
+    batches = drawn_batches(trained.model, count, **how)
     write = write_npz if path.suffix.lower() == ".npz" else write_folder
-    write(batches, samples, path)
+    labels = trained.model.classes_in_turn(count) if how["labels"] is None else how["labels"]
+    classes = None if labels is None else Classes.of(labels, count, trained.classes, trained.class_names)
+    write(with_progress(batches, math.ceil(count / BATCH_SIZE), "batches of samples"), count, path, classes)
 
 
 def distance_from(consensus: Tensor, own: Tensor) -> float:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import csv
 import io
 import itertools
+import os
 import shutil
+import sys
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 from PIL import Image
@@ -17,7 +21,19 @@ from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.utils.files import replaced
 
 
-def write_folder(batches: Iterable[Tensor], count: int, folder: Path) -> None:
+class Classes(NamedTuple):
+    """The class of each sample as a number from 0, and the name of each number."""
+
+    numbers: np.ndarray
+    names: Sequence[str]
+
+    @classmethod
+    def of(cls, labels: Tensor | int, count: int, all_labels: Sequence[int], names: Sequence[str]) -> Classes:
+        """Number the labels that a model was given. `all_labels` has the label of each name, in ascending order."""
+        return cls(np.broadcast_to(np.searchsorted(all_labels, np.asarray(labels)), count).astype(np.int64), names)
+
+
+def write_folder(batches: Iterable[Tensor], count: int, folder: Path, classes: Classes | None = None) -> None:
     """Write `count` images as numbered PNG files. The folder must be empty, as a scorer reads all its files."""
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise UsageError(f"--output must be a new or empty folder, found files in {folder}")
@@ -25,19 +41,37 @@ def write_folder(batches: Iterable[Tensor], count: int, folder: Path) -> None:
     digits = len(str(count - 1))
     for number, pixels in enumerate(itertools.chain.from_iterable(_as_pixels(batches, count, folder))):
         Image.fromarray(pixels.squeeze(2) if pixels.shape[2] == 1 else pixels).save(folder / f"{number:0{digits}}.png")
+    if classes is not None:
+        rows = ((f"{number:0{digits}}.png", classes.names[its]) for number, its in enumerate(classes.numbers))
+        _write_table(Path(f"{os.path.abspath(folder)}.labels.csv"), rows)
 
 
-def write_npz(batches: Iterable[Tensor], count: int, path: Path) -> None:
-    """Write `count` images as the uint8 array `arr_0` of shape (n, height, width, channels), whole or not at all."""
-    with (
-        replaced(path) as unfinished,
-        zipfile.ZipFile(unfinished, "w") as archive,
-        archive.open("arr_0.npy", "w", force_zip64=True) as file,
-    ):
-        for number, pixels in enumerate(_as_pixels(batches, count, path.parent)):
-            if number == 0:
-                file.write(_header((count, *pixels.shape[1:])))
-            file.write(pixels.tobytes())
+def _write_table(path: Path, rows: Iterable[tuple[str, str]]) -> None:
+    """Write each file's class beside the folder, where no scorer takes the table for an image."""
+    try:
+        with replaced(path) as unfinished, unfinished.open("w", newline="", encoding="utf-8") as file:
+            csv.writer(file).writerows(itertools.chain([("file", "label")], rows))
+    except OSError as error:
+        print(f"the classes cannot be written to {path}: {error.strerror}; an .npz has them inside", file=sys.stderr)
+    else:
+        print(f"the class of each file: {path}", file=sys.stderr)
+
+
+def write_npz(batches: Iterable[Tensor], count: int, path: Path, classes: Classes | None = None) -> None:
+    """Write `count` images as the uint8 array `arr_0` of shape (n, height, width, channels), whole or not at all.
+
+    Their classes are `arr_1`, as for the evaluator of ADM, and `class_names` has the name of each.
+    """
+    with replaced(path) as unfinished, zipfile.ZipFile(unfinished, "w") as archive:
+        with archive.open("arr_0.npy", "w", force_zip64=True) as file:
+            for number, pixels in enumerate(_as_pixels(batches, count, path.parent)):
+                if number == 0:
+                    file.write(_header((count, *pixels.shape[1:])))
+                file.write(pixels.tobytes())
+        if classes is not None:
+            for name, array in (("arr_1", classes.numbers), ("class_names", np.array(classes.names, str))):
+                with archive.open(f"{name}.npy", "w", force_zip64=True) as file:
+                    np.lib.format.write_array(file, array, allow_pickle=False)
 
 
 def _header(shape: tuple[int, ...]) -> bytes:

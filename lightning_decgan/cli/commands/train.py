@@ -10,12 +10,12 @@ import json
 import logging
 import multiprocessing
 import os
-import shlex
 import sys
 import warnings
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,20 +26,19 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from lightning_decgan.cli import sweep
+from lightning_decgan.cli import last_lines, sweep
 from lightning_decgan.cli.arguments import UsageError, announce_torch, as_usage_error, usable_cores
 from lightning_decgan.cli.commands.report import write_report
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.config import command_line, hidden_files, keep_stored_betas, trained_steps
+from lightning_decgan.cli.options.config import command_line, hidden_files, keep_stored_betas
 from lightning_decgan.cli.options.own_images import with_recipe
 from lightning_decgan.cli.options.own_networks import drop_recipe_settings
+from lightning_decgan.cli.options.spelling import check_typed
 from lightning_decgan.cli.options.words import COMPLETION_FLAGS, asks_for_sweep, only_asks, options_in, plain_words
 from lightning_decgan.cli.run_folder.runs import (
-    BEFORE_SITE_LEFT,
     claim_folder,
     failed_jobs,
-    find_checkpoint,
     holds_run,
     path_option,
     runs_below,
@@ -52,7 +51,9 @@ from lightning_decgan.utils.temporary import changed, restored_environment
 from lightning_decgan.utils.terminal import log_detail
 
 if TYPE_CHECKING:
+    from lightning_decgan.cli.options.pretrained import Pretrained
     from lightning_decgan.cli.run_folder.run_facts import Run
+    from lightning_decgan.compat.lightning_api import Trainer
 
 log = logging.getLogger(__name__)
 
@@ -65,44 +66,17 @@ def main(argv: Sequence[str]) -> int:
             `--join ADDRESS:PORT/KEY` this machine joins a run, as by `decgan run --join ADDRESS:PORT/KEY train`.
 
     Returns:
-        The exit code: 0 done, 75 done without workers that were lost on the way, unless they may come and go. A sweep
-        ends with 1 if a job has failed, or else with 2 if one was refused.
+        The exit code: 0 done, 1 after a NaN or on a full disk, 75 done without workers that were lost on the way,
+        unless they may come and go. A sweep ends with 1 if a job has failed, or else with 2 if one was refused.
     """
     if "--join" in argv:
         from lightning_decgan.cli.commands import run
 
         at = argv.index("--join")
         return run.main([*argv[at : at + 2], "train", *argv[:at], *argv[at + 2 :]])
-    refused: list[UsageError] = []
-    folders: list[Path] = []  # of the jobs that ran in this process
-
-    def job(config: DictConfig) -> float | None:
-        """One run. In a sweep it returns the score for Hydra's sweeper."""
-        from lightning_decgan.cli.callbacks.log_file import tidy_terminal
-
-        tidy_terminal()
-        is_sweep = HydraConfig.get().mode == RunMode.MULTIRUN
-        swept = sweep.swept_options(typed) if is_sweep else {}
-        for line in drop_recipe_settings(config, typed | swept):
-            print(line, file=sys.stderr)
-        train_here = partial(train, config, typed | swept, chosen, offer)
-        try:
-            if is_sweep:
-                sweep.SweepFolder.path = sweep.SweepFolder.path or Path(HydraConfig.get().sweep.dir).absolute()
-                return sweep.run_job(config, swept, train_here)
-            train_here()
-        except UsageError as error:
-            if is_sweep:
-                raise
-            _remove_unused(Path(HydraConfig.get().runtime.output_dir))
-            refused.append(error)  # Hydra would print a line of its own about it
-        finally:  # a run that was interrupted has a page too
-            with suppress(OmegaConfBaseException):
-                folders.append(Path(config.run_dir).absolute())
-        return None
-
     argv = plain_words(argv)
     if not only_asks(argv):
+        check_typed(argv)
         announce_torch("train")
     elif not {*COMPLETION_FLAGS} & {*argv}:
         print("decgan train: reading the config files ...", file=sys.stderr, flush=True)
@@ -112,21 +86,91 @@ def main(argv: Sequence[str]) -> int:
     name, words = command_line(argv)
     for text in filter(None, (chosen, *hidden_files(argv))):
         print(text, file=sys.stderr)
-    application = hydra.main(version_base="1.3", config_path=str(config_dir()), config_name=name)(job)
+    jobs = _Jobs(typed, chosen, offer)
+
+    def job(config: DictConfig) -> float | None:  # Hydra needs a function
+        return jobs.run(config)
+
     sweep.SweepFolder.path = None
     try:
-        _run_hydra(application, words)
-    finally:
-        runs = [] if refused else _write_page(folders, sweep.SweepFolder.path)
-    if refused:
-        raise refused[0]
-    failed: list[dict[str, Any]] = failed_jobs(sweep.SweepFolder.path) if sweep.SweepFolder.path else []
-    for each in failed:
-        print(f"decgan train: error: job {each['job']} ({each['options']}): {each['error']}", file=sys.stderr)
-    if failed:
-        return 2 if all(each["is_refused"] for each in failed) else 1
-    comes_and_goes = is_open_run()  # with `decgan run`, where that is no fault
-    return WORKERS_LOST if any(run.summary["lost_workers"] for run in runs) and not comes_and_goes else 0
+        _run_hydra(hydra.main(version_base="1.3", config_path=str(config_dir()), config_name=name)(job), words)
+    finally:  # a run that was interrupted has a page too
+        runs = jobs.write_page()
+    return jobs.exit_code(runs)
+
+
+@dataclass
+class _Jobs:
+    """The runs of one command, and how they have ended. Hydra would print lines of its own about an error.
+
+    Attributes:
+        typed, told, offer: as for `train`.
+        folders: of the jobs that ran in this process.
+        refusal: why a single run has not begun.
+        failure: why a single run has failed, if one line says it.
+    """
+
+    typed: Mapping[str, str]
+    told: str
+    offer: joining.RunOffer | None
+    folders: list[Path] = field(default_factory=list)
+    refusal: UsageError | None = None
+    failure: str | None = None
+
+    def run(self, config: DictConfig) -> float | None:
+        """Train one run. In a sweep, return its score for Hydra's sweeper."""
+        from lightning_decgan.cli.callbacks.log_file import tidy_terminal
+
+        tidy_terminal()
+        is_sweep = HydraConfig.get().mode == RunMode.MULTIRUN
+        swept = sweep.swept_options(self.typed) if is_sweep else {}
+        typed = {**self.typed, **swept}
+        for line in drop_recipe_settings(config, typed):
+            print(line, file=sys.stderr)
+        train_here = partial(train, config, typed, self.told, self.offer)
+        try:
+            if is_sweep:
+                sweep.SweepFolder.path = sweep.SweepFolder.path or Path(HydraConfig.get().sweep.dir).absolute()
+                return sweep.run_job(config, swept, train_here)
+            self._run_alone(config, train_here)
+            return None
+        finally:
+            with suppress(OmegaConfBaseException):
+                self.folders.append(Path(config.run_dir).absolute())
+
+    def _run_alone(self, config: DictConfig, train_here: Callable[[], object]) -> None:
+        try:
+            train_here()
+        except UsageError as error:
+            _remove_unused(Path(HydraConfig.get().runtime.output_dir))
+            self.refusal = error
+        except Exception as error:
+            self.failure = last_lines.explain_briefly(error, Path(config.run_dir).absolute())
+            if self.failure is None:
+                raise
+
+    def write_page(self) -> list[Run]:
+        """Write the page of the run or the sweep, and return its runs."""
+        if self.refusal is not None:
+            return []
+        with suppress(OSError) if self.failure else nullcontext():  # the disk may be full
+            return _write_page(self.folders, sweep.SweepFolder.path)
+        return []
+
+    def exit_code(self, runs: Sequence[Run]) -> int:
+        """Say what has failed, and return the command's exit code. Raises the refusal of a single run."""
+        if self.refusal is not None:
+            raise self.refusal
+        if self.failure is not None:
+            print(f"decgan train: error: {self.failure}", file=sys.stderr)
+            return 1
+        failed = failed_jobs(sweep.SweepFolder.path) if sweep.SweepFolder.path else []
+        for each in failed:
+            print(f"decgan train: error: job {each['job']} ({each['options']}): {each['error']}", file=sys.stderr)
+        if failed:
+            return 2 if all(each["is_refused"] for each in failed) else 1
+        comes_and_goes = is_open_run()  # with `decgan run`, where that is no fault
+        return WORKERS_LOST if any(run.summary["lost_workers"] for run in runs) and not comes_and_goes else 0
 
 
 def _write_page(folders: Sequence[Path], sweep_folder: Path | None) -> list[Run]:
@@ -149,6 +193,9 @@ def _run_hydra(application: Callable[[], Any], words: Sequence[str]) -> None:
         changes.enter_context(changed(sys, argv=["decgan train", *words]))
         changes.enter_context(restored_environment(HYDRA_FULL_ERROR="1"))
         changes.enter_context(sweep.SweepFolder.until_end)
+        changes.enter_context(
+            changed(logging, raiseExceptions=False)
+        )  # or a full disk prints a traceback for each line
         # From Python 3.14 on, argparse checks each help text when it is added, and one of Hydra's is not a string.
         if hasattr(ArgumentParser, "_check_help"):
             changes.enter_context(changed(ArgumentParser, _check_help=lambda *_: None))
@@ -172,28 +219,43 @@ def train(
     Raises:
         UsageError: if a value of the configuration cannot be used, before any worker is started.
     """
-    import torch
-
     from lightning_decgan.callbacks.batches import find_callback
-    from lightning_decgan.callbacks.run_summary import RunSummary, cause_of, mark_failed
-    from lightning_decgan.callbacks.sample_grid import REAL, SampleGrid
-    from lightning_decgan.cli.build import check_numbers, make_run, warnings_logged_once
-    from lightning_decgan.cli.callbacks.log_file import warnings_in_file
-    from lightning_decgan.cli.callbacks.stopping import SaveAndStop, stops_on_signals
-    from lightning_decgan.cli.contradictions import without_effect
-    from lightning_decgan.cli.options.pretrained import Pretrained
+    from lightning_decgan.callbacks.run_summary import RunSummary
     from lightning_decgan.cli.yardstick import judge_run
-    from lightning_decgan.compat.lightning_api import _num_cpus_available, call_loading, seed_everything, takes
-    from lightning_decgan.data import ImageDataModule
-    from lightning_decgan.strategy.launchers import let_parametrized_layers_travel
 
-    keep_stored_betas(config, typed or {})
+    typed = typed or {}
+    pretrained = _settle(config, typed, offer)
+    # The next run of a sweep must not inherit this run's port or seed through the environment.
+    with restored_environment(), _environment():
+        trainer, model, datamodule = _build(config, typed, told, offer, pretrained)
+        run_dir = _begin(config, typed, trainer, datamodule)
+        summary_path = getattr(find_callback(trainer, RunSummary), "path", None)
+        has_signal = _fit(config, typed, trainer, model, datamodule, summary_path)
+    summary = json.loads(summary_path.read_text()) if summary_path is not None and summary_path.is_file() else None
+    lines = [f"results:    {run_dir}"]
+    if summary:
+        lines = last_lines.report(summary, run_dir, judge_run(summary, trainer, datamodule), config.ckpt_path)
+    lines += last_lines.trouble(config, typed, summary or {})
+    for line in lines:
+        log_detail(line)
+    print("\n".join(lines), flush=True)
+    if has_signal and HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN:
+        raise KeyboardInterrupt  # this run was at its end already; those that would follow are not begun
+    return summary
+
+
+def _settle(config: DictConfig, typed: Mapping[str, str], offer: joining.RunOffer | None) -> Pretrained | None:
+    """Complete the configuration from other runs and from this machine. Return what `init_from` names, if anything."""
+    from lightning_decgan.cli.build import check_numbers
+    from lightning_decgan.cli.options.pretrained import Pretrained
+
+    keep_stored_betas(config, typed)
     pretrained = None
     if offer is not None:  # the run has the networks and their weights
-        joining.take_offer(config, offer, typed or {})
+        joining.take_offer(config, offer, typed)
     elif config.get("init_from") is not None:
         pretrained = Pretrained.read(str(config.init_from))
-        pretrained.take_networks(config, typed or {})
+        pretrained.take_networks(config, typed)
     with as_usage_error(OmegaConfBaseException):
         OmegaConf.to_container(config, resolve=True)
     check_numbers(config)
@@ -206,57 +268,84 @@ def train(
         config.data.root = path_option(os.path.abspath(os.path.expanduser(root)))  # it may go on from another folder
     if config.partition != "iid" and is_open_run():
         raise UsageError(f"partition must be iid under decgan run, whose workers change, found {config.partition}")
-    # The next run of a sweep must not inherit this run's port or seed through the environment.
-    with restored_environment(), _environment():
-        if (cores := usable_cores()) < _num_cpus_available():  # Lightning would share out all that it sees
-            os.environ.setdefault("OMP_NUM_THREADS", str(max(cores // config.workers, 1)))
-            torch.set_num_threads(min(torch.get_num_threads(), cores))
-        seed_everything(config.seed, workers=True, **({"verbose": False} if takes(seed_everything, "verbose") else {}))
-        with warnings_logged_once(told):
-            trainer, model, datamodule = make_run(config, offer)
-        if pretrained is not None:
-            log.info("%s", pretrained.load_into(model))
-        for line in without_effect(config, typed or {}, trainer):
-            log.warning("%s", line)
-        run_dir = claim_folder(config, typed)
-        if is_open_run():
-            _note_folder(run_dir)
-            joining.publish(joining.make_offer(config, datamodule))
-        log.info("run folder: %s", run_dir)
-        grids = getattr(find_callback(trainer, SampleGrid), "dirpath", None)
-        if grids and isinstance(datamodule, ImageDataModule):
-            log.info("real images, as the networks get them: %s", grids / REAL)
-        summary_path = getattr(find_callback(trainer, RunSummary), "path", None)
-        # The gossip strategy's launcher does so too; those of Lightning, which strategy=ddp has, do not.
-        let_parametrized_layers_travel(model)
-        try:
-            with warnings_in_file(), stops_on_signals(find_callback(trainer, SaveAndStop), summary_path) as signals:
-                call_loading(trainer.fit, model, datamodule=datamodule, ckpt_path=config.ckpt_path, weights_only=True)
-        except BaseException as error:
-            # Lightning turns Ctrl-C into an exit
-            interrupted = isinstance(error, SystemExit) and isinstance(error.__context__, KeyboardInterrupt)
-            reason = cause_of(KeyboardInterrupt() if interrupted else error)
-            if summary_path is not None:  # the worker that writes it may have been ended before it could say so
-                mark_failed(summary_path, reason)
-            stopped = isinstance(error, SystemExit | KeyboardInterrupt)
-            log.error("%s: %s", "training stopped" if stopped else "training failed", reason)
-            with suppress(UsageError):  # there is none, or others train on
-                find_checkpoint(run_dir)
-                command = "decgan run train" if is_open_run() else "decgan train"
-                log.error("to go on from its last checkpoint: %s resume=%s", command, shlex.quote(str(run_dir)))
-            for line in _name_kept(run_dir):
-                log.error("%s", line)
-            if interrupted:
-                raise KeyboardInterrupt from error
-            raise
-    summary = json.loads(summary_path.read_text()) if summary_path is not None and summary_path.is_file() else None
-    lines = report(summary, run_dir, judge_run(summary, trainer, datamodule)) if summary else [f"results:    {run_dir}"]
-    for line in lines:
-        log_detail(line)
-    print("\n".join(lines), flush=True)
-    if signals and HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN:
-        raise KeyboardInterrupt  # this run was at its end already; those that would follow are not begun
-    return summary
+    return pretrained
+
+
+def _build(
+    config: DictConfig,
+    typed: Mapping[str, str],
+    told: str,
+    offer: joining.RunOffer | None,
+    pretrained: Pretrained | None,
+) -> tuple[Trainer, Any, Any]:
+    """Share out the cores, seed, and make the Trainer, the module and the data."""
+    import torch
+
+    from lightning_decgan.cli.build import make_run, warnings_logged_once
+    from lightning_decgan.cli.contradictions import without_effect
+    from lightning_decgan.compat.lightning_api import _num_cpus_available, seed_everything, takes
+
+    if (cores := usable_cores()) < _num_cpus_available():  # Lightning would share out all that it sees
+        os.environ.setdefault("OMP_NUM_THREADS", str(max(cores // config.workers, 1)))
+        torch.set_num_threads(min(torch.get_num_threads(), cores))
+    seed_everything(config.seed, workers=True, **({"verbose": False} if takes(seed_everything, "verbose") else {}))
+    with warnings_logged_once(told):
+        trainer, model, datamodule = make_run(config, offer, typed)
+    if pretrained is not None:
+        log.info("%s", pretrained.load_into(model))
+    for line in without_effect(config, typed, trainer):
+        log.warning("%s", line)
+    return trainer, model, datamodule
+
+
+def _begin(config: DictConfig, typed: Mapping[str, str], trainer: Trainer, datamodule: Any) -> Path:
+    """Claim the run's folder and return it. Tell the user, and machines that may join."""
+    from lightning_decgan.callbacks.batches import find_callback
+    from lightning_decgan.callbacks.sample_grid import REAL, SampleGrid
+    from lightning_decgan.data import ImageDataModule
+
+    run_dir = claim_folder(config, typed)
+    if is_open_run():
+        _note_folder(run_dir)
+        joining.publish(joining.make_offer(config, datamodule))
+    log.info("run folder: %s", run_dir)
+    grids = getattr(find_callback(trainer, SampleGrid), "dirpath", None)
+    if grids and isinstance(datamodule, ImageDataModule):
+        log.info("real images, as the networks get them: %s", grids / REAL)
+    return run_dir
+
+
+def _fit(
+    config: DictConfig, typed: Mapping[str, str], trainer: Trainer, model: Any, datamodule: Any, summary: Path | None
+) -> bool:
+    """Train, and return whether a signal has come too late to stop that. If it fails, log why, and how to go on."""
+    from lightning_decgan.callbacks.batches import find_callback
+    from lightning_decgan.callbacks.run_summary import cause_of, mark_failed
+    from lightning_decgan.cli.callbacks.log_file import warnings_in_file
+    from lightning_decgan.cli.callbacks.stopping import SaveAndStop, StopOnSignals
+    from lightning_decgan.compat.lightning_api import call_loading
+    from lightning_decgan.strategy.launchers import let_parametrized_layers_travel
+
+    # The gossip strategy's launcher does so too; those of Lightning, which strategy=ddp has, do not.
+    let_parametrized_layers_travel(model)
+    try:
+        with warnings_in_file(), StopOnSignals(find_callback(trainer, SaveAndStop), summary) as stop:
+            call_loading(trainer.fit, model, datamodule=datamodule, ckpt_path=config.ckpt_path, weights_only=True)
+    except BaseException as error:
+        # Lightning turns Ctrl-C into an exit
+        is_interrupted = isinstance(error, SystemExit) and isinstance(error.__context__, KeyboardInterrupt)
+        reason = cause_of(KeyboardInterrupt() if is_interrupted else error)
+        if summary is not None:  # the worker that writes it may have been ended before it could say so
+            with suppress(OSError):  # the disk may be full
+                mark_failed(summary, reason)
+        is_stopped = isinstance(error, SystemExit | KeyboardInterrupt)
+        log.error("%s: %s", "training stopped" if is_stopped else "training failed", reason)
+        for line in last_lines.way_on(config, typed, error):
+            log.error("%s", line)
+        if is_interrupted:
+            raise KeyboardInterrupt from error
+        raise
+    return bool(stop.signals)
 
 
 def _note_folder(run_dir: Path) -> None:
@@ -285,57 +374,6 @@ def _remove_unused(folder: Path) -> None:
         if file.suffix == ".log" and not file.stat().st_size:
             file.unlink()
             folder.rmdir()
-
-
-def report(summary: dict[str, Any], run_dir: Path, verdict: str | None = None) -> list[str]:
-    """What is printed at the end of a run that has a summary.
-
-    Example:
-        >>> summary = {"workers": 1, "topology": None, "steps": 8, "seconds": 2.0, "images_per_second": 64.0,
-        ...     "scores": {"frechet_distance": 2.5}, "scores_before": {"frechet_distance": 80.0},
-        ...     "features": "digits_cnn", "last_sample_grid": "run/samples/step-000008-model.png"}
-        >>> for line in report(summary, Path("run")):
-        ...     print(line)
-        trained 8 steps in 2.0 s with 1 worker, 64.0 images a second
-        frechet_distance (features: digits_cnn): 80 before, 2.5 after
-        samples:    run/samples/step-000008-model.png
-    """
-    workers = f"{summary['workers']} worker{'s' if summary['workers'] != 1 else ''}"
-    topology = f" (topology {summary['topology']})" if summary["topology"] else ""
-    rate = f", {summary['images_per_second']} images a second" if summary["images_per_second"] else ""
-    lines = [f"trained {summary['steps']} steps in {summary['seconds']:.1f} s with {workers}{topology}{rate}"]
-    measured = {when: summary[key] for when, key in (("before", "scores_before"), ("after", "scores")) if summary[key]}
-    for name in summary["scores"] or {}:
-        values = {when: scores[name] for when, scores in measured.items()}
-        told = [f"{'not finite' if value is None else f'{value:.4g}'} {when}" for when, value in values.items()]
-        lines.append(f"{name} (features: {summary['features']}): {', '.join(told)}")
-    if summary.get("sites_changed") and len(measured) > 1:
-        lines.append("sites have joined or left, so the scores before and after cannot be compared")
-    if verdict:
-        lines.append(verdict)
-    files = {"summary": "summary.json"}
-    if elsewhere := summary.get("checkpoint_elsewhere"):  # what is here is older
-        lines.append(f"checkpoint: {elsewhere}")
-    else:
-        if summary["last_sample_grid"]:
-            lines.append(f"samples:    {summary['last_sample_grid']}")
-        end = f"{summary.get('file_suffix') or ''}.ckpt"
-        files = {"checkpoint": f"checkpoints/last{end}", "best": f"checkpoints/best{end}"} | files
-    for name, file in files.items():
-        if (path := run_dir / file).is_file():
-            lines.append(f"{name + ':':<11} {path}")
-            if name == "best":
-                with suppress(UsageError):  # it may hold only weights
-                    lines[-1] += f" (batch {trained_steps(str(path))})"
-                if summary.get("scores_lack_site"):
-                    lines[-1] += "; the last scores lack one of its sites, so last.ckpt may be better for the others"
-    return lines + _name_kept(run_dir)
-
-
-def _name_kept(run_dir: Path) -> list[str]:
-    """Return a line for each checkpoint that was kept because a site left."""
-    kept = sorted((run_dir / "checkpoints").glob(BEFORE_SITE_LEFT.format(step="*")))
-    return [f"before a site left, with its classes: {path}" for path in kept]
 
 
 @contextmanager

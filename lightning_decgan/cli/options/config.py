@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-import inspect
 import itertools
 import os
 import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, cast
 
 from hydra import compose as hydra_compose
 from hydra import initialize_config_dir
 from hydra.core.config_store import ConfigStore
-from hydra.utils import get_object
 from omegaconf import DictConfig, OmegaConf
 
 from lightning_decgan.cli.arguments import UsageError
+from lightning_decgan.cli.options.advice import Advice
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.own_images import with_recipe
-from lightning_decgan.cli.options.words import FOLDER_FLAGS, is_flag, nearest, own_folders, plain_words
+from lightning_decgan.cli.options.words import FOLDER_FLAGS, is_flag, options_in, own_folders, plain_words
 from lightning_decgan.cli.run_folder.migration import read_options
-from lightning_decgan.cli.run_folder.runs import CONFIG, find_checkpoint, leaves, path_option, run_folder
+from lightning_decgan.cli.run_folder.runs import CONFIG, find_checkpoint, path_option, run_folder
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 
@@ -30,8 +28,6 @@ CONFIG_NAME = "train"
 _RESUMED = "resumed"
 _GROUPS_TO_RESUME_WITH = ("strategy", "trainer", "callbacks", "logger")
 _NOT_TO_RESUME_WITH = ("--config-name", "-cn", "++optim.", "++model.optimizer")
-_CHANGE_OTHERS = {"loss", "lr_schedule", "experiment", "debug"}
-"""Groups whose options set values of other sections; they have none of their own."""
 _OUTPUT = re.compile(r"""^(\+*(?:hydra\.run\.dir|run_dir))=(?!.*new_folder:)(['"]?)(.+)\2$""")
 _PATH = re.compile(r"([\w.+]*(?:root|dir|path|init_from)=)(.+)")
 _VALUES = re.compile(r"['\"$\[{]|.*,")
@@ -80,7 +76,7 @@ def command_line(words: Sequence[str]) -> tuple[str, list[str]]:
         raise UsageError("say either init_from, which begins a new run, or resume or ckpt_path, which go on with one")
     if "resume" in typed:
         name, checkpoint = _RESUMED, str(find_checkpoint(Path(typed["resume"])))
-        words = _resume(checkpoint, [word for word in words if not word.lstrip("+").startswith("resume=")])
+        words = _resume(checkpoint, words)
     if checkpoint and re.fullmatch(r"\+\d+(,\+\d+)*", more := typed.get("steps", "")):
         done = trained_steps(checkpoint)
         steps = "++steps=" + ",".join(str(done + int(one)) for one in more.split(","))
@@ -160,17 +156,20 @@ def _resume(checkpoint: str, words: list[str]) -> list[str]:
     """Makes a configuration of an earlier run's options, and returns the words that change it."""
     file = run_folder(Path(checkpoint)) / CONFIG
     if not file.is_file():
-        raise UsageError(f"resume must be the folder of a run or a checkpoint in it, found no {file}")
+        raise UsageError(
+            f"resume must be the folder of a run or a checkpoint in it, found no {file}; copy that file there too, or"
+            f" begin a new run with the weights: {_with_weights_of(checkpoint)}"
+        )
     config = read_options(file)
     config.ckpt_path = os.path.abspath(checkpoint)
     config.pop("init_from", None)  # the checkpoint has newer weights, and that file may be gone
     config.run_dir = "${hydra:runtime.output_dir}"
     changes = []
-    for word in words:
+    for word in (word for word in words if not word.lstrip("+").startswith("resume=")):
         key = word.partition("=")[0]
         is_group = bool(key) and (config_dir() / key).is_dir()
         if (is_group and key not in _GROUPS_TO_RESUME_WITH) or word.startswith(_NOT_TO_RESUME_WITH):
-            raise UsageError(f"{word.lstrip('+')} cannot be given with resume, which goes on with what the run had")
+            raise _cannot_change(word.lstrip("+"), Advice.of(options_in(words), checkpoint, config.data), checkpoint)
         if is_group:
             if key == "strategy" and isinstance(config.strategy, str):  # strategy=single has set it to 1
                 config.trainer.devices = "${workers}"
@@ -185,6 +184,28 @@ def _resume(checkpoint: str, words: list[str]) -> list[str]:
     return changes
 
 
+def _cannot_change(word: str, advice: Advice, checkpoint: str) -> UsageError:
+    """Return the refusal of an option that needs a new run. That run takes the weights if its networks stay."""
+    key = word.partition("=")[0]
+    if key in ("data", "experiment", "debug") or key.startswith("-"):  # the run's own options may not go with these
+        way = f"begin a new run: {advice.again({'steps': advice.typed.get('steps', '2000').lstrip('+')}, ['resume'])}"
+    elif key == "model":
+        way = f"begin a new run: {advice.new_run()}"
+    else:
+        way = f"begin a new run with its weights: {advice.new_run({'init_from': checkpoint})}"
+    return UsageError(f"{word} cannot be given with resume, which goes on with what the run had; {way}")
+
+
+def _with_weights_of(checkpoint: str) -> str:
+    """Return a command that begins a run with a checkpoint's weights, on the folder that they were trained on."""
+    from lightning_decgan.cli.options.embedded import read_checkpoint
+
+    root = None
+    with suppress(UsageError):
+        root = read_checkpoint(Path(checkpoint), trust_targets=True)[1]["data"].get("root")
+    return Advice({"data": str(root) if root and os.path.exists(root) else "FOLDER"}).again({"init_from": checkpoint})
+
+
 def trained_steps(checkpoint: str) -> int:
     """The batches that a worker had trained on when a checkpoint was saved."""
     import torch
@@ -193,7 +214,10 @@ def trained_steps(checkpoint: str) -> int:
         content = torch.load(checkpoint, map_location="cpu", weights_only=True, mmap=True)
         return int(content["loops"]["fit_loop"]["epoch_loop.batch_progress"]["total"]["processed"])
     except Exception as error:  # bytes that are no checkpoint can raise anything
-        raise UsageError(f"{checkpoint} cannot be resumed: it is no checkpoint of a training") from error
+        raise UsageError(
+            f"{checkpoint} cannot be resumed: it is no checkpoint of a training; if it holds weights alone, begin a new"
+            f" run with them: {_with_weights_of(checkpoint)}"
+        ) from error
 
 
 def keep_stored_betas(config: DictConfig, typed: Collection[str]) -> None:
@@ -205,63 +229,6 @@ def keep_stored_betas(config: DictConfig, typed: Collection[str]) -> None:
         with suppress(Exception):  # a file that cannot be resumed is refused later, with the reason
             content = torch.load(config.ckpt_path, map_location="cpu", weights_only=True, mmap=True)
             config.optim.betas = [*map(float, content["optimizer_states"][0]["param_groups"][0]["betas"])]
-
-
-def check_keys(config: DictConfig) -> None:
-    """Refuses keys that nothing reads: neither this command, nor another key, nor the class that they are given to.
-
-    Raises:
-        UsageError: naming the nearest key that is read.
-    """
-    own = cast(DictConfig, OmegaConf.load(config_dir() / f"{CONFIG_NAME}.yaml"))
-    known = set(own) | {path.name for path in config_dir().iterdir()}
-    known -= _CHANGE_OTHERS
-    for player in ("generator", "discriminator"):
-        for key in map(str, config.get(player, {})):
-            if key not in own[player]:
-                meant = f"{player}.lr" if nearest(key, own[player]) else f"model.{player}.{key}"
-                raise UsageError(f"nothing reads {player}.{key}; did you mean '{meant}'?")
-    for key in map(str, config):
-        if key not in known and not is_referred_to(key, config):
-            raise UsageError(f"nothing reads {key}{nearest(key, {*known, *_CHANGE_OTHERS, 'resume'})}")
-    places = (place.rpartition(".") for place, _ in leaves(OmegaConf.to_container(config)))
-    for where in (where for where, _, key in places if key == "_target_"):
-        section = OmegaConf.select(config, where)
-        for key in unread_keys(section):
-            player = where.removeprefix("model.")
-            is_players = player != where and key in own.get(player, ())
-            hint = nearest(key, _arguments(get_object(section._target_)))
-            hint = f"; did you mean '{player}.{key}'?" if is_players else hint
-            hint = hint or (f"; did you mean '{key}' alone?" if key in own else "")
-            raise UsageError(f"nothing reads {where}.{key}{hint or f': {section._target_} has no such argument'}")
-
-
-def unread_keys(section: DictConfig) -> list[str]:
-    """Return the keys of a section that its `_target_` does not take as arguments."""
-    arguments: Mapping[str, inspect.Parameter] = {}
-    with suppress(Exception):  # what cannot be imported is refused by name when it is made
-        arguments = _arguments(get_object(section._target_))
-    if not arguments or any(argument.kind is argument.VAR_KEYWORD for argument in arguments.values()):
-        return []
-    return [key for key in map(str, section) if not key.startswith("_") and key not in arguments]
-
-
-def is_referred_to(key: str, config: DictConfig) -> bool:
-    """Whether another option takes its value from this one."""
-    return bool(re.search(rf"\$\{{[^}}:]*\b{key}\b", OmegaConf.to_yaml(config)))
-
-
-@wrapped_by_legacy
-def _arguments(target: Any) -> Mapping[str, inspect.Parameter]:
-    """What a function or class takes; a class that takes **settings passes them on to its base."""
-    arguments = dict(inspect.signature(target).parameters)
-    settings = arguments.pop("settings", None)
-    if getattr(target, "__name__", "") == "DDPStrategy":  # hands its other arguments on to torch
-        from torch.nn.parallel import DistributedDataParallel
-
-        del arguments["kwargs"]
-        return {**_arguments(DistributedDataParallel), **arguments}
-    return arguments if settings is None else {**_arguments(target.__base__), **arguments}
 
 
 def _new_folder(path: str) -> str:

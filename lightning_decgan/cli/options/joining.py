@@ -288,14 +288,25 @@ def _shared_values(config: DictConfig) -> dict[str, Any]:
     return dict(leaves({key: value for key, value in resolved.items() if key in SHARED}))
 
 
+def order_of_classes(config: DictConfig, offer: RunOffer, datamodule: Any) -> list[int] | None:
+    """Return the `class_order` for a folder that has the run's classes in another order, as after a renaming."""
+    own, its = _names_here_and_there(datamodule, offer)
+    can_order = hasattr(datamodule, "_contents") and "class_order" not in config.data and "class_slots" not in config
+    return [*map(own.index, its)] if can_order and own != its and sorted(own) == sorted(its) else None
+
+
+def _names_here_and_there(datamodule: Any, offer: RunOffer) -> tuple[list[str], list[str]]:
+    from lightning_decgan.data.base import names_of_classes
+
+    own, its = names_of_classes(datamodule), offer.classes
+    return [normalize("NFC", name) for name in own], [normalize("NFC", str(name)) for name in its]
+
+
 def check_classes(config: DictConfig, offer: RunOffer, datamodule: Any) -> None:
     """Refuse other classes than those of a run without `class_slots`, whose networks have no room for more."""
-    from lightning_decgan.data.base import names_of_classes
     from lightning_decgan.data.folder.left_out import listed
 
-    own, its = (
-        [normalize("NFC", str(name)) for name in names] for names in (names_of_classes(datamodule), offer.classes)
-    )
+    own, its = _names_here_and_there(datamodule, offer)
     if config.get("num_classes") and "class_slots" not in config and own != its:
         raise UsageError(
             f"the run has the classes {listed(its) or 'of images without labels'} and no room for others, found"

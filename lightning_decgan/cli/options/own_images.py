@@ -14,7 +14,7 @@ from hydra.core.config_store import ConfigStore
 from omegaconf import OmegaConf
 
 from lightning_decgan.cli.arguments import UsageError, usable_cores
-from lightning_decgan.cli.options.conf_folder import config_dir
+from lightning_decgan.cli.options.conf_folder import config_dir, options_of
 from lightning_decgan.cli.options.folder_facts import look_at
 from lightning_decgan.cli.options.joining import ALL_LAYERS, SHARED, RunOffer
 from lightning_decgan.cli.options.presets import ADAM
@@ -120,7 +120,7 @@ def with_recipe(words: Sequence[str], offer: RunOffer | None = None) -> tuple[li
 def _find_folder(typed: Mapping[str, str], words: Sequence[str]) -> tuple[Path | None, str]:
     """Return the folder that `data` names; or None if it names something else, perhaps with a hint for the user."""
     value = typed.get("data", "")
-    known = sorted(path.stem for path in (config_dir() / "data").glob("*.yaml"))
+    known = options_of("data")
     root = Path(os.path.expanduser(value)).absolute()  # Path's own minds ~photos, where no user has that name
     folders = own_folders(words).values()
     is_own_option = any(Path(folder, "data", f"{value}.yaml").is_file() for folder in folders)
@@ -274,6 +274,7 @@ def _describe(folder: Folder, options: Mapping[str, Any], request: _Request) -> 
     classes = request.typed.get("num_classes", _shown(options["num_classes"]))
     if folder.classes is None and classes != "null":
         lines.append(f"{classes} groups of similar images take the place of classes")
+    lines += _describe_required(folder, request)
     fixed = {*request.typed, *request.required}
     if request.pretrained:
         fixed |= {name for name in options if name.startswith(("model.generator.", "model.discriminator."))}
@@ -281,6 +282,17 @@ def _describe(folder: Folder, options: Mapping[str, Any], request: _Request) -> 
         fixed |= {name for name in options if name.split(".")[0] in (*SHARED, "loss", "lr_schedule")}
     chosen = " ".join(f"{name}={_shown(option)}" for name, option in options.items() if name not in fixed)
     return lines + textwrap.wrap(f"chosen, and yours to set: {chosen}", 100, subsequent_indent="  ")
+
+
+def _describe_required(folder: Folder, request: _Request) -> list[str]:
+    """Return the lines that say what the networks of `init_from` decide, and what that does to the images."""
+    shape = request.pretrained.shape if request.pretrained else {}
+    if not shape:
+        return []
+    lines = [f"init_from sets the networks and {' '.join(f'{name}={value}' for name, value in shape.items())}"]
+    if shape.get("channels") == 1 and not folder.is_grey:
+        lines.append("its networks draw in grey, so your colour images are made grey; for colours, leave init_from out")
+    return lines
 
 
 def _shown(option: Any) -> str:

@@ -10,7 +10,7 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.config import unread_keys
+from lightning_decgan.cli.options.spelling import unread_keys
 from lightning_decgan.cli.run_folder.runs import leaves
 from lightning_decgan.utils.files import import_from_here
 

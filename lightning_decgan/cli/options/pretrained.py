@@ -6,7 +6,7 @@ Everything else begins anew: the steps, the schedule, the optimizers, and the ta
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from lightning_decgan.cli.arguments import UsageError, as_usage_error
 from lightning_decgan.cli.callbacks.sites import TABLE_KEY
+from lightning_decgan.cli.options.advice import Advice
 from lightning_decgan.cli.options.embedded import read_checkpoint
 from lightning_decgan.cli.options.trust import is_trusted
 from lightning_decgan.cli.run_folder.runs import find_checkpoint, leaves
@@ -72,31 +73,36 @@ class Pretrained:
         """Whether the networks are class-conditional."""
         return self.networks["generator"].get("num_classes") is not None
 
-    def take_networks(self, config: DictConfig, typed: Collection[str]) -> None:
+    def take_networks(self, config: DictConfig, typed: Mapping[str, str]) -> None:
         """Put these networks into a configuration; raises a UsageError if its data or a typed option does not fit."""
-        for name, value in self.shape.items():
-            if config.get(name) != value:
-                raise UsageError(f"{name} must be {value}, as in init_from={self.path}, found {config.get(name)}")
+        advice = Advice.of(typed, None, config.data)
+        if other := [name for name, value in self.shape.items() if config.get(name) != value]:
+            raise UsageError(
+                f"{other[0]} must be {self.shape[other[0]]}, as in init_from={self.path}, found {config.get(other[0])};"
+                f" to train new networks instead: {advice.again(without=['init_from'])}"
+            )
         if self.has_classes != ((config.get("class_slots") or config.num_classes) is not None):
-            valid = "a number" if self.has_classes else "null"
-            found = config.num_classes or "null"
-            raise UsageError(f"num_classes must be {valid}, as in init_from={self.path}, found {found}")
+            raise UsageError(
+                f"num_classes must be {'a number' if self.has_classes else 'null'}, as in init_from={self.path}, found"
+                f" {config.num_classes or 'null'}; to train new networks instead: {advice.again(without=['init_from'])}"
+            )
         for player, stored in self.networks.items():
             own: Any = OmegaConf.to_container(config.model[player])
             taken = {name: value for name, value in stored.items() if name != "weights"}
             taken |= {name: own[name] for name in _OF_THE_NEW_RUN if name in own and name in (*stored, "weights")}
-            self._check_options(dict(leaves(own, f"model.{player}")), dict(leaves(taken, f"model.{player}")), typed)
+            self._check_options(dict(leaves(own, f"model.{player}")), dict(leaves(taken, f"model.{player}")), advice)
             with open_dict(config):
                 config.model[player] = taken
 
-    def _check_options(self, own: dict[str, Any], taken: dict[str, Any], typed: Collection[str]) -> None:
+    def _check_options(self, own: dict[str, Any], taken: dict[str, Any], advice: Advice) -> None:
         for key in own | taken:
             if own.get(key) == taken.get(key):
                 continue
             is_class = key.endswith("._target_")
-            if key in typed or (is_class and "model" in typed):
+            if key in advice.typed or (is_class and "model" in advice.typed):
                 raise UsageError(
-                    f"{key} must be {taken.get(key, 'left out')}, as in init_from={self.path}, found {own.get(key)}"
+                    f"{key} must be {taken.get(key, 'left out')}, as in init_from={self.path}, found {own.get(key)};"
+                    f" to train new networks instead: {advice.again(without=['init_from'])}"
                 )
             if is_class and key in taken and not is_trusted(taken[key], key):
                 raise UsageError(
@@ -117,7 +123,8 @@ class Pretrained:
             average = self._weights_of("ema_generator") or self._weights_of("generator")
             self._load(gan.ema_generator, average, gan.num_classes, "ema_generator")
         anew = "steps, schedule, optimizers and classes" if self.has_classes else "steps, schedule and optimizers"
-        return f"took {' and '.join(taken)} from {self.path}; {anew} begin anew"
+        shape = "".join(f", {name}={value}" for name, value in self.shape.items())
+        return f"took {' and '.join(taken)} from {self.path}{shape}; {anew} begin anew"
 
     def _weights_of(self, network: str) -> dict[str, Tensor]:
         prefix = f"{network}."

@@ -83,11 +83,8 @@ def choose(
     if not batch_size:
         wanted = max(1, at_this_size(preset.batch_size) // (workers if preset.is_shared else 1))
         batch_size = min(wanted, folder.images * 4 // 5 // workers)
-    # `decgan run` starts this machine's other workers.
-    all_workers = int(os.environ.get("LOCAL_WORLD_SIZE", "1")) if is_open_run() else workers
-    images_a_step = max(batch_size * all_workers, 1)
-    steps = steps or preset.steps or _IMAGES_SEEN_ON_GPUS // images_a_step
-    passes = steps * images_a_step / folder.images
+    steps = steps or preset.steps or _IMAGES_SEEN_ON_GPUS // images_a_step(batch_size, workers)
+    passes = steps * images_a_step(batch_size, workers) / folder.images
     generator_width, discriminator_width = map(at_this_size, preset.widths)
     return {
         "image_size": image_size,
@@ -110,6 +107,11 @@ def choose(
         "trainer": device,
         "workers": workers,
     }
+
+
+def images_a_step(batch_size: int, workers: int) -> int:
+    """Return how many images this machine trains on in a step. Under `decgan run`, that command starts the workers."""
+    return max(batch_size * (int(os.environ.get("LOCAL_WORLD_SIZE", "1")) if is_open_run() else workers), 1)
 
 
 def size_for(side_pixels: int) -> int:

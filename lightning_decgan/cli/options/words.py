@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
 
 from lightning_decgan.cli.arguments import UsageError
+from lightning_decgan.cli.options.conf_folder import options_of
 
 _FLAGS_WITH_VALUE = (
     "--cfg", "-c", "--package", "-p", "--config-path", "-cp", "--config-name", "-cn", "--config-dir", "-cd",
@@ -54,7 +55,14 @@ def plain_words(words: Sequence[str]) -> list[str]:
                 key = _our_key(key, value)
             value = _our_value(key.lstrip("+"), value, is_sweep)
         plain.append(key + equals + value)
-    return plain
+    return [*map(_as_root, plain)] if "resume" in options_in(plain) else plain
+
+
+def _as_root(word: str) -> str:
+    """A folder beside `resume` is where the run's images are now."""
+    key, _, value = word.partition("=")
+    is_folder = key == "data" and value not in options_of("data") and os.path.exists(os.path.expanduser(value))
+    return f"data.root={value}" if is_folder else word
 
 
 def asks_for_sweep(words: Sequence[str]) -> bool:

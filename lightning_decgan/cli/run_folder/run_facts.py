@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import io
-import json
 import time
 from collections import defaultdict
 from dataclasses import dataclass
@@ -21,12 +20,12 @@ from lightning_decgan.cli.run_folder.migration import read_options, with_members
 from lightning_decgan.cli.run_folder.runs import (
     CONFIG,
     OWN_CURVES,
-    TYPED,
     holds_run,
     leaves,
     read_summary,
     run_folder,
     sample_grids,
+    typed_options,
 )
 from lightning_decgan.payoff.figures import Machine
 from lightning_decgan.payoff.summary import estimated, measured, table
@@ -221,17 +220,6 @@ def _history(folder: Path, later: tuple[Path, ...] = ()) -> tuple[dict[str, Seri
             points[name] += [point for point in zip(*series, strict=True) if point[0] < begin]
     ordered = {name: sorted(own) for name, own in points.items() if own}
     return {name: ([step for step, _ in own], [value for _, value in own]) for name, own in ordered.items()}, grids
-
-
-def typed_options(folder: Path, later: tuple[Path, ...] = ()) -> dict[str, str] | None:
-    """What was on a run's command line, and on those of the runs that it resumes; None if it has not noted that."""
-    try:
-        own = dict(json.loads((folder / TYPED).read_text()))
-    except (OSError, ValueError, TypeError):
-        return None
-    earlier = run_folder(Path(str(_options(folder).get("ckpt_path"))))
-    goes_on = "resume" in own and holds_run(earlier) and earlier not in later
-    return ((typed_options(earlier, (*later, earlier)) or {}) if goes_on else {}) | own
 
 
 @lru_cache(maxsize=256)

@@ -23,6 +23,10 @@ TYPED = "typed.json"
 """The options that were on its command line."""
 JOB_ERROR = "job_error.json"
 """Why a job of a sweep has no result: its number, its options, the error, and whether it was refused at the start."""
+TROUBLE = "trouble.txt"
+"""What was wrong with the run at its last validation. A healthy run has no such file."""
+TRACEBACK = "traceback.txt"
+"""The details of a failure that the terminal has explained in a few lines."""
 
 BEFORE_SITE_LEFT = "before-site-left-step-{step}.ckpt"
 """The name of a checkpoint that is kept because a site has left the run after it."""
@@ -89,6 +93,18 @@ def read_summary(folder: Path) -> dict[str, Any]:
         return json.loads(file.read_text()) if file.is_file() else {}
     except ValueError as error:
         raise UsageError(f"{file} is no JSON: {error}") from error
+
+
+def typed_options(folder: Path, later: tuple[Path, ...] = ()) -> dict[str, str] | None:
+    """What was on a run's command line, and on those of the runs that it resumes; None if it has not noted that."""
+    try:
+        own = dict(json.loads((folder / TYPED).read_text()))
+        options: Any = OmegaConf.to_container(OmegaConf.load(folder / CONFIG))
+    except (OSError, ValueError, TypeError):
+        return None
+    earlier = run_folder(Path(str(options.get("ckpt_path"))))
+    goes_on = "resume" in own and holds_run(earlier) and earlier not in later
+    return ((typed_options(earlier, (*later, earlier)) or {}) if goes_on else {}) | own
 
 
 def find_checkpoint(path: Path) -> Path:

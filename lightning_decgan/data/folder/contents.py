@@ -101,6 +101,23 @@ class Contents:
     def __len__(self) -> int:
         return len(self.paths)
 
+    @property
+    def digests(self) -> np.ndarray:
+        """A number for the pixels of each image at this size, ``(n,)`` ``uint64``. It survives renaming and copying."""
+        return self._facts["pixels"]
+
+    def order_classes(self, order: Sequence[int]) -> None:
+        """Number the classes anew: class i becomes the one that has had the number ``order[i]``."""
+        names = self.class_names or ()
+        is_list = isinstance(order, Sequence) and all(isinstance(number, int) for number in order)
+        if not names or not is_list or sorted(order) != [*range(len(names))]:
+            raise ValueError(
+                f"class_order must list the number of each of the {len(names)} classes once, counted from 0, found"
+                f" {order!r}"
+            )
+        self.class_names = tuple(names[number] for number in order)
+        self.labels = np.argsort(order)[self.labels]
+
     def read(self, index: int) -> bytes:
         """The pixels of an image, ``(c, h, w)``; a ValueError names a file that can no longer be read."""
         try:
