@@ -111,7 +111,7 @@ class Recorder:
         found = estimate(machines := self.machines)
         if found is not None and found.verdict != self._verdict and self._is_speaker:
             self._verdict = found.verdict
-            level = logging.INFO if found.pays else logging.WARNING
+            level = logging.INFO if found.can_pay else logging.WARNING
             _log.log(level, "%s", "\n".join(describe(machines, is_running=True)))
 
     def _judge_line(self, row: Row) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from lightning_decgan.payoff.figures import Machine
-from lightning_decgan.payoff.worth import ENOUGH_BITS, WORTHWHILE, gain, worth
+from lightning_decgan.payoff.worth import ENOUGH_BITS, LOW_END, WORTHWHILE, gain, lowest, worth
 from lightning_decgan.peers.transport.waits import Wait
 from lightning_decgan.utils.terminal import COLUMNS
 
@@ -24,21 +24,28 @@ _LESS_WAITING = {
 
 
 class Estimate(NamedTuple):
-    """How many times as fast as the fastest machine with DDP the run learns, and what holds it back."""
+    """How many times as fast as the fastest machine with DDP the run learns, and what holds it back.
+
+    Attributes:
+        least, most: the range for a model that a larger batch helps.
+        advice: what would make the run faster.
+        own: the fraction of its own speed that the fastest machine keeps in the run.
+    """
 
     least: float
     most: float
     advice: list[str]
+    own: float = 1.0
 
     @property
-    def pays(self) -> bool:
-        """Whether even the low end is worthwhile."""
+    def can_pay(self) -> bool:
+        """Whether the machines and their lines are good enough. The rest depends on the model."""
         return self.least >= WORTHWHILE
 
     @property
     def verdict(self) -> str:
-        """The estimate in a word or three."""
-        return "pays" if self.pays else "may not pay" if self.most >= WORTHWHILE else "does not pay"
+        """The estimate in a few words. It is never "pays", because the range for any model begins below 1."""
+        return "can pay" if self.can_pay else "may not pay" if self.most >= WORTHWHILE else "does not pay"
 
 
 def describe(machines: Sequence[Machine], is_running: bool = False) -> list[str]:
@@ -60,7 +67,7 @@ def describe(machines: Sequence[Machine], is_running: bool = False) -> list[str]
 
 def describe_slow_line(host: str, bits: float, mbit: float) -> list[str]:
     """Return a warning if a joining machine's line is too slow even for a machine as fast as the fastest."""
-    if (found := Estimate(*worth(others=1.0, bits=bits), [_explain_slow_line(host, bits, mbit)])).pays:
+    if (found := Estimate(*worth(others=1.0, bits=bits), [_explain_slow_line(host, bits, mbit)])).can_pay:
         return []
     verdict = f"Training together with {host} {found.verdict}."
     return [f"Estimated from the speed at which {host} downloads the model:", *_indented([verdict, *found.advice])]
@@ -93,18 +100,15 @@ def estimated(machines: Sequence[Machine]) -> list[str]:
     """Return the verdict, and advice if the run may not pay."""
     if (found := estimate(machines)) is None:
         return []
-    times = " to ".join(dict.fromkeys(f"{end:.1f}" for end in (found.least, found.most)))
+    times = " to ".join(dict.fromkeys(f"{end:.1f}" for end in (lowest(found.least, found.own), found.most)))
     fastest = _fastest(machines)
     with_ddp = f", with DDP among its {fastest.workers} workers" if fastest.workers > 1 else ""
     verdict = (
         f"Training together {found.verdict}: the model learns about {times} times as fast as on"
         f" {fastest.host} alone{with_ddp}."
     )
-    basis = (
-        "This rests on the speeds, the traffic and our runs of small models, and not on your loss."
-        " It holds only if a larger batch helps your model."
-    )
-    return [verdict, *([] if found.pays else found.advice), basis]
+    basis = f"This rests on the speeds, the traffic and our runs of small models, and not on your loss. {LOW_END}"
+    return [verdict, *([] if found.can_pay else found.advice), basis]
 
 
 def estimate(machines: Sequence[Machine]) -> Estimate | None:
@@ -136,7 +140,7 @@ def estimate(machines: Sequence[Machine]) -> Estimate | None:
             f" What would help: {_LESS_WAITING[reason]}."
         )
     too_slow = f"The other machines are too slow: they add {100 * others:.0f} % to the {_unit(machines)}."
-    return Estimate(least, most, advice or [too_slow])
+    return Estimate(least, most, advice or [too_slow], own)
 
 
 def _longest_shared_wait(machine: Machine) -> Wait:

@@ -9,8 +9,9 @@ times one machine. The waste is 0 if they learn N times as fast, and 1 if nothin
 One machine means DDP over all its devices, which is also what a group of them computes. Devices that gossip separately
 learn less than that, so such a machine counts only in part, and two of them can be worth less than one.
 
-The estimate assumes that a larger batch saves steps. The GAN of benchmarks/results/real_gan.md hardly gains from one,
-and falls short of the low end even under DDP. So every estimate that a user reads must name this condition.
+That holds only if a larger batch saves steps, and no run can tell whether it does. The GAN of
+benchmarks/results/real_gan_adam.md hardly gains from one, and learns more slowly on four machines than on one. So every
+range that a user reads begins at `lowest`.
 """
 
 from __future__ import annotations
@@ -31,6 +32,14 @@ _MOST_WASTE = (1.0, 0.79, 0.62, 0.45)
 _LEAST_WASTE = (1.0, 0.33, 0.12, 0.045)
 # Sixteen workers were worth little more than four, so the low and the high end count at most this many others.
 _FEW_OTHERS, _MANY_OTHERS = 3.0, 8.0
+_WITHOUT_GAIN = 0.9  # what gossip leaves of the fastest machine's learning, if the others add nothing
+
+LOW_END = "The low end is for a model that a larger batch does not help. You can try that on one machine."
+
+
+def lowest(least: float, own: float = 1.0) -> float:
+    """Return the low end for any model, given the least that `worth` returns and its argument `own`."""
+    return min(least, _WITHOUT_GAIN * own)
 
 
 def gain(others: float, bits: float) -> tuple[float, float]:
@@ -53,6 +62,8 @@ def gain(others: float, bits: float) -> tuple[float, float]:
 
 def worth(others: float, bits: float, groups: tuple[int, int] = (1, 1), own: float = 1.0) -> tuple[float, float]:
     """Return the least and the most times that a run learns as fast as its fastest machine does with DDP.
+
+    Both are for a model that a larger batch helps.
 
     Args:
         others: as for `gain`.

@@ -22,14 +22,14 @@ from tests.distributed.workers import free_port
         ("--mbit 100 --max-mbit 10", ": 9.6 Mbit/s each way"),
         ("--mbit 100 --max-mbit 10", "decgan run --max-mbit 10"),
         ("--mbit 100 --step-ms 100 5000", "Train on the fastest machine alone"),
-        ("--mbit 20 --megabytes 320 --step-ms 300 --workers 4", "may be worth 1.2 to 2.2 times"),
+        ("--mbit 20 --megabytes 320 --step-ms 300 --workers 4", "may be worth 0.9 to 2.2 times"),
         ("--mbit 1 --megabytes 600", "Train on the fastest machine alone"),
-        ("--mbit 20 --megabytes 320 --step-ms 600 --gpus 4", "2 machines may be worth 1.2 to 1.8 times"),
+        ("--mbit 20 --megabytes 320 --step-ms 600 --gpus 4", "2 machines may be worth 0.9 to 1.8 times"),
         ("--mbit 20 --megabytes 320 --step-ms 600 --gpus 4", "each gossips separately: 0.5 to 1.6 times"),
         ("--mbit 100 --gpus 1 4 4", "44 MB on each GPU to train"),
         ("--mbit 100 --gpus 1 4 4", " 88 MB for the mean"),
         ("--mbit 100 --gpus 1 16", "Train on the fastest machine alone with DDP on all its GPUs"),
-        ("--mbit 100 --gpus 1 16 --step-ms 100 1600", "2 machines may be worth 1.4 to 1.9 times"),
+        ("--mbit 100 --gpus 1 16 --step-ms 100 1600", "2 machines may be worth 0.9 to 1.9 times"),
     ],
 )
 def test_the_advice_follows_the_machines_and_their_line(capsys, words, advice):

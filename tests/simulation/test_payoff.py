@@ -33,7 +33,7 @@ def test_both_machines_report_what_each_has_trained_and_warn_of_nothing(lab, epo
     logging.getLogger("lightning_decgan").addHandler(handler)
     climbers = two_homes(lab, delay_seconds=20.0, steps=60, epoch_samples=epoch_samples, settings={"data": "shared"})
     lab.wait(30)
-    assert "Training together pays" in "".join(status.describe(climbers[0].node.engine.peers.mesh.members.table()))
+    assert "Training together can pay" in "".join(status.describe(climbers[0].node.engine.peers.mesh.members.table()))
     lab.finish()
     for climber in climbers:
         machines = climber.node.engine.recorder.machines
@@ -42,8 +42,8 @@ def test_both_machines_report_what_each_has_trained_and_warn_of_nothing(lab, epo
             assert machine.own_rate == pytest.approx(1 / SECONDS, rel=0.03)
             assert machine.run_rate == pytest.approx(2 / SECONDS, rel=0.08)
             assert machine.models == pytest.approx(climber.node.engine.gossiper.totals.swaps, abs=2)
-        assert "Training together pays" in last_words(climber)
-        assert "only if a larger batch helps" in last_words(climber)
+        assert "Training together can pay: the model learns about 0.9 to " in last_words(climber)
+        assert "The low end is for a model that a larger batch does not help" in last_words(climber)
     assert not warnings
 
 
@@ -125,7 +125,7 @@ def test_two_groups_are_worth_as_much_as_two_lone_workers(waiting):
     groups, lone = (by_machine(two_servers(devices, devices > 1, waiting)) for devices in (4, 1))
     assert (groups[0].samples, groups[0].own_rate, groups[0].bits, groups[0].seconds) == (2400, 40, 0.15, 60)
     assert estimate(groups)[:2] == pytest.approx(estimate(lone)[:2])
-    assert estimate(groups).pays == (not waiting)
+    assert estimate(groups).can_pay == (not waiting)
     assert "on anna alone, with DDP among its 4 workers." in estimated(groups)[0]
 
 

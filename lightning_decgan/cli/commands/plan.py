@@ -33,8 +33,9 @@ def main(argv: Sequence[str]) -> int:
         mean     1.32 s for the exact mean, at the end and for some validations
         memory   44 MB to train with Adam; in main memory 16.5 MB more for gossip, and 22 MB for the mean
         <BLANKLINE>
-        4 workers may be worth 1.7 to 3.5 times the fastest alone.
-        This rests on our runs of small models, and holds only if a larger batch helps yours.
+        4 workers may be worth 0.9 to 3.5 times the fastest alone.
+        This rests on our runs of small models.
+        The low end is for a model that a larger batch does not help. You can try that on one machine.
         0
     """
     parser = Parser(
@@ -101,7 +102,7 @@ def report(
     """What the command prints, line by line, for a model in float32, and each machine's seconds a step and GPUs."""
     from lightning_decgan.gossip.compression.line import Line, short
     from lightning_decgan.gossip.model.memory import MEAN_MODELS, ORIGIN_MODELS, TRAINING_MODELS, public_models
-    from lightning_decgan.payoff.worth import WORTHWHILE
+    from lightning_decgan.payoff.worth import LOW_END, WORTHWHILE, lowest
 
     workers, step, most_gpus = len(steps), min(steps), max(gpus, default=1)
     size, blocks, bits = _traffic(size_bytes, speed, step, max_mbit)
@@ -120,11 +121,13 @@ def report(
     if most < WORTHWHILE:
         yield f"Train on the fastest machine {alone}: {workers} {who} may be worth only {most:.2f} times as much."
         return
-    yield f"{workers} {who} may be worth {least:.1f} to {most:.1f} times the fastest {alone}."
+    yield f"{workers} {who} may be worth {lowest(least):.1f} to {most:.1f} times the fastest {alone}."
     if most_gpus > 1:
         least, most = worth(size_bytes, speed, steps, max_mbit, gpus, is_grouped=False)
-        yield f"If a machine's GPUs form no group, and each gossips separately: {least:.1f} to {most:.1f} times."
-    yield "This rests on our runs of small models, and holds only if a larger batch helps yours."
+        times = f"{lowest(least):.1f} to {most:.1f} times"
+        yield f"If a machine's GPUs form no group, and each gossips separately: {times}."
+    yield "This rests on our runs of small models."
+    yield LOW_END
     if math.isfinite(max_mbit):
         yield f"To keep to the limit: decgan run --max-mbit {max_mbit:g}"
 
@@ -137,7 +140,10 @@ def worth(
     gpus: Sequence[int] = (),
     is_grouped: bool = True,
 ) -> tuple[float, float]:
-    """Return the range of how many times as fast the machines learn as the fastest does with DDP on all its GPUs."""
+    """Return the range of how many times as fast the machines learn as the fastest does with DDP on all its GPUs.
+
+    It is for a model that a larger batch helps.
+    """
     from lightning_decgan.payoff import worth as model
 
     _, _, bits = _traffic(size_bytes, speed, min(steps), max_mbit)
