@@ -4,9 +4,10 @@
 
 `DecentralizedGANModule` trains the class-conditional DCGAN of `support/photo_gan.py` on CIFAR-10: the hinge loss,
 spectral normalization, simultaneous steps of optimistic SOAP at a constant learning rate, and the same batch size on
-every machine. One more machine takes optimistic Adam. `--clothes` takes the GAN of `support/clothes_gan.py` instead,
-where all take Adam. `support/homes.py` says how the network is emulated and the time is counted. Each method tries the
-same learning rates on the first seed, and keeps the one that scores best over the second half of its run.
+every machine. One more machine takes optimistic Adam. With `--adam` all do, and so with `--clothes`, which
+takes the GAN of `support/clothes_gan.py` instead. `support/homes.py` says how the network is emulated and the time is
+counted. Each method tries the same learning rates on the first seed, and keeps the one that scores best over the second
+half of its run.
 
 The score is a Frechet distance of the averaged generator; lower is better. During a run, gossip is scored by the first
 machine's own generator. Its last score is that of the average of all machines.
@@ -96,6 +97,7 @@ def parse_options() -> argparse.Namespace:
     data = parser.add_mutually_exclusive_group(required=True)
     data.add_argument("--cifar", type=Path, help="the folder with CIFAR-10")
     data.add_argument("--clothes", action="store_true", help="train on Fashion-MNIST; give another --name too")
+    parser.add_argument("--adam", action="store_true", help="give all methods Adam; give another --name too")
     parser.add_argument("--steps", type=int, default=3000, help="of four machines; one machine trains longer")
     parser.add_argument("--batch-size", type=int, default=BATCH_SIZE, help="of each machine")
     parser.add_argument("--forms", nargs="+", choices=[*FORMS, ALONE_WITH_ADAM], help="gossip needs an idle machine")
@@ -113,7 +115,7 @@ def main() -> None:
     options = parse_options()
     keep_freed_memory()
     settings = {"step_seconds": options.step_seconds, "batch_size": options.batch_size}
-    task = Clothes(**settings) if options.clothes else Photos(**settings, has_soap=True, root=options.cifar)
+    task = Clothes(**settings) if options.clothes else Photos(**settings, has_soap=not options.adam, root=options.cifar)
     all_forms = [*FORMS, ALONE_WITH_ADAM] if task.has_soap else FORMS
     cases = [
         {"form": form, "steps": round(options.steps * LONGER.get(form, 1)), "step_seconds": task.step_seconds}

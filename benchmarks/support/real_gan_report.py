@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 from sklearn.isotonic import isotonic_regression
 
 from support.harness import Result, group, markdown_table, mean_and_range
-from support.homes import ALONE, BITS, DDP, GOSSIP
+from support.homes import ALONE, ALONE_WITH_ADAM, BITS, DDP, GOSSIP
 
 Curve = Sequence[Sequence[float]]
 """Points of steps, seconds and score. The last point is the run's result, and the one before it the last step."""
@@ -25,6 +25,7 @@ DDP_SLOWDOWN = 2 * (MACHINES - 1) / MACHINES * 32 / BITS
 _STYLES = {
     SLOW_DDP: ("#3b6ea5", "-", "four homes, DDP (computed)"),
     ALONE: ("#444444", "-", "one machine"),
+    ALONE_WITH_ADAM: ("#9a9a9a", ":", "one machine with Adam"),
     GOSSIP: ("#d9722e", "-", "four homes, gossip"),
     DDP: ("#8fb0d4", "--", "DDP on an infinitely fast network"),
 }
@@ -70,18 +71,24 @@ def speed_ups(curves: Mapping[str, Curve]) -> dict[str, float]:
     return {form: seconds_to(target, curves[ALONE]) / seconds_to(target, curve) for form, curve in curves.items()}
 
 
+def speed_ups_by_seed(
+    results: Sequence[Result], read: Callable[[Curve], Curve] = list, alone: str = ALONE
+) -> list[dict[str, float]]:
+    """Return each seed's `speed_ups` at the best learning rates, over the machine of the form `alone`."""
+    seeds = group([run for run in results if run["is_best"]], "seed").values()
+    curves = [{run["form"]: read(run["curve"]) for run in runs} for runs in seeds]
+    return [speed_ups({ALONE: each[alone], GOSSIP: each[GOSSIP], DDP: each[DDP]}) for each in curves]
+
+
 def table(results: Sequence[Result]) -> str:
     """Return a row for each method and learning rate."""
-    seeds = group([run for run in results if run["is_best"]], "seed").values()
-    plain, smooth = (
-        [speed_ups({run["form"]: read(run["curve"]) for run in runs}) for runs in seeds] for read in (list, smoothed)
-    )
+    plain, smooth = (speed_ups_by_seed(results, read) for read in (list, smoothed))
     rows = [
         [form, f"{rate:g}", str(len(runs)), " or ".join(f"{steps:,}" for steps in sorted(group(runs, "steps"))),
          f"{np.mean([run['curve'][-1][1] for run in runs]):,.0f}",
          f"{np.mean([run['bits'] for run in runs]):.3f}" if form == GOSSIP else "",
          mean_and_range([run["score"] for run in runs], 1),
-         *(mean_and_range([each[form] for each in of_seeds]) if form != ALONE and runs[0]["is_best"] else ""
+         *(mean_and_range([each[form] for each in of_seeds]) if form in (GOSSIP, DDP) and runs[0]["is_best"] else ""
            for of_seeds in (plain, smooth))]
         for (form, rate), runs in sorted(group(results, "form", "rate").items())
     ]  # fmt: skip
@@ -93,7 +100,22 @@ def table(results: Sequence[Result]) -> str:
     )
     if scatters := [run["scatter"] for run in results if "scatter" in run]:
         text += f" With other latents, a score has a standard deviation of {mean_and_range(scatters, 1)}."
+    if any(run["form"] == ALONE_WITH_ADAM for run in results):
+        text += f"\n\n{_beside_adam(results, plain)}"
     return text
+
+
+def _beside_adam(results: Sequence[Result], over_soap: Sequence[Mapping[str, float]]) -> str:
+    """Return sentences on gossip beside DDP and beside one machine with Adam, and on the time outside its steps."""
+    over_adam = [each[GOSSIP] for each in speed_ups_by_seed(results, alone=ALONE_WITH_ADAM)]
+    runs = [run for run in results if run["form"] == GOSSIP and run["is_best"]]
+    whole = [run["curve"][-1][1] / (run["steps"] * run["step_seconds"]) for run in runs]
+    ends = [run["curve"][-1][1] - run["curve"][-2][1] for run in runs]
+    return (
+        f"Gossip has {mean_and_range([each[GOSSIP] / each[DDP] for each in over_soap])} of DDP's speed-up, and is"
+        f" {mean_and_range(over_adam)} times as fast as one machine with Adam. Its whole time is"
+        f" {mean_and_range(whole, 3)} times that of its steps, and {mean_and_range(ends, 0)} s follow the last step."
+    )
 
 
 def draw(results: Sequence[Result], data: str, path: Path) -> None:
@@ -101,10 +123,11 @@ def draw(results: Sequence[Result], data: str, path: Path) -> None:
     from matplotlib.figure import Figure
 
     runs_of = group([run for run in results if run["is_best"]], "form")
-    figure = Figure(figsize=(6, 7), layout="constrained")
-    chart, *rows = figure.subplots(1 + len(_STYLES), height_ratios=[5.5, *[1] * len(_STYLES)])
+    figure = Figure(figsize=(6, 7.8), layout="constrained")
+    styles = {form: style for form, style in _STYLES.items() if form in (*runs_of, SLOW_DDP)}
+    chart, *rows = figure.subplots(1 + len(styles), height_ratios=[5.5, *[1] * len(styles)])
     alone_minutes, ddp_minutes = (runs_of[form][0]["curve"][-1][1] / 60 for form in (ALONE, DDP))
-    for (form, (color, line, label)), row in zip(_STYLES.items(), rows, strict=True):
+    for (form, (color, line, label)), row in zip(styles.items(), rows, strict=True):
         runs = runs_of[DDP if form == SLOW_DDP else form]
         common_steps = set.intersection(*({point[0] for point in run["curve"]} for run in runs))
         _, seconds, scores = np.array([[point for point in run["curve"] if point[0] in common_steps] for run in runs]).T

@@ -1,12 +1,15 @@
 """The GAN of the README is what its benchmark says."""
 
 import json
+import re
+import statistics
 
+import four_homes
 import pytest
 from support import harness, homes, real_gan_report
 from support.real_gan_report import seconds_to, smoothed, speed_ups
 
-from lightning_decgan.payoff.worth import gain
+from lightning_decgan.payoff.worth import gain, lowest
 
 TABLES = [path.stem for path in harness.RESULTS.glob("real_gan*.md") if "sites" not in path.stem]
 
@@ -34,12 +37,16 @@ def test_one_lucky_score_counts_as_reached_unless_the_curve_is_smoothed():
 
 
 @pytest.mark.parametrize("name", TABLES)
-def test_the_estimate_of_plan_covers_the_mean_speed_up_if_a_larger_batch_helps(name):
+def test_the_estimate_of_plan_covers_the_mean_speed_up(name):
     least, most = gain(others=real_gan_report.MACHINES - 1, bits=homes.BITS)
-    rows = [[*map(str.strip, line.split("|"))] for line in real_gan_report.table(stored(name)).splitlines()]
-    means = {row[1]: float(row[-3].split()[0]) for row in rows[2:] if len(row) > 1 and row[-3]}
-    assert means[homes.GOSSIP] <= 1 + most
-    assert (means[homes.GOSSIP] >= 1 + least) == (means[homes.DDP] >= 1 + least)
+    found = [each[homes.GOSSIP] for each in real_gan_report.speed_ups_by_seed(stored(name))]
+    assert lowest(1 + least) <= statistics.fmean(found) <= 1 + most
+
+
+def test_the_verdict_of_the_four_homes_covers_their_speed_up():
+    (run,) = json.loads((harness.RESULTS / "four_homes.json").read_text())["results"]
+    least, most = map(float, re.search(r"about (\S+) to (\S+) times", run["verdict"]).groups())
+    assert least <= four_homes.speed_up(run) <= most
 
 
 @pytest.mark.parametrize("name", TABLES)
