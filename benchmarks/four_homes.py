@@ -184,7 +184,7 @@ def table(result: Result) -> str:
         rows.append([name, f"{steps:,}", f"{result[name]['images_seen']:,}", f"{seconds / 60:.1f}", f"{score:,.0f}"])
     return (
         f"{markdown_table(['', 'steps', 'images seen', 'minutes', 'score'], rows)}\n\nThe homes reach the worse of"
-        f' these scores {speed_up(result):.2f} times as fast as one machine.'
+        f" these scores {speed_up(result):.2f} times as fast as one machine."
         f' The first home printed: "{result["verdict"]}"'
     )
 

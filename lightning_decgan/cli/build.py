@@ -13,13 +13,14 @@ import re
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from hydra.errors import HydraException, InstantiationException
 from hydra.utils import instantiate
-from omegaconf import DictConfig, OmegaConf, open_dict
+from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import MissingMandatoryValue, OmegaConfBaseException
 from torch.nn import Module
 
@@ -88,13 +89,14 @@ def make_run(
     check_keys(config)
     _check_trainer(config)
     changes = None if config.ckpt_path is None else Changes(config, typed or {})
-    datamodule = _make_data(config, offer, changes, typed or {})
+    datamodule = _make_data(config, offer, changes)
     model = make(config, "model")
     for_sites = _for_sites(config, model, datamodule)
     _check_model(config, model, datamodule)
     if changes is not None:
         changes.check_networks(model)
-        changes.follow_images(make(config, "data"))  # a copy reads them, so that little travels to the workers
+        without_fetching = {"download": False} if config.data.get("download") else {}
+        changes.follow_images(partial(make, config, "data", **without_fetching))
         for news in changes.lines:
             log.info("%s", news)
     named = {name: _make_callback(config, name, model) for name, entry in config.callbacks.items() if entry is not None}
@@ -134,16 +136,11 @@ def make_run(
     return trainer, model, datamodule
 
 
-def _make_data(
-    config: DictConfig, offer: joining.RunOffer | None, changes: Changes | None, typed: Mapping[str, str]
-) -> Any:
+def _make_data(config: DictConfig, offer: joining.RunOffer | None, changes: Changes | None) -> Any:
     """Make the data, with its classes in the order of the run that is resumed or joined."""
     if changes is not None:
         changes.check_length()
         changes.check_folder()
-        if "data.class_order" not in typed:  # the folders may have been renamed once more
-            with open_dict(config):
-                config.data.pop("class_order", None)
     data = make(config, "data")
     order = changes.follow_classes(data) if changes else None
     if offer is not None and order is None:

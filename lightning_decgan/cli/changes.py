@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -16,10 +16,10 @@ import torch
 from omegaconf import DictConfig, OmegaConf, open_dict
 from torch.nn import Module
 
-from lightning_decgan.cli.arguments import UsageError, as_usage_error, one_line
+from lightning_decgan.cli.arguments import UsageError, one_line
 from lightning_decgan.cli.callbacks.sites import TABLE_KEY
 from lightning_decgan.cli.checkpoint import CLASSES_KEY, SPLIT_KEY, version_advice
-from lightning_decgan.cli.image_record import ImageRecord, match_classes
+from lightning_decgan.cli.image_record import ImageRecord, contents_of, match_classes
 from lightning_decgan.cli.options.advice import Advice, resume_command
 from lightning_decgan.cli.options.config import trained_steps
 from lightning_decgan.cli.options.presets import TRANSLATE
@@ -71,9 +71,13 @@ class Changes:
             )
 
     def check_folder(self) -> None:
-        """Refuse a folder of images that is gone, and look for it nearby."""
-        root = self._advice.root
-        if root is None or os.path.exists(os.path.expanduser(root)):
+        """Refuse a folder of images that is gone, and look for it nearby. Forget how its classes were ordered."""
+        if (root := self._advice.root) is None:
+            return
+        if "data.class_order" not in self._advice.typed:  # they may have been renamed once more
+            with open_dict(self._config):
+                self._config.data.pop("class_order", None)
+        if os.path.exists(os.path.expanduser(root)):
             return
         missing = f"data.root must be the run's images, found no {root}"
         if moved := next(self._folders_with_the_files(Path(root)), None):
@@ -91,6 +95,8 @@ class Changes:
         before, now = self._content.get(CLASSES_KEY) or [], names_of_classes(data)
         if not before or self._config.get("num_classes") is None or getattr(data, "download", False):
             return None
+        if not now and contents_of(data) is None:  # a DataModule may learn its classes when it is set up
+            return None
         if TABLE_KEY in self._content:
             self._tell_new_classes(before, now)
             return None
@@ -100,7 +106,7 @@ class Changes:
                 f"the run has {len(before)} classes ({listed(before)}), found {len(now)} ({listed(now) or 'none'});"
                 f" to begin a new run with its weights: {command}"
             )
-        if not hasattr(data, "_contents"):
+        if contents_of(data) is None or self._advice.root is None:  # a subclass may not take `class_order`
             self._check_numbers(before, now)
             return None
         if "data.class_order" in self._advice.typed:
@@ -201,16 +207,19 @@ class Changes:
         shaping = [key for key in advice.typed if key.partition(".")[0] in ("model", "image_size", "channels")]
         return f"to begin a new run with its networks: {advice.new_run({'init_from': self._path}, shaping)}"
 
-    def follow_images(self, data: Any) -> None:
-        """Find out whether the images or their split have changed. This sets the data up."""
-        if not isinstance(data, ImageDataModule):
-            return
-        with as_usage_error(ValueError, OSError, prefix="data: "):
-            data.prepare_data()
+    def follow_images(self, make_data: Callable[[], Any]) -> None:
+        """Find out whether the images or their split have changed, on a copy of the data that is set up here."""
+        self.earlier_split = (self._content.get(SPLIT_KEY) or "").partition(" after ")[2]
+        try:
+            if not isinstance(data := make_data(), ImageDataModule):
+                return
             data.setup("fit")
+        except Exception:  # it is yet to be fetched, or needs its Trainer; bad input is refused later
+            return
         split, before, now = data.split_digest(), self._record, ImageRecord.of(data)
-        last_split, _, older_splits = (self._content.get(SPLIT_KEY) or split).partition(" after ")
-        self.earlier_split = older_splits if last_split == split else self._content[SPLIT_KEY]
+        last_split = (self._content.get(SPLIT_KEY) or split).partition(" after ")[0]
+        if last_split != split:
+            self.earlier_split = self._content[SPLIT_KEY]
         self.has_other_images = last_split != split or bool(before and now and before.digest != now.digest)
         if self.has_other_images:
             counts = f" ({before.count:,} then, {now.count:,} now)" if before and now else ""

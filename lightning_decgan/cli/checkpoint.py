@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import os
 import unicodedata
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -211,7 +212,8 @@ class TrainedModel:
         generator = {f"generator.{name}": value for name, value in _averaged(self.model).state_dict().items()}
         half = {name: value.half() if value.is_floating_point() else value for name, value in generator.items()}
         options = copy.deepcopy(self.config)
-        options["data"] = split_options({name: value for name, value in options["data"].items() if name != "root"})[0]
+        data = {name: value for name, value in options["data"].items() if name != "root"}
+        options["data"] = {name: value for name, value in data.items() if not os.path.isabs(str(value))}
         if isinstance(self.model.discriminator, ProjectedDiscriminator):
             options["model"]["discriminator"].pop("weights", None)  # a file on this machine, which only training reads
         text = yaml.safe_dump(options, sort_keys=False)

@@ -11,6 +11,9 @@ from typing import Any
 
 import numpy as np
 
+from lightning_decgan.data import ImageFolderDataModule
+from lightning_decgan.data.folder.contents import Contents
+
 IMAGES_KEY = "decgan_images"
 
 _DIGESTS_A_CLASS, _FILES = 16, 3
@@ -37,9 +40,9 @@ class ImageRecord:
     @classmethod
     def of(cls, data: object) -> ImageRecord | None:
         """Return the record of a DataModule; None unless it reads a folder."""
-        if (contents := getattr(data, "_contents", None)) is None:
+        if (contents := contents_of(data)) is None:
             return None
-        order = np.lexsort((contents.digests, contents.labels))
+        order = np.argsort(contents.labels, kind="stable")
         starts = np.flatnonzero(np.diff(contents.labels[order])) + 1
         parts = np.split(contents.digests[order], starts)
         return cls(
@@ -47,7 +50,7 @@ class ImageRecord:
             digest=hashlib.sha256(contents.digests.tobytes() + repr(contents.look).encode()).hexdigest(),
             is_grey=bool(contents.is_grey),
             files=[str(contents.paths[part * len(contents) // _FILES]) for part in range(_FILES)],
-            classes=[[f"{digest:x}" for digest in part[:_DIGESTS_A_CLASS].tolist()] for part in parts],
+            classes=[[f"{digest:x}" for digest in np.unique(part)[:_DIGESTS_A_CLASS].tolist()] for part in parts],
         )
 
     @classmethod
@@ -58,29 +61,40 @@ class ImageRecord:
         return None
 
 
+def contents_of(data: object) -> Contents | None:
+    """Return what a DataModule has found in its folder; None for other data, and for the readers of old releases."""
+    return getattr(data, "_contents", None) if isinstance(data, ImageFolderDataModule) else None
+
+
 def match_classes(names: Sequence[str], record: ImageRecord | None, data: Any) -> list[int | None]:
     """Return for each class of a checkpoint its number in today's data, or None if that cannot be told.
 
     A class is where most of its images are. If they are gone or not known, it is the class of the same name.
     """
-    by_images: list[int | None] = [None] * len(names)
-    if record and len(record.classes) == len(names) and hasattr(data, "_contents"):
-        by_images = _by_images(record, data._contents)
-    found = [number if by_images.count(number) == 1 else None for number in by_images]
     numbers = {unicodedata.normalize("NFC", str(name)): number for number, name in enumerate(data.class_names)}
-    for old, name in enumerate(names):
-        number = numbers.get(unicodedata.normalize("NFC", name))
+    by_names = [numbers.get(unicodedata.normalize("NFC", name)) for name in names]
+    by_images: list[int | None] = [None] * len(names)
+    if record and len(record.classes) == len(names) and (contents := contents_of(data)) is not None:
+        by_images = _by_images(record, contents)
+    found = [number if by_images.count(number) == 1 else None for number in by_images]
+    for old, number in enumerate(by_names):
         if found[old] is None and number not in found:
             found[old] = number
+    if None in found and None not in by_names:  # some images were filed anew, but no class was renamed
+        return by_names
     unused = set(numbers.values()) - set(found)
     if len(unused) == found.count(None) == 1:
         found[found.index(None)] = unused.pop()
     return found
 
 
-def _by_images(record: ImageRecord, contents: Any) -> list[int | None]:
+def _by_images(record: ImageRecord, contents: Contents) -> list[int | None]:
+    """Return for each class the one that has most of its recorded images, if over a third of those are still there."""
     wanted = [np.array([int(digest, 16) for digest in digests], np.uint64) for digests in record.classes]
     is_known = np.isin(contents.digests, np.concatenate(wanted))
-    digests, labels = contents.digests[is_known], contents.labels[is_known]
-    votes = (np.bincount(labels[np.isin(digests, its)], minlength=1) for its in wanted)
-    return [int(each.argmax()) if 2 * each.max() > each.sum() else None for each in votes]
+    digests, labels = np.unique([contents.digests[is_known], contents.labels[is_known].astype(np.uint64)], axis=1)
+    found: list[int | None] = []
+    for its in wanted:
+        votes = np.bincount(labels[np.isin(digests, its)].astype(int), minlength=1)
+        found.append(int(votes.argmax()) if votes.max() > max(votes.sum() / 2, len(its) / 3) else None)
+    return found

@@ -29,6 +29,7 @@ from lightning_decgan.cli.run_folder.runs import (
 
 _NO_ROOM = os.strerror(errno.ENOSPC), "Disk quota exceeded"
 _PLAYERS = "generator", "discriminator"
+_OF_THE_MACHINE = "trainer", "strategy", "workers", "batch_size", "logger"
 _FULL_BYTES = 1 << 16  # a disk with less room than this is full, whatever the error says
 
 
@@ -146,15 +147,30 @@ def _with_lower_rate(config: DictConfig, typed: Mapping[str, str], checkpoint: s
     file = run_folder(Path(checkpoint)) / CONFIG if checkpoint else None
     if checkpoint is None or file is None or not file.is_file():
         return Advice.of(typed, config.ckpt_path, config.data).new_run(_half_rates(config))
-    longer = {"steps": max(config.steps, _steps_in(checkpoint) + 1)}
-    return resume_command(checkpoint, longer | _half_rates(config, read_options(file)))
+    stored = read_options(file)
+    # The checkpoint's run brings back the settings that worked. Those of this machine stay as they are now.
+    own = {key: value for key, value in typed.items() if key.partition(".")[0] in _OF_THE_MACHINE}
+    options: dict[str, Any] = {} if run_folder(Path(checkpoint)) == Path(config.run_dir).absolute() else own
+    if (root := config.data.get("root")) != stored.data.get("root"):
+        options["data.root"] = root
+    options["steps"] = max(config.steps, _steps_in(checkpoint) + 1)
+    return resume_command(checkpoint, options | _half_rates(config, stored))
 
 
 def _half_rates(*configs: DictConfig) -> dict[str, str]:
-    """Return the options that halve the lowest of these runs' rates: `lr`, or each player's if a run has set them."""
-    are_linked = all(OmegaConf.is_interpolation(each[player], "lr") for each in configs for player in _PLAYERS)
-    keys = ["lr"] if are_linked else [f"{player}.lr" for player in _PLAYERS]
-    return {key: f"{min(float(OmegaConf.select(each, key)) for each in configs) / 2:.3g}" for key in keys}
+    """Return the options that halve the lowest of these runs' rates, at the place where they are set."""
+    keys = ["lr"]
+    for section, name in (("{}", "lr"), ("model", "{}_lr")):  # the second takes its value from the first
+        places = [(section.format(player), name.format(player)) for player in _PLAYERS]
+        if any(_is_set(each[where], key) for each in configs for where, key in places):
+            keys = [f"{where}.{key}" for where, key in places]
+    rates = {key: [OmegaConf.select(each, key, default=each.lr) for each in configs] for key in keys}
+    return {key: f"{min(map(float, its)) / 2:.3g}" for key, its in rates.items()}
+
+
+def _is_set(section: DictConfig, key: str) -> bool:
+    """Whether an option has a value of its own, and no link to another."""
+    return key in section and not OmegaConf.is_interpolation(section, key)
 
 
 def _best_checkpoint(summary: Mapping[str, Any], run_dir: Path, resumed: str | None) -> Path | None:

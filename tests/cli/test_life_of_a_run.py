@@ -12,10 +12,10 @@ from lightning.pytorch import Callback
 from omegaconf import OmegaConf
 from PIL import Image
 
-from lightning_decgan.cli.callbacks.health import fallen_behind
+from lightning_decgan.cli.callbacks.health import _real_images, fallen_behind, nearest_distance
 from lightning_decgan.cli.checkpoint import load_trained
 from lightning_decgan.cli.image_record import IMAGES_KEY, ImageRecord, match_classes
-from lightning_decgan.data import ImageFolderDataModule
+from lightning_decgan.data import DigitsDataModule, ImageFolderDataModule
 from tests.pictures import classes_of, fill, write
 
 SHORT = "strategy=single", "logger=none", "steps=2", "model.generator.width=2", "model.discriminator.width=2"
@@ -87,6 +87,13 @@ def test_classes_are_found_by_their_images_then_by_their_names(tmp_path, names, 
     assert match_classes("abc", record, ImageFolderDataModule(tmp_path, image_size=8)) == order
 
 
+def test_a_few_images_that_were_filed_anew_do_not_move_a_class(tmp_path):
+    record = ImageRecord.of(ImageFolderDataModule(fill(tmp_path / "old", {"a": 2, "b": 2}), image_size=8))
+    write(tmp_path / "new", "a/x.png", "b/y.png")
+    shutil.copy(tmp_path / "old/a/0.png", tmp_path / "new/b")
+    assert match_classes("ab", record, ImageFolderDataModule(tmp_path / "new", image_size=8)) == [0, 1]
+
+
 def test_an_order_of_classes_changes_their_numbers_and_not_their_images(tmp_path):
     plain = ImageFolderDataModule(fill(tmp_path, dict.fromkeys("abc", 2)), image_size=8)
     ordered = ImageFolderDataModule(tmp_path, image_size=8, class_order=[1, 2, 0])
@@ -147,6 +154,24 @@ def test_colour_images_are_not_made_grey_in_silence(train, tmp_path):
     assert "init_from sets the networks and channels=1 image_size=8" in said
     assert "your colour images are made grey" in said
     assert "the new images are made grey" in train(*RESUME, "photos")
+
+
+class LearnsItsClassesLate(DigitsDataModule):
+    class_names = None
+
+    def prepare_data(self):
+        assert self.trainer.node_rank == 0
+
+    def setup(self, stage=None):
+        self.class_names = tuple("abcdefghij")
+        super().setup(stage)
+
+
+def test_a_run_with_a_users_own_data_and_schedule_is_resumed_as_it_is(train):
+    schedule = "{_target_:torch.optim.lr_scheduler.ConstantLR,_partial_:true,factor:0.5}"
+    own = f"data._target_={__name__}.LearnsItsClassesLate", f"model.lr_scheduler={schedule}"
+    train("train", *SHORT, *own, "image_size=8", "num_classes=10", "callbacks=no_scores", "hydra.run.dir=first")
+    assert "trained 4 steps" in train(*RESUME, "model.lr_scheduler.factor=0.2")
 
 
 # Refusals
@@ -240,6 +265,29 @@ def test_a_collapse_is_told_during_the_run_and_at_its_end_with_the_way_back(trai
         "lr=0.0005",
     ]
     assert "warning" not in train(*command).lower()
+
+
+def test_the_advice_after_a_nan_keeps_the_users_files_and_folder_and_halves_the_rates_that_count(
+    first, decgan, tmp_path
+):
+    (tmp_path / "mine/experiment").mkdir(parents=True)
+    (tmp_path / "mine/experiment/small.yaml").write_text("# @package _global_\nimage_size: 8\n")
+    words = "--config-dir", "mine", "experiment=small", *SHORT, "callbacks=no_scores", "model.generator_lr=4e30"
+    command = command_in(decgan("train", *words, cwd=tmp_path).out)
+    assert {"--config-dir=mine", "experiment=small", "model.generator_lr=2e+30"} < {*command}
+    move_images(tmp_path)
+    command = command_in(decgan(*RESUME, "my photos (2)", "batch_size=4", "lr=1e30", cwd=tmp_path).out)
+    assert command[2:] == ["batch_size=4", f"data.root={tmp_path / 'my photos (2)'}", "steps=4", "lr=0.0005"]
+
+
+@pytest.mark.usefixtures("recwarn")  # its images are blank
+def test_real_images_are_compared_within_classes_as_the_samples_are(tmp_path):
+    for label in range(40):
+        (tmp_path / f"{label:02}").mkdir()
+        for number in range(9):
+            Image.new("L", (8, 8), 6 * label + number % 2).save(tmp_path / f"{label:02}/{number}.png")
+    (data := ImageFolderDataModule(tmp_path, image_size=8)).setup("fit")
+    assert nearest_distance(_real_images(data, has_classes=True)) < 1e-6 < nearest_distance(_real_images(data, False))
 
 
 class FillsDisk(Callback):

@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 # A healthy run's score may double by chance, and a score near zero by more. So it counts as fallen behind above this
 # many times the best score, plus this fraction of the first one.
 _TIMES_BEST, _OF_FIRST = 2.5, 0.01
-_CLASSES, _SAMPLES_A_CLASS, _THUMBNAIL_PIXELS = 4, 8, 8
+_CLASSES, _SAMPLES_A_CLASS, _MOST_GROUPS, _THUMBNAIL_PIXELS = 4, 8, 32, 8
 _LEAST_VARIETY = 0.1  # as a fraction of the real images'
 # A young generator has little variety too. Before this step, it must have lost most of what it had.
 _YOUNG_STEPS, _OF_MOST_VARIETY = 200, 0.25
@@ -95,11 +95,9 @@ class Health(Callback):
         if not isinstance(gan, DecentralizedGANModule) or not isinstance(data, ImageDataModule):
             return None
         # A subclass may keep other data, or need more to draw. That must not end its training.
-        with suppress(AttributeError, LookupError, TypeError, ValueError, RuntimeError), undisturbed(gan, seed=0):
+        with suppress(Exception), undisturbed(gan, seed=0):
             if self._real_distance is None:
-                images, count = data.train_dataset, min(len(data.train_dataset), _CLASSES * _SAMPLES_A_CLASS)
-                rows = (number * len(images) // count for number in range(count))
-                self._real_distance = nearest_distance(torch.stack([images[row][0] for row in rows]))
+                self._real_distance = nearest_distance(_real_images(data, has_classes=gan.num_classes is not None))
             classes = gan.classes_in_turn(_CLASSES)
             labels = [None] * _CLASSES if classes is None else classes.tolist()
             drawn = [gan.sample(_SAMPLES_A_CLASS, labels=label) for label in labels]
@@ -107,6 +105,15 @@ class Health(Callback):
                 self._most_variety = max(self._most_variety, distance / self._real_distance)
                 return distance / self._real_distance
         return None
+
+
+def _real_images(data: ImageDataModule, has_classes: bool) -> Tensor:
+    """Return training images that are mixed as the samples are: a few from each of a few classes or groups."""
+    rows = torch.arange(len(data.train_dataset))
+    if has_classes and data.groups is None:
+        rows = rows[data.labels("train") < _CLASSES]
+    count = min(len(rows), _SAMPLES_A_CLASS * min(max(data.groups or 0, _CLASSES), _MOST_GROUPS))
+    return torch.stack([data.train_dataset[int(rows[number * len(rows) // count])][0] for number in range(count)])
 
 
 def nearest_distance(images: Tensor) -> float:

@@ -27,6 +27,7 @@ from lightning_decgan.cli.arguments import (
     one_line,
     picture,
 )
+from lightning_decgan.cli.options.advice import is_folder
 from lightning_decgan.cli.run_folder.runs import run_folder
 from lightning_decgan.utils.retired import wrapped_by_legacy
 
@@ -208,7 +209,7 @@ def _load_data(arguments: argparse.Namespace, trained: TrainedModel) -> ImageDat
         options["download"] = False
     if arguments.data_root is not None:
         options["root"] = Path(arguments.data_root)  # a text with ${x} in it would be resolved
-    options.pop("class_order", None)
+    stored_order = options.pop("class_order", None) if is_folder(options) else None
 
     def make(**more: Any) -> Any:
         try:
@@ -220,7 +221,7 @@ def _load_data(arguments: argparse.Namespace, trained: TrainedModel) -> ImageDat
     data = make()
     if not isinstance(data, ImageDataModule):
         raise UsageError(f"data must be an ImageDataModule to be scored, found {type(data).__name__}")
-    if order := _class_order(trained, data):
+    if is_folder(options) and (order := _class_order(trained, data, stored_order)):
         data = make(class_order=order)
     data.setup("fit")
     trained.model.check_data(data)  # another folder may have other classes, and samples are drawn by their numbers
@@ -229,14 +230,13 @@ def _load_data(arguments: argparse.Namespace, trained: TrainedModel) -> ImageDat
     return data
 
 
-def _class_order(trained: TrainedModel, data: ImageDataModule) -> list[int] | None:
+def _class_order(trained: TrainedModel, data: ImageDataModule, stored: list[int] | None) -> list[int] | None:
     """Return the order that gives a folder's classes the model's numbers, if they were renamed."""
-    from lightning_decgan.cli.image_record import match_classes
+    from lightning_decgan.cli.image_record import contents_of, match_classes
     from lightning_decgan.data.base import names_of_classes
 
-    stored = trained.config["data"].get("class_order")
     is_comparable = trained.model.class_table is None and len(trained.class_names) == len(names_of_classes(data)) > 0
-    if not is_comparable or not hasattr(data, "_contents"):
+    if not is_comparable or contents_of(data) is None:
         return stored
     order = [number for number in match_classes(trained.class_names, trained.images, data) if number is not None]
     if len(order) < len(trained.class_names):

@@ -35,7 +35,14 @@ from lightning_decgan.cli.options.config import command_line, hidden_files, keep
 from lightning_decgan.cli.options.own_images import with_recipe
 from lightning_decgan.cli.options.own_networks import drop_recipe_settings
 from lightning_decgan.cli.options.spelling import check_typed
-from lightning_decgan.cli.options.words import COMPLETION_FLAGS, asks_for_sweep, only_asks, options_in, plain_words
+from lightning_decgan.cli.options.words import (
+    COMPLETION_FLAGS,
+    asks_for_sweep,
+    config_flags,
+    only_asks,
+    options_in,
+    plain_words,
+)
 from lightning_decgan.cli.run_folder.runs import (
     claim_folder,
     failed_jobs,
@@ -80,7 +87,7 @@ def main(argv: Sequence[str]) -> int:
         announce_torch("train")
     elif not {*COMPLETION_FLAGS} & {*argv}:
         print("decgan train: reading the config files ...", file=sys.stderr, flush=True)
-    typed = options_in(argv)
+    typed = options_in(argv) | config_flags(argv)
     offer = None if asks_for_sweep(argv) or {"-h", "--help"} & {*argv} else joining.fetch_offer()
     argv, chosen = with_recipe(argv, offer)
     name, words = command_line(argv)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ class Advice:
     """Commands that keep what the user has typed.
 
     Attributes:
-        typed: the options of this command line.
+        typed: the options of this command line, and its flags that name config files.
         earlier: those of the runs that it goes on from, as far as their folders are still there.
         root: the folder of images, if the run trains on one.
     """
@@ -34,8 +35,7 @@ class Advice:
     def of(cls, typed: Mapping[str, str], checkpoint: str | None, data: Any) -> Advice:
         """Make the advice for a command with these options, this `ckpt_path`, and this section `data`."""
         earlier = typed_options(run_folder(Path(checkpoint))) if checkpoint else None
-        is_folder = str(data.get("_target_")).endswith(".ImageFolderDataModule")
-        return cls(typed, earlier or {}, str(data.get("root")) if is_folder else None)
+        return cls(typed, earlier or {}, str(data.get("root")) if is_folder(data) else None)
 
     @property
     def has_recipe(self) -> bool:
@@ -60,6 +60,11 @@ class Advice:
         return _command(options | dict(changes))
 
 
+def is_folder(data: Any) -> bool:
+    """Whether the section `data` names this package's DataModule for a folder of images."""
+    return fnmatchcase(str(data.get("_target_")), "lightning_decgan.*.ImageFolderDataModule")
+
+
 def resume_command(checkpoint: str | Path, changes: Mapping[str, Any] = {}) -> str:
     """Return the command that goes on from a checkpoint or a run's folder, with that run's options."""
     return _command({"resume": checkpoint, **changes})
@@ -71,4 +76,5 @@ def _is_data_set(name: str) -> bool:
 
 def _command(options: Mapping[str, Any]) -> str:
     words = [key if key.startswith("~") else f"{key}={value}" for key, value in options.items() if key not in _FOLDERS]
+    words.sort(key=lambda word: not word.startswith("-"))  # Hydra wants its options side by side
     return shlex.join(["decgan", *["run"] * is_open_run(), "train", *words])

@@ -18,7 +18,7 @@ from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.options.advice import Advice
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.own_images import with_recipe
-from lightning_decgan.cli.options.words import FOLDER_FLAGS, is_flag, options_in, own_folders, plain_words
+from lightning_decgan.cli.options.words import FOLDER_FLAGS, config_flags, is_flag, options_in, own_folders, plain_words
 from lightning_decgan.cli.run_folder.migration import read_options
 from lightning_decgan.cli.run_folder.runs import CONFIG, find_checkpoint, path_option, run_folder
 from lightning_decgan.launch.invitation import is_open_run
@@ -169,7 +169,8 @@ def _resume(checkpoint: str, words: list[str]) -> list[str]:
         key = word.partition("=")[0]
         is_group = bool(key) and (config_dir() / key).is_dir()
         if (is_group and key not in _GROUPS_TO_RESUME_WITH) or word.startswith(_NOT_TO_RESUME_WITH):
-            raise _cannot_change(word.lstrip("+"), Advice.of(options_in(words), checkpoint, config.data), checkpoint)
+            advice = Advice.of(options_in(words) | config_flags(words), checkpoint, config.data)
+            raise _cannot_change(word.lstrip("+"), advice, checkpoint)
         if is_group:
             if key == "strategy" and isinstance(config.strategy, str):  # strategy=single has set it to 1
                 config.trainer.devices = "${workers}"

@@ -26,6 +26,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.cli.arguments import UsageError, as_usage_error
+from lightning_decgan.cli.options.advice import is_folder
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.trust import is_trusted
 from lightning_decgan.cli.run_folder.runs import leaves
@@ -291,7 +292,9 @@ def _shared_values(config: DictConfig) -> dict[str, Any]:
 def order_of_classes(config: DictConfig, offer: RunOffer, datamodule: Any) -> list[int] | None:
     """Return the `class_order` for a folder that has the run's classes in another order, as after a renaming."""
     own, its = _names_here_and_there(datamodule, offer)
-    can_order = hasattr(datamodule, "_contents") and "class_order" not in config.data and "class_slots" not in config
+    can_order = (
+        is_folder(config.data) and not {"class_order", "reader"} & {*config.data} and "class_slots" not in config
+    )
     return [*map(own.index, its)] if can_order and own != its and sorted(own) == sorted(its) else None
 
 

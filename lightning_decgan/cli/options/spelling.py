@@ -15,12 +15,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from hydra.core.plugins import Plugins
+from hydra.plugins.search_path_plugin import SearchPathPlugin
 from hydra.utils import get_object
 from omegaconf import DictConfig, OmegaConf
 
 from lightning_decgan.cli.arguments import UsageError, as_usage_error
 from lightning_decgan.cli.options.conf_folder import config_dir, options_of
-from lightning_decgan.cli.options.words import asks_for_sweep, nearest, options_in
+from lightning_decgan.cli.options.words import asks_for_sweep, config_flags, nearest, options_in
 from lightning_decgan.cli.run_folder.runs import CONFIG, leaves, run_folder
 from lightning_decgan.utils.retired import wrapped_by_legacy
 
@@ -35,7 +37,7 @@ _CHANGE_OTHERS = {"loss", "lr_schedule", "experiment", "debug"}
 
 _OF_DATA_SETS = {"image_size", "channels"}
 _PLAYERS = "generator", "discriminator"
-_OWN_CLASS = re.compile(r"_target_: (?!(lightning_decgan|lightning|torch)\.)")
+_TARGET = re.compile(r"_target_: ([\w.]+)")
 
 
 @wrapped_by_legacy
@@ -45,14 +47,25 @@ def check_typed(words: Sequence[str]) -> None:
     if "resume" in typed:
         with suppress(OSError, UnicodeError):  # a run that is missing is refused later
             text += (run_folder(Path(typed["resume"]).expanduser()) / CONFIG).read_text(encoding="utf-8")
-    has_own_files = any(word.startswith(("--config", "-cd", "-cn", "-cp")) for word in words) or "searchpath" in text
-    if has_own_files or "_target_" in " ".join(words) or _OWN_CLASS.search(text):
-        return  # the user's own files and classes may read anything
-    for key, value in typed.items():
-        if re.fullmatch(r"[\w.]+", key) and not _may_be_referred_to(key, text):
-            _check_typed_key(key)
-        if re.fullmatch(r"\w+", value) and value != "null" and not asks_for_sweep(words):
-            _check_typed_value(key, value, typed)
+    try:
+        for key, value in typed.items():
+            if re.fullmatch(r"[\w.]+", key) and not _may_be_referred_to(key, text):
+                _check_typed_key(key)
+            if re.fullmatch(r"\w+", value) and value != "null" and not asks_for_sweep(words):
+                _check_typed_value(key, value, typed)
+    except UsageError:
+        if not _has_own_parts(words, text):
+            raise
+
+
+def _has_own_parts(words: Sequence[str], text: str) -> bool:
+    """Whether a run may have config files or classes that conf/ does not know of. Those may read anything."""
+    if config_flags(words) or "searchpath" in text or "_target_" in " ".join(words):
+        return True
+    ours = "".join(file.read_text(encoding="utf-8") for file in config_dir().rglob("*.yaml"))
+    if {*_TARGET.findall(text)} - {*_TARGET.findall(ours)}:
+        return True
+    return bool(Plugins.instance().discover(SearchPathPlugin))
 
 
 def _may_be_referred_to(key: str, text: str) -> bool:

@@ -6,7 +6,7 @@ import difflib
 import os
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 
 from lightning_decgan.cli.arguments import UsageError
@@ -83,10 +83,19 @@ def own_folders(words: Sequence[str]) -> dict[str, str]:
         >>> own_folders(["-cd", "mine", "--config-path=other", "steps=4"])
         {'--config-dir': 'mine', '--config-path': 'other'}
     """
+    return _values_of(words, FOLDER_FLAGS)
+
+
+def config_flags(words: Sequence[str]) -> dict[str, str]:
+    """Return the flags that name the user's config folders and file, by their long names."""
+    return _values_of(words, FOLDER_FLAGS | {"--config-name": ("--config-name", "-cn")})
+
+
+def _values_of(words: Sequence[str], spellings: Mapping[str, Sequence[str]]) -> dict[str, str]:
     return {
         name: word.partition("=")[2] or following
         for word, following in zip(words, [*words[1:], ""], strict=False)
-        for name, flags in FOLDER_FLAGS.items()
+        for name, flags in spellings.items()
         if is_flag(word, flags) and ("=" in word or following)
     }
 
