@@ -235,4 +235,4 @@ class Changes:
 
 def _passes(options: DictConfig, images: int) -> float:
     """Return how often a run with these options sees each image."""
-    return float(options.steps * images_a_step(options.batch_size, options.workers) / images)
+    return float(options.steps * images_a_step(options.data.get("batch_size", 1), options.workers) / images)

@@ -162,10 +162,10 @@ def _half_rates(*configs: DictConfig) -> dict[str, str]:
     keys = ["lr"]
     for section, name in (("{}", "lr"), ("model", "{}_lr")):  # the second takes its value from the first
         places = [(section.format(player), name.format(player)) for player in _PLAYERS]
-        if any(_is_set(each[where], key) for each in configs for where, key in places):
+        if any(_is_set(each.get(where, {}), key) for each in configs for where, key in places):
             keys = [f"{where}.{key}" for where, key in places]
-    rates = {key: [OmegaConf.select(each, key, default=each.lr) for each in configs] for key in keys}
-    return {key: f"{min(map(float, its)) / 2:.3g}" for key, its in rates.items()}
+    rates = {key: [OmegaConf.select(each, key, default=each.get("lr")) for each in configs] for key in keys}
+    return {key: f"{min(map(float, its)) / 2:.3g}" for key, its in rates.items() if None not in its}
 
 
 def _is_set(section: DictConfig, key: str) -> bool:
