@@ -213,6 +213,8 @@ def move_checkpoint(home):
         (None, (*RESUME, "loss=r1"), "init_from="),
         (None, (*RESUME, "optim=adam"), "init_from="),
         (None, ("train", "resume=first"), "steps=+2000"),
+        (None, ("train", "first"), "resume=first"),
+        (None, (*RESUME, "init_from=first"), "resume=first"),
         (None, ("train", "photos", "image_size=16", "ckpt_path=first/checkpoints/last.ckpt"), "resume="),
         (None, ("train", "photos", "init_from=first", *SHORT, "image_size=16"), "image_size=16"),
     ],

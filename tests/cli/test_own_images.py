@@ -351,7 +351,7 @@ def test_names_are_text_from_the_archive_to_the_report_and_the_scores(decgan, tm
     assert decgan("evaluate", "run", "--samples", 8, "--features", "tests.pictures:PIXELS", cwd=tmp_path).code == 0
     assert make(compose([f"resume={tmp_path / 'run'}"]), "data").root == tmp_path / "${x}.zip"
     assert make(compose(["data=image_folder", f"data.root={tmp_path / '${x}.zip'}"]), "data").num_classes == 2
-    assert "found a run; to go on: resume=run" in decgan("train", "run", cwd=tmp_path).err
+    assert "found a run; to go on: decgan train resume=run" in decgan("train", "run", cwd=tmp_path).err
 
 
 def test_a_container_counts_the_cores_whose_time_it_was_given(monkeypatch):

@@ -73,7 +73,10 @@ def command_line(words: Sequence[str]) -> tuple[str, list[str]]:
                 raise UsageError(f"{key} must be a new folder, found {name} of another run in {typed[key]}")
     name, checkpoint = CONFIG_NAME, typed.get("ckpt_path")
     if typed.get("init_from", "null") != "null" and (checkpoint not in (None, "null") or "resume" in typed):
-        raise UsageError("say either init_from, which begins a new run, or resume or ckpt_path, which go on with one")
+        command = Advice(options_in(words) | config_flags(words)).again(without=["init_from"])
+        raise UsageError(
+            f"say either init_from, which begins a new run, or resume or ckpt_path, which go on with one: {command}"
+        )
     if "resume" in typed:
         name, checkpoint = _RESUMED, str(find_checkpoint(Path(typed["resume"])))
         words = _resume(checkpoint, words)

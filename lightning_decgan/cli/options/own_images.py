@@ -14,6 +14,7 @@ from hydra.core.config_store import ConfigStore
 from omegaconf import OmegaConf
 
 from lightning_decgan.cli.arguments import UsageError, usable_cores
+from lightning_decgan.cli.options.advice import resume_command
 from lightning_decgan.cli.options.conf_folder import config_dir, options_of
 from lightning_decgan.cli.options.folder_facts import look_at
 from lightning_decgan.cli.options.joining import ALL_LAYERS, SHARED, RunOffer
@@ -133,7 +134,8 @@ def _find_folder(typed: Mapping[str, str], words: Sequence[str]) -> tuple[Path |
             f"data must be a folder of images or one of {', '.join(known)}, found {value}{nearest(value, known)}"
         )
     if holds_run(root):
-        raise UsageError(f"data must be a folder of images, found a run; to go on: {shlex.quote(f'resume={value}')}")
+        command = resume_command(value, {"steps": "+2000"})
+        raise UsageError(f"data must be a folder of images, found a run; to go on: {command}")
     if "experiment" in typed:
         raise UsageError(
             f"data={value} brings a recipe of its own, found experiment={typed['experiment']} as well; to combine them:"
