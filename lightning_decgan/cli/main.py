@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import sys
@@ -100,6 +101,8 @@ def bad_input(error: Exception) -> str | None:
         return one_line(error).partition(" Config search path: ")[0]
     if isinstance(error, OSError) and error.filename:
         return f"{error.filename}: {error.strerror}"
+    if isinstance(error, OSError) and error.errno == errno.ENOSPC:
+        return "the disk is full: make room, or write to another one"
     if isinstance(error, RuntimeError) and str(error).startswith("operator torchvision::"):
         # importing torchmetrics, and so Lightning, imports torchvision where there is one
         torchvision, torch = (f"{name} {metadata.version(name)}" for name in ("torchvision", "torch"))

@@ -18,6 +18,7 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 
 from lightning_decgan.cli.arguments import UsageError, one_line
+from lightning_decgan.cli.last_lines import explain_briefly
 from lightning_decgan.cli.options.config import trained_steps
 from lightning_decgan.cli.options.words import options_in
 from lightning_decgan.cli.run_folder.runs import CONFIG, JOB_ERROR, leaves, read_summary
@@ -85,13 +86,9 @@ def run_job(config: DictConfig, swept: Mapping[str, str], train: Callable[[], di
     except Exception as error:
         is_refused = isinstance(error, UsageError)
         reason = one_line(error) if is_refused else cause_of(error)
-        log.error(
-            "job %s %s: %s",
-            hydra.job.num,
-            "is refused" if is_refused else "has failed",
-            reason,
-            exc_info=not is_refused,
-        )
+        brief = None if is_refused else explain_briefly(error, Path(config.run_dir).absolute())
+        how = "is refused" if is_refused else "has failed"
+        log.error("job %s %s: %s", hydra.job.num, how, brief or reason, exc_info=not is_refused and not brief)
         options = " ".join(f"{key}={value}" for key, value in swept.items())
         write_json_atomically(
             error_file, {"job": hydra.job.num, "options": options, "error": reason, "is_refused": is_refused}

@@ -147,7 +147,7 @@ def test_jobs_that_are_refused_or_diverge_leave_the_others_their_results_and_the
     assert (ended.code, "Traceback" in ended.err) == (1, False)
     assert "job 0 (lr=-1): " in refusal
     assert "job 1 (lr=1e+38): FloatingPointError" in failure
-    assert "Traceback" in (sweep_in(tmp_path) / "1" / "train.log").read_text()
+    assert "Traceback" in (sweep_in(tmp_path) / "1" / "traceback.txt").read_text()
     text = Page(sweep_in(tmp_path) / "report.html").text
     assert f"lr=0.001 1 {score_of(sweep_in(tmp_path) / '2'):.4g} " in text
     assert f"0 lr=-1 {refusal.partition('): ')[2]}" in text
