@@ -10,7 +10,8 @@ import pytest
 from omegaconf import OmegaConf
 
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.config import check_keys, compose
+from lightning_decgan.cli.options.config import compose
+from lightning_decgan.cli.options.spelling import check_keys
 from lightning_decgan.topology import TOPOLOGIES
 from tests.promises import surface
 
