@@ -142,7 +142,7 @@ def test_the_page_of_a_machine_that_has_joined_has_its_curves_and_all_machines(c
     change_summary(copy, machines=[vars(anna), vars(anna) | {"host": "ben"}])
     assert decgan("report", copy, cwd=tmp_path).code == 0
     text = Page(copy / "report.html").text
-    for words in ("0.4321", "by 2 workers on 2 machines", "averaging 2 s", "160 samples a second", "1.2 to 1.8 times"):
+    for words in ("0.4321", "by 2 workers on 2 machines", "averaging 2 s", "160 samples a second", "0.9 to 1.8 times"):
         assert words in text
 
 

@@ -21,6 +21,7 @@ from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.build import make, make_run
 from lightning_decgan.cli.callbacks.sites import TABLE_KEY
 from lightning_decgan.cli.checkpoint import EmbedConfig, load_trained
+from lightning_decgan.cli.drawn import drawn_batches
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.config import compose
 from lightning_decgan.cli.options.own_images import with_recipe
@@ -149,10 +150,12 @@ def test_a_single_class_that_the_run_knows_is_kept(folders, in_run):
     assert make(config, "data").class_names == ("cats",)
 
 
-def test_a_machine_with_classes_can_join_a_run_without_and_is_told_how_to_keep_them(folders, in_run):
+def test_a_machine_with_classes_can_join_a_run_without_and_is_told_how_to_keep_them(folders, in_run, monkeypatch):
     offer, words = offer_of(f"data={folders / 'only_cats'}"), [f"data={folders / 'annas_photos'}"]
     assert "the run has none: to use them, begin the run with class_slots=" in with_recipe(words, offer)[1]
-    _, gan, _ = make_run(join(offer, *words, "callbacks=no_scores"), offer)
+    config = join(offer, *words, "callbacks=no_scores")
+    monkeypatch.delenv("DECGAN_INVITATIONS")  # the Trainer would look for the run
+    _, gan, _ = make_run(config, offer)
     assert gan.num_classes is None
 
 
@@ -236,10 +239,15 @@ def test_samples_are_of_the_classes_that_sites_have_trained(decgan, checkpoint, 
     drawn = Counter()
 
     def forward(self, latent, labels):
-        drawn.update(labels.tolist())
-        return torch.zeros(len(latent), 3, 8, 8)
+        return labels.div(8).view(-1, 1, 1, 1).expand(-1, 3, 8, 8)
+
+    def counted(*arguments, **how):  # the generator also draws samples that only fill its batch
+        for batch in drawn_batches(*arguments, **how):
+            drawn.update(batch[:, 0, 0, 0].mul(8).round().int().tolist())
+            yield batch
 
     monkeypatch.setattr("lightning_decgan.gan.DCGANGenerator.forward", forward)
+    monkeypatch.setattr("lightning_decgan.cli.drawn.drawn_batches", counted)
     assert decgan("sample", checkpoint, *words, cwd=checkpoint.parent).code == 0
     assert drawn == slots
 
