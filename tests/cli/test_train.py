@@ -1,6 +1,7 @@
 """`decgan train`: what a run and a sweep leave behind, how one goes on, and what bad input is answered with."""
 
 import csv
+import errno
 import hashlib
 import json
 import multiprocessing
@@ -346,6 +347,10 @@ def test_a_torchvision_that_was_built_for_another_torch_is_named(monkeypatch):
     monkeypatch.setattr("lightning_decgan.cli.main.metadata.version", lambda name: "0.99")
     text = bad_input(RuntimeError("operator torchvision::nms does not exist"))
     assert text.startswith("torchvision 0.99 was not built for torch 0.99 (operator")
+
+
+def test_a_full_disk_is_named_also_if_the_error_names_no_file():
+    assert bad_input(OSError(errno.ENOSPC, "No space left on device")).startswith("the disk is full")
 
 
 # Accidents
