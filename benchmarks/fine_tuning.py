@@ -143,9 +143,8 @@ def main() -> None:
     options = parser.parse_args()
     task = FineTuning(options.step_seconds, hf_hub_download("timm/resnet18.a1_in1k", "model.safetensors"))
     cases = [{"form": form, "steps": options.steps, "step_seconds": task.step_seconds} for form in (ALONE, GOSSIP, DDP)]
-    write_report(
-        table(measure_at_best_rate(task, cases, options.rates, lambda case: measure(case, task), options)), options
-    )
+    rates = [{"rate": rate} for rate in options.rates]
+    write_report(table(measure_at_best_rate(task, cases, rates, lambda case: measure(case, task), options)), options)
 
 
 if __name__ == "__main__":

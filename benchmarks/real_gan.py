@@ -51,7 +51,7 @@ from torch import nn
 
 from lightning_decgan.malloc import keep_freed_memory
 
-RATES, SCORES, JUDGINGS = (5e-4, 1e-3, 2e-3), 10, 4
+RATES, SCORES, JUDGINGS = ("5e-4", "1e-3", "2e-3"), 10, 4
 LONGER = {ALONE: 2.6, ALONE_WITH_ADAM: 2.0}
 """One machine trains this many times the steps of four machines."""
 
@@ -69,8 +69,8 @@ def measure(case: Result, task: ConditionalGAN, steps: int) -> Result:
     Its `scatter` is the standard deviation of the last score with other latents.
     """
     every, form = steps // SCORES, case["form"]
-    if form == ALONE_WITH_ADAM:
-        task = replace(task, has_soap=False)
+    has_soap = task.has_soap and form != ALONE_WITH_ADAM
+    task = replace(task, has_soap=has_soap, discriminator_rate=case["discriminator_rate"])
     moments = {*range(every, steps + 1, every), *range(steps, case["steps"] + 1, 2 * every)}
     if form == DDP:  # this is how far it would come on the homes' links
         moments |= {max(int(times * steps / DDP_SLOWDOWN), 1) for times in (1, LONGER[ALONE])}
@@ -91,6 +91,12 @@ def measure(case: Result, task: ConditionalGAN, steps: int) -> Result:
     return found
 
 
+def learning_rates(text: str) -> Result:
+    """Read one rate for both players, or the generator's and the discriminator's as in `1e-3/5e-4`."""
+    generator, _, discriminator = text.partition("/")
+    return {"rate": float(generator), "discriminator_rate": float(discriminator or generator)}
+
+
 def parse_options() -> argparse.Namespace:
     """Read the command line."""
     parser = make_parser(__doc__, "real_gan")
@@ -102,7 +108,9 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--batch-size", type=int, default=BATCH_SIZE, help="of each machine")
     parser.add_argument("--forms", nargs="+", choices=[*FORMS, ALONE_WITH_ADAM], help="gossip needs an idle machine")
     parser.add_argument("--step-seconds", type=float, default=0.5, help="the cores must manage four steps in this time")
-    parser.add_argument("--rates", type=float, nargs="+", default=RATES)
+    parser.add_argument(
+        "--rates", type=learning_rates, nargs="+", default=[*map(learning_rates, RATES)], help=learning_rates.__doc__
+    )
     parser.add_argument("--seeds", type=int, default=3)
     options = parser.parse_args()
     if options.steps <= 0 or options.steps % SCORES:

@@ -94,10 +94,11 @@ class ConditionalGAN(ABC):
     step_seconds: float = 0.0
     batch_size: int = BATCH_SIZE
     has_soap: bool = False
+    discriminator_rate: float | None = None  # None: the generator's
     optimizers = 2
 
     def module(self, rate: float, steps: int) -> PacedGAN:
-        settings: dict[str, Any] = {"generator_lr": rate, "discriminator_lr": rate}
+        settings: dict[str, Any] = {"generator_lr": rate, "discriminator_lr": self.discriminator_rate or rate}
         if self.has_soap:
             settings["optimizer"] = OptimisticSOAP
         return PacedGAN(*self.networks(), loss="hinge", ema_decay=0.995, **settings)
@@ -214,7 +215,7 @@ def lightning_seconds(task: Task) -> float:
 def measure_at_best_rate(
     task: Task,
     cases: Sequence[Result],
-    rates: Sequence[float],
+    rates: Sequence[Result],
     measure: Callable[[Result], Result],
     options: argparse.Namespace,
     score: Callable[[Result], float] = itemgetter("score"),
@@ -222,8 +223,8 @@ def measure_at_best_rate(
 ) -> list[Result]:
     """Try each rate on each case with seed 0, and measure the other seeds at the rate whose `score` was lowest.
 
-    First Lightning's own time is measured, which the cases that are not timed are charged with. `same` names the
-    options that a resumed run must keep.
+    Each of `rates` holds a `rate`, and for a GAN also a `discriminator_rate`. First Lightning's own time is measured,
+    which the cases that are not timed are charged with. `same` names the options that a resumed run must keep.
     """
 
     def measure_lightning(_: Result) -> Result:
@@ -237,21 +238,25 @@ def measure_at_best_rate(
     (own,) = group(measure_all([{"form": _LIGHTNING}], measure_lightning, options, *same), "form")[_LIGHTNING]
     cases = [case if case["form"] == GOSSIP else own | case for case in cases]
     options.resume = True
-    trials = [case | {"rate": rate, "seed": 0} for case in cases for rate in rates]
+    trials = [case | rate | {"seed": 0} for case in cases for rate in rates]
     best = _best_rates(measure_runs(trials), score)
-    seeds = [case | {"rate": best[case["form"]], "seed": seed} for seed in range(1, options.seeds) for case in cases]
+    seeds = [case | best[case["form"]] | {"seed": seed} for seed in range(1, options.seeds) for case in cases]
     return mark_best_rates(measure_runs(seeds), score)
 
 
 def mark_best_rates(results: Sequence[Result], score: Callable[[Result], float]) -> list[Result]:
     """Return the training runs with `is_best`, which says whether a run has its method's best rate."""
     best = _best_rates(results, score)
-    return [run | {"is_best": run["rate"] == best[run["form"]]} for run in results if run["form"] != _LIGHTNING]
+    return [run | {"is_best": _rates(run) == best[run["form"]]} for run in results if run["form"] != _LIGHTNING]
 
 
-def _best_rates(results: Sequence[Result], score: Callable[[Result], float]) -> dict[str, float]:
+def _best_rates(results: Sequence[Result], score: Callable[[Result], float]) -> dict[str, Result]:
     worst_first = sorted((run for run in results if run.get("seed") == 0), key=score, reverse=True)
-    return {run["form"]: run["rate"] for run in worst_first}
+    return {run["form"]: _rates(run) for run in worst_first}
+
+
+def _rates(run: Result) -> Result:
+    return {key: run[key] for key in ("rate", "discriminator_rate") if key in run}
 
 
 def count_weights(module: nn.Module) -> int:

@@ -84,13 +84,14 @@ def table(results: Sequence[Result]) -> str:
     """Return a row for each method and learning rate."""
     plain, smooth = (speed_ups_by_seed(results, read) for read in (list, smoothed))
     rows = [
-        [form, f"{rate:g}", str(len(runs)), " or ".join(f"{steps:,}" for steps in sorted(group(runs, "steps"))),
+        [form, f"{rate:g}" if rate == other else f"{rate:g} / {other:g}", str(len(runs)),
+         " or ".join(f"{steps:,}" for steps in sorted(group(runs, "steps"))),
          f"{np.mean([run['curve'][-1][1] for run in runs]):,.0f}",
          f"{np.mean([run['bits'] for run in runs]):.3f}" if form == GOSSIP else "",
          mean_and_range([run["score"] for run in runs], 1),
          *(mean_and_range([each[form] for each in of_seeds]) if form in (GOSSIP, DDP) and runs[0]["is_best"] else ""
            for of_seeds in (plain, smooth))]
-        for (form, rate), runs in sorted(group(results, "form", "rate").items())
+        for (form, rate, other), runs in sorted(group(results, "form", "rate", "discriminator_rate").items())
     ]  # fmt: skip
     heading = ["method", "learning rate", "seeds", "steps", "whole time (s)", "bits", "last score"]
     heading += ["speed-up", "with smoothed curves"]
@@ -98,6 +99,8 @@ def table(results: Sequence[Result]) -> str:
         f"{markdown_table(heading, rows)}\n\nA speed-up is one machine's time divided by the method's, to the worst"
         " last score with that seed. All have their best learning rates. Smoothed curves never rise."
     )
+    if any(run["rate"] != run["discriminator_rate"] for run in results):
+        text += " Two rates are the generator's and the discriminator's."
     if scatters := [run["scatter"] for run in results if "scatter" in run]:
         text += f" With other latents, a score has a standard deviation of {mean_and_range(scatters, 1)}."
     if any(run["form"] == ALONE_WITH_ADAM for run in results):
