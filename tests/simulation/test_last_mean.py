@@ -295,36 +295,19 @@ def test_an_average_that_only_the_first_worker_updates_comes_from_that_worker(pa
     assert run_workers(2, lag_of_an_average_on_the_first_worker, pace) == pytest.approx([0.004] * 2, abs=0.0005)
 
 
-def messages_of_a_mean(peers, apart=(0, 0, 0, 0), lagging=None):
+def messages_of_a_mean(peers):
     """The workers are as far apart as a GAN's on a slow line: a third of their way from the origin."""
-    worker, origin = peers.mesh.worker, 10 * noise(10)
-    model = nn.ParameterDict({"weight": origin + 3 * noise(11) + noise(worker)})
-    model["average"] = origin + 3 * noise(11) + 0.8 * noise(12) + apart[worker] * noise(20 + worker)
-    own, mean = model["average"].detach().clone(), Consensus(lambda: [model])
+    weight = 3 * noise(11) + noise(peers.mesh.worker)
+    model = nn.ParameterDict({"weight": 10 * noise(10) + weight})
+    model["average"] = model["weight"].detach() + 0.8 * noise(12)
+    mean = Consensus(lambda: [model])
     mean.inventory.gossiped = {id(model["weight"])}
-    lag = Lag.STEADY if worker == lagging else Lag.NONE
     with mock.patch.object(peers.mesh, "send", wraps=peers.mesh.send) as send:
-        mean.take(peers.collectives, 1.0, lag, 65_000, {"origin": {"weight": origin}})
-    shares = [call.args[2:4] for call in send.call_args_list if call.args[1] == "share"]
-    sizes = [len(body) for head, body in shares if head["what"] == "a rounded mean"]
-    return sizes, own, mean.means[model["average"]]
+        mean.take(peers.collectives, bytes_a_second=65_000, references={"origin": {"weight": 10 * noise(10)}})
+    return [len(call.args[3]) for call in send.call_args_list if call.args[1] == "share"]
 
 
-@pytest.mark.parametrize(
-    ("apart", "lagging", "average_bits"),
-    [
-        ([1, 1, 1, 1], None, 6),
-        ([0.2, 0.2, 0.2, 0.2], None, 3),
-        ([0.2, 0.2, 0.2, 1], None, 6),
-        ([0.2, 0.2, 0.2, 1], 3, 4),
-    ],
-    ids=["far apart", "close together", "one is far", "the far one does not count"],
-)
-def test_four_workers_on_a_thin_line_send_few_bits_in_bursts_that_fit_a_short_queue(apart, lagging, average_bits):
-    """Each number has 4 bits and goes out 1.5 times, but half as often if the workers' moving averages are close."""
-    all_sizes, owns, means = zip(*run_peers(4, messages_of_a_mean, apart, lagging).values(), strict=True)
-    for sizes, mean in zip(all_sizes, means, strict=True):
+def test_four_workers_on_a_thin_line_send_few_bits_in_bursts_that_fit_a_short_queue():
+    for sizes in run_peers(4, messages_of_a_mean).values():
         assert 3 * max(sizes) < 16_000
-        assert 8 * sum(sizes) / noise(0).numel() < 6 + average_bits + 0.75
-        assert torch.equal(mean, means[0])
-    assert (means[0] - torch.stack(owns[:lagging]).mean(0)).std() < 0.3, "a third of the trained weights' distance"
+        assert 8 * sum(sizes) / noise(0).numel() < 1.5 * (4 + 4 + 0.5), "each number goes out 1.5 times"

@@ -11,16 +11,12 @@ Each tensor takes the reference that needs the fewest bits to keep the error bel
 the workers' distance from their mean, so that the result is nearer to the exact mean than any worker. Where workers
 nearly agree, it is what 8 bits lose of the way from the origin. Both shrink with the learning rate. A moving average
 has half the tolerance of its source: the workers' averages are nearer to each other, and are what users sample from.
-If all of them are within that tolerance of their mean, averaging would gain less than rounding loses. Each worker then
-contributes a part of its own.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from statistics import fmean
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -46,18 +42,6 @@ _BITS = (2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16)
 _PASS_BITS = 8  # the most bits of one rounding; with more, its error is rounded and sent as well
 _SOURCE_DISTANCE = 0.5  # a moving average is at most this fraction of its norm away from its source
 _NEGLIGIBLE = 1e-4  # a worker sends nothing if its weight is below this fraction of the largest
-
-
-class _Offer(NamedTuple):
-    """How a worker can send a tensor.
-
-    Attributes:
-        bits: for each kind of reference, the bits that it needs and the error that it expects.
-        is_near_mean: whether its own tensor may stand for the mean.
-    """
-
-    bits: Mapping[str, tuple[int, float]]
-    is_near_mean: bool = False
 
 
 class _Rounded(Encoder):
@@ -142,34 +126,29 @@ class QuantizedAverage:
         known = {name: self._known(name, references) for name in (*self._trained, *self._untrained)}
         # The kind "own" shows whether the workers have the same values already.
         checksums = [{kind: checksum(each) for kind, each in known[name].items()} for name in known]
-        body = torch.cat([_sample(self._tensors[name], _SAMPLED_NUMBERS) for name in known]).view(torch.uint8)
+        body = torch.cat([_sample(tensor, _SAMPLED_NUMBERS) for tensor in self._trained.values()]).view(torch.uint8)
         shares = self._collectives.gather("a comparison of weights", Share(checksums, body))
         checksums_by_worker = [share.value for share in shares.values()]
         for name, own, *theirs in zip([*known], checksums, *checksums_by_worker, strict=True):
             known[name] = {
                 kind: known[name][kind] for kind in own if all(each.get(kind) == own[kind] for each in theirs)
             }
-        squares = self._squared_distances(shares, [*known])
-        tolerances = {name: self._tolerance(name, squares[name], known[name].get("origin")) for name in self._trained}
-        squared_distance = sum(own.numel() * fmean(squares[name].values()) for name, own in self._trained.items())
-        self.distance = math.sqrt(squared_distance)
+        tolerances = self._tolerances(shares, known)
         sources = find_sources(self._untrained, self._trained, within=_SOURCE_DISTANCE)
         offers = []
         for name in known:
             if name in tolerances:
-                offers.append(_Offer(self._bits(name, known[name], tolerances[name])))
+                offers.append(self._offer(name, known[name], tolerances[name]))
             elif source := sources.get(name):
                 tolerance = _OF_SOURCE * tolerances[source]
-                bits = self._bits(name, {f"mean of {source}": self._tensors[source]}, tolerance)
-                offers.append(_Offer(bits, squares[name][self._collectives.mesh.worker] <= tolerance**2))
+                offers.append(self._offer(name, {f"mean of {source}": self._tensors[source]}, tolerance))
             else:
-                offers.append(_Offer({}))
+                offers.append({})
         offers_by_worker = self._collectives.gather_values("a comparison of weights", offers)
         source_means: dict[str, Tensor] = {}
         for index, name in enumerate(known):
             counted = senders(self._weights[name], [*offers_by_worker])
-            its_offers = [_Offer(*offers_by_worker[worker][index]) for worker in counted]
-            self._choose(name, known[name] | source_means, its_offers)
+            self._choose(name, known[name] | source_means, [offers_by_worker[worker][index] for worker in counted])
             if name in self.means:
                 source_means[f"mean of {name}"] = self.means[name]
 
@@ -179,50 +158,48 @@ class QuantizedAverage:
         found = {kind: by_name[name] for kind, by_name in references.items() if name in by_name}
         return {"own": own} | {kind: each for kind, each in found.items() if each.numel() == own.numel()}
 
-    def _squared_distances(self, shares: Mapping[int, Share], names: Sequence[str]) -> dict[str, dict[int, float]]:
-        """Estimate from their samples each worker's mean squared distance from the mean of each tensor."""
-        sizes = [len(sample(self._tensors[name], _SAMPLED_NUMBERS)) for name in names]
+    def _tolerances(self, shares: Mapping[int, Share], common: References) -> dict[str, float]:
+        """Return the allowed root mean square error of each trained tensor, and estimate `distance`."""
+        sizes = [len(sample(tensor, _SAMPLED_NUMBERS)) for tensor in self._trained.values()]
         samples = {worker: share.body.view(torch.float32).split(sizes) for worker, share in shares.items()}
-        squares = {}
-        for index, name in enumerate(names):
-            weights = senders(self._weights[name], [*shares])
+        tolerances, squared_distance = {}, 0.0
+        for index, name in enumerate(self._trained):
+            own, weights = self._tensors[name], senders(self._weights[name], [*shares])
             total = sum(weights.values())
             mean = sum(weight * samples[worker][index].double() for worker, weight in weights.items()) / total
-            squares[name] = {worker: float((each[index] - mean).square().mean()) for worker, each in samples.items()}
-        return squares
+            squares = {worker: float((each[index] - mean).square().mean()) for worker, each in samples.items()}
+            squared_distance += own.numel() * sum(squares.values()) / len(squares)
+            spread = math.sqrt(sum(weight * squares[worker] for worker, weight in weights.items()) / total)
+            origin = common[name].get("origin")
+            least = _error(_peak(own, origin), _BITS[-1] if origin is None else _PASS_BITS)
+            tolerances[name] = max(_TOLERANCE * spread, least)
+        self.distance = math.sqrt(squared_distance)
+        return tolerances
 
-    def _tolerance(self, name: str, squares: Mapping[int, float], origin: Tensor | None) -> float:
-        """Return the allowed root mean square error of a trained tensor."""
-        weights = senders(self._weights[name], [*squares])
-        spread = math.sqrt(sum(weight * squares[worker] for worker, weight in weights.items()) / sum(weights.values()))
-        least = _error(_peak(self._tensors[name], origin), _BITS[-1] if origin is None else _PASS_BITS)
-        return max(_TOLERANCE * spread, least)
-
-    def _bits(self, name: str, references: Mapping[str, Tensor], tolerance: float) -> dict[str, tuple[int, float]]:
+    def _offer(self, name: str, references: Mapping[str, Tensor], tolerance: float) -> dict[str, tuple[int, float]]:
         """Return the bits that this worker needs with each reference, and the error that it expects."""
         own = self._tensors[name]
         if self._weights[name] is None or not math.isfinite(squared_norm(own)):
             return {}
         peaks = {kind: _peak(own, each) for kind, each in references.items()} | {"zero": _peak(own, None)}
-        needed = {}
+        offer = {}
         for kind, peak in peaks.items():
             if enough := [bits for bits in _BITS if bits < 8 * own.itemsize and _error(peak, bits) <= tolerance]:
-                needed[kind] = enough[0], _error(peak, enough[0])
-        return needed
+                offer[kind] = enough[0], _error(peak, enough[0])
+        return offer
 
-    def _choose(self, name: str, references: Mapping[str, Tensor], offers: Sequence[_Offer]) -> None:
+    def _choose(self, name: str, references: Mapping[str, Tensor], offers: Sequence[Mapping[str, list[int]]]) -> None:
         """Take the best reference that all senders offer for a tensor, if there is one."""
         own = self._tensors[name]
         if "own" in references:
             self.means[name] = torch.empty(own.shape, dtype=own.dtype, device="cpu").copy_(own)
             return
         references = {**references, "zero": torch.zeros((), device="cpu").expand(own.numel())}
-        kinds = [kind for kind in offers[0].bits if kind in references and all(kind in offer.bits for offer in offers)]
+        kinds = [kind for kind in offers[0] if kind in references and all(kind in offer for offer in offers)]
         if kinds:
-            (bits, _), kind = min((max(offer.bits[kind] for offer in offers), kind) for kind in kinds)
+            (bits, _), kind = min((max(offer[kind] for offer in offers), kind) for kind in kinds)
             self.means[name] = torch.empty(own.shape, dtype=own.dtype, device="cpu")
             self._encoders[name] = _Rounded(own, self.means[name], references[kind], self._weights[name], bits)
-            self._encoders[name].nearly_agree = all(offer.is_near_mean for offer in offers)
 
 
 def _without_negligible(weights: Weights) -> Weights:

@@ -8,8 +8,7 @@ A piece takes two phases:
     2. each worker sends that shard of the mean to all others
 
 If the piece is small, each worker sends all its numbers to all, which saves one network latency. So do two workers that
-round their numbers: they send no more bytes that way, and the mean need not be rounded again. Numbers on which the
-workers nearly agree stay out of the first phase, which halves their bytes.
+round their numbers: they send no more bytes that way, and the mean need not be rounded again.
 """
 
 from __future__ import annotations
@@ -44,13 +43,9 @@ class Encoder:
         mean: a tensor like it, which gets the mean.
         weights: the workers' weights in the mean.
         is_counted: whether the numbers count towards the distance and the norm that `all_reduce` returns.
-
-    Attributes:
-        nearly_agree: whether the numbers of any worker with a weight may stand for the mean.
     """
 
     is_exact = True
-    nearly_agree = False
 
     def __init__(self, own: Tensor, mean: Tensor, weights: Weights, is_counted: bool = False) -> None:
         self.own, self.mean, self.weights, self.is_counted = own, mean, weights, is_counted
@@ -168,22 +163,22 @@ class _AllReduce:
         if self._has_one_phase(piece, len(workers)):
             return outgoing[self._worker]
         shard, squares = self._shards(piece, len(workers))[workers.index(self._worker)], [0.0, 0.0]
-        means = _means(shard, attempt.all_to_all(outgoing, 0), squares, self._worker)
+        means = _means(shard, attempt.all_to_all(outgoing, 0), squares)
         body = _joined([part.encoder.encode(mean) for part, mean in means])
         return Share(squares, body)
 
     def _outgoing(self, piece: list[_Part], workers: Sequence[int]) -> Shares:
         """Return the numbers that each worker gets from this one in the first phase. The last result is kept."""
 
-        def encoded(parts: list[_Part], owner: int | None = None) -> Share:
-            sent = (part for part in parts if self._worker in _senders_to(owner, part.encoder, workers))
+        def encoded(parts: list[_Part]) -> Share:
+            sent = (part for part in parts if self._worker in senders(part.encoder.weights, workers))
             return Share(body=_joined([encoder.encode(encoder.read(numbers)) for encoder, numbers in _merged(sent)]))
 
         if self._ahead[0] != (piece, workers):
             if self._has_one_phase(piece, len(workers)):
                 shares = dict.fromkeys(workers, encoded(piece))
             else:
-                shares = dict(zip(workers, map(encoded, self._shards(piece, len(workers)), workers), strict=True))
+                shares = dict(zip(workers, map(encoded, self._shards(piece, len(workers))), strict=True))
             self._ahead = (piece, workers), shares
         return self._ahead[1]
 
@@ -213,22 +208,14 @@ def senders(weights: Weights, workers: Sequence[int]) -> dict[int, float]:
     return counted if len({*counted.values()}) > 1 else dict.fromkeys(counted or workers, 1.0)
 
 
-def _senders_to(owner: int | None, encoder: Encoder, workers: Sequence[int]) -> dict[int, float]:
-    """Return the `senders` for the shard that `owner` averages, or with None for a piece that all average."""
-    counted = senders(encoder.weights, workers)
-    return {owner: 1.0} if encoder.nearly_agree and owner is not None and owner in counted else counted
-
-
-def _means(
-    parts: list[_Part], shares: Shares, squares: list[float], owner: int | None = None
-) -> Iterator[tuple[_Part, Tensor]]:
+def _means(parts: list[_Part], shares: Shares, squares: list[float]) -> Iterator[tuple[_Part, Tensor]]:
     """Yield each part with the mean of what the workers have sent. Add the squared distance and norm to `squares`.
 
     Sums are taken in float64, so that the mean of equal values is exactly that value.
     """
     unread = {worker: share.body for worker, share in shares.items()}
     for part in parts:
-        weights, values = _senders_to(owner, part.encoder, [*shares]), []
+        weights, values = senders(part.encoder.weights, [*shares]), []
         for worker in weights:
             content, unread[worker] = unread[worker].tensor_split([part.size_bytes])
             values.append(part.encoder.decode(content, part.length))
