@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import argparse
 import statistics
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -94,7 +95,11 @@ def measure(case: Result, task: ConditionalGAN, steps: int) -> Result:
 def learning_rates(text: str) -> Result:
     """Read one rate for both players, or the generator's and the discriminator's as in `1e-3/5e-4`."""
     generator, _, discriminator = text.partition("/")
-    return {"rate": float(generator), "discriminator_rate": float(discriminator or generator)}
+    with suppress(ValueError):
+        rates = {"rate": float(generator), "discriminator_rate": float(discriminator or generator)}
+        if all(rate > 0 for rate in rates.values()):
+            return rates
+    raise argparse.ArgumentTypeError(f"must be a positive number, or two as in 1e-3/5e-4, found {text}")
 
 
 def parse_options() -> argparse.Namespace:
@@ -115,6 +120,8 @@ def parse_options() -> argparse.Namespace:
     options = parser.parse_args()
     if options.steps <= 0 or options.steps % SCORES:
         parser.error(f"--steps must be a positive multiple of {SCORES}, found {options.steps}")
+    if options.cifar and not options.cifar.is_dir():
+        parser.error(f"--cifar must be the folder with CIFAR-10, found no {options.cifar}")
     return options
 
 

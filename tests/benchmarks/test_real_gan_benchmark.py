@@ -1,11 +1,13 @@
 """The GAN of the README is what its benchmark says."""
 
+import argparse
 import json
 import re
 import statistics
 
 import four_homes
 import pytest
+import real_gan
 from support import harness, homes, real_gan_report
 from support.real_gan_report import seconds_to, smoothed, speed_ups
 
@@ -17,6 +19,12 @@ TABLES = [path.stem for path in harness.RESULTS.glob("real_gan*.md") if "sites" 
 def stored(name):
     results = json.loads((harness.RESULTS / f"{name}.json").read_text())["results"]
     return homes.mark_best_rates(results, real_gan_report.late_score)
+
+
+@pytest.mark.parametrize("text", ["1e-3/0", "1e-3,5e-4"])
+def test_rates_that_could_not_be_trained_as_typed_are_refused(text):
+    with pytest.raises(argparse.ArgumentTypeError, match=f"as in 1e-3/5e-4, found {text}"):
+        real_gan.learning_rates(text)
 
 
 def test_the_final_average_counts_also_for_a_score_that_was_reached_before_it():
