@@ -73,11 +73,11 @@ def state_of(layer):
 class Tokenizer(LightningModule):
     """With `weight_norm`, a frozen perceptual network, an averaged copy, and a discriminator that starts late."""
 
-    def __init__(self, discriminator_from=10):
+    def __init__(self, codes=CODES, discriminator_from=10):
         super().__init__()
         self.automatic_optimization, self.discriminator_from = False, discriminator_from
         encoder, decoder, self.discriminator = (weight_norm(nn.Linear(WIDTH, size)) for size in (WIDTH, WIDTH, 1))
-        quantizer = library(kmeans_init=True, dead_code_threshold_ratio=0.2)
+        quantizer = library(codes, kmeans_init=True, dead_code_threshold_ratio=0.2)
         self.generator = nn.ModuleList([encoder, quantizer, decoder])
         self.averaged = AveragedModel(self.generator, multi_avg_fn=get_ema_multi_avg_fn(0.8)).requires_grad_(False)
         self.perceptual = nn.Linear(WIDTH, 32).requires_grad_(False)

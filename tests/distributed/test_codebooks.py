@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import statistics
 import time
 from collections import ChainMap
 from pathlib import Path
@@ -97,9 +98,9 @@ def count_collectives(settings):
     return {"history": history, "batches_with_collectives": len(calls)}
 
 
-def fit(folder, settings, checkpoint=None):
+def fit(folder, settings, codes=8, checkpoint=None):
     seed_everything(0, verbose=False)
-    module, strategy = Tokenizer(), DecentralizedGossipStrategy(evaluate="fast", **settings)
+    module, strategy = Tokenizer(codes), DecentralizedGossipStrategy(evaluate="fast", **settings)
     start = {name: value.clone() for name, value in module.state_dict().items()}
     saver = ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
     trainer = make_trainer(strategy, 4, max_epochs=4, callbacks=[saver], enable_checkpointing=True)
@@ -129,8 +130,9 @@ def found(tmp_path_factory):
     cases |= {"huge": (train, AsParameters, {"compression": "int8"}, 10), "resumed": (resume,)}
     cases |= {f"older, {name}": (resume_older, SETTINGS[name]) for name in ("default", "outer step")}
     cases |= {"Fabric": (count_collectives, {}), "synchronized": (count_collectives, {"sync_codebook": True})}
-    cases |= {name: (fit, str(folder / name), settings) for name, settings in PACES.items()}
-    cases |= {"fit resumed": (fit, str(folder / "equal pace"), {}, "epoch=1.ckpt")}
+    # With as many codes as clusters, it is chance whether each cluster has one after 80 steps.
+    cases |= {name: (fit, str(folder / name), settings, 16) for name, settings in PACES.items()}
+    cases |= {"fit": (fit, str(folder / "fit"), {}), "fit resumed": (fit, str(folder / "fit"), {}, 8, "epoch=1.ckpt")}
     timed = runners.run_workers(4, train, restarting, PACES["own pace"], 100, 0, None, None, (0.02, 0.02, 0.04, 0.08))
     return ChainMap({"own": timed}, run_cases(4, cases))
 
@@ -198,14 +200,15 @@ def test_a_layer_meets_the_others_in_every_batch_only_if_it_was_told_to(found):
 def test_a_resumed_run_repeats_bit_for_bit(found):
     for whole, resumed in found["resumed"]:
         assert all(map(torch.equal, whole, resumed))
-    for whole, resumed in zip(found["equal pace"], found["fit resumed"], strict=True):
+    for whole, resumed in zip(found["fit"], found["fit resumed"], strict=True):
         assert whole["errors"][40:] == resumed["errors"]
 
 
 @pytest.mark.parametrize("pace", PACES)
 def test_a_tokenizer_learns_and_sends_only_what_it_trains(found, pace):
     for worker in found[pace]:
-        assert worker["errors"][-1] < 0.3 * worker["errors"][0]
+        # A cluster without a code would leave 0.1 to 0.15 of the first error.
+        assert statistics.median(worker["errors"][-10:]) < 0.1 * worker["errors"][0]
         assert "apart" not in worker["events"]
         assert {name.split(".")[0] for name in worker["names"]} == {"generator", "discriminator"}
         assert "generator.1._codebook (codebook)" in worker["names"]
@@ -224,6 +227,6 @@ def test_a_tokenizer_learns_and_sends_only_what_it_trains(found, pace):
     ],
 )
 def test_the_parts_of_a_tokenizer_move_together(found, name):
-    for worker in found["equal pace"]:
+    for worker in found["fit"]:
         moved = (worker["mean"][name] - worker["start"][name]).norm()
         assert 0 < (worker["own"][name] - worker["mean"][name]).norm() < 0.2 * moved
