@@ -311,3 +311,60 @@ def test_four_workers_on_a_thin_line_send_few_bits_in_bursts_that_fit_a_short_qu
     for sizes in run_peers(4, messages_of_a_mean).values():
         assert 3 * max(sizes) < 16_000
         assert 8 * sum(sizes) / noise(0).numel() < 1.5 * (4 + 4 + 0.5), "each number goes out 1.5 times"
+
+
+def last_mean_of_a_gan(peers, names):
+    """The workers are as far apart as in `real_gan.py`, and the discriminator has half the generator's weights."""
+    worker, half = peers.mesh.worker, noise(0).numel() // 2
+    origin = {"generator": 10 * noise(10), "discriminator": 10 * noise(11, half), "average": 10 * noise(10)}
+    average = origin["generator"] + 4.5 * noise(12)
+    values = {
+        "generator": average + noise(13) + noise(worker),
+        "discriminator": origin["discriminator"] + 5 * noise(14, half) + noise(20 + worker, half),
+        "average": average + 0.75 * noise(30 + worker),
+    }
+    model = nn.ParameterDict({name: values[name].clone() for name in names})
+    mean = Consensus(lambda: [model])
+    mean.inventory.gossiped = {id(model[name]) for name in {*names} - {"average"} or names}
+    mean.is_for_good = True
+    with mock.patch.object(peers.mesh, "send", wraps=peers.mesh.send) as send:
+        mean.take(peers.collectives, bytes_a_second=65_000, references={"origin": origin})
+    sent = sum(len(call.args[3]) for call in send.call_args_list if call.args[1] == "share")
+    return values, {name: mean.means[model[name]] for name in names}, sent
+
+
+def errors_by_distance(owns, mean):
+    exact = {name: sum(own[name] for own in owns) / len(owns) for name in mean}
+    distances = {name: torch.stack([own[name] - exact[name] for own in owns]).std() for name in mean}
+    return {name: float((mean[name] - exact[name]).std() / distances[name]) for name in mean}
+
+
+def test_at_the_end_both_players_add_fewer_bytes_than_the_averaged_generator_takes_alone():
+    everything = ["generator", "discriminator", "average"]
+    owns, means, sent = zip(*run_peers(4, last_mean_of_a_gan, everything).values(), strict=True)
+    _, _, alone = zip(*run_peers(4, last_mean_of_a_gan, ["average"]).values(), strict=True)
+    assert max(sent) < 2 * min(alone)
+    assert are_equal(*means)
+    errors = errors_by_distance(owns, means[0])
+    assert errors["average"] < 0.45
+    assert max(errors.values()) < 0.8
+
+
+def test_without_a_moving_average_the_trained_weights_keep_their_precision_at_the_end():
+    owns, means, _ = zip(*run_peers(4, last_mean_of_a_gan, ["generator", "discriminator"]).values(), strict=True)
+    assert max(errors_by_distance(owns, means[0]).values()) < 0.45
+
+
+def mean_of_rare_words(peers):
+    origin = noise(10, (20_000, 32))
+    model = nn.ParameterDict({"words": origin.clone()})
+    model["words"].data[9:14] += noise(11, (5, 32)) + 0.01 * noise(peers.mesh.worker, (5, 32))
+    mean = Consensus(lambda: [model])
+    mean.inventory.gossiped = {id(model["words"])}
+    mean.take(peers.collectives, bytes_a_second=65_000, references={"origin": {"words": origin}})
+    return model["words"].detach(), mean.means[model["words"]]
+
+
+def test_a_few_rows_that_have_moved_in_a_large_embedding_arrive_precisely():
+    owns, means = zip(*run_peers(3, mean_of_rare_words).values(), strict=True)
+    assert (means[0] - sum(owns) / 3).abs().max() < 0.03

@@ -7,22 +7,34 @@ import torch
 
 from lightning_decgan.gossip.joining import packing
 from lightning_decgan.gossip.joining.roles import Role
-from lightning_decgan.gossip.tensors.rounding import restore_blocks, round_blocks, rounded_bytes
+from lightning_decgan.gossip.tensors.rounding import MOST_LEVELS, expected_bytes, restore_blocks, round_blocks
 from lightning_decgan.peers.transport.activity import Activity
 
 
-@pytest.mark.parametrize("bits", range(2, 9))
+@pytest.mark.parametrize("levels", [1, 2.5, 31, 126, 128, 1000, MOST_LEVELS])
 @pytest.mark.parametrize("count", [0, 1, 512, 1000])
-def test_the_error_is_half_a_step_at_most_and_zeros_stay(bits, count):
+def test_the_error_is_half_a_step_at_most_and_zeros_stay(levels, count):
     values = torch.rand(count) * 2 - 1
     values[1:600:3] = values[256:512] = 0
     before = values.clone()
-    content = round_blocks(values, bits)
-    restored = restore_blocks(content, count, bits)
-    assert len(content) == rounded_bytes(count, bits)
+    restored = restore_blocks(round_blocks(values, levels), count)
     assert torch.equal(values, before)
-    assert ((restored - values).abs() <= 1.001 / (2**bits - 2)).all()
+    assert ((restored - values).abs() <= 1.001 / (2 * levels) + 1e-7).all()
     assert not restored[values == 0].any()
+
+
+@pytest.mark.parametrize("levels", [1, 2.5, 7, 126, 1000])
+def test_normally_distributed_numbers_take_the_expected_bytes(levels):
+    values = torch.randn(20_000, generator=torch.Generator().manual_seed(0))
+    assert len(round_blocks(values, levels)) == pytest.approx(expected_bytes(len(values), levels), rel=0.1)
+
+
+def test_a_number_that_is_not_finite_spoils_its_block_and_no_other():
+    values = torch.ones(3, 256)
+    values[0, 5], values[1, 7] = torch.nan, torch.inf
+    restored = restore_blocks(round_blocks(values, 4), values.numel()).view_as(values)
+    assert restored[:2].isnan().all()
+    assert torch.equal(restored[2], values[2])
 
 
 @pytest.mark.parametrize("shape", [(300_001,), (1, 1500), (3, 300_000), (64, 5, 3, 3)], ids=str)
@@ -38,9 +50,18 @@ def test_weights_and_second_moments_of_any_shape_come_back(shape):
     assert (weight - values).abs().max() < 1.01 * 2**-8 / 62  # 63 levels for what bfloat16 has left over
 
 
-def test_bytes_of_another_length_are_refused():
-    with pytest.raises(ValueError, match="300 numbers of 8 bits take 520 bytes, found 260"):
-        restore_blocks(round_blocks(torch.ones(3)), 300)
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (round_blocks(torch.ones(3), 7), "300 rounded numbers unpack to 304 or 604 bytes, found 5"),
+        (round_blocks(torch.zeros(100_000), 7), "found 605"),
+        (torch.full((9,), 255, dtype=torch.uint8), "damaged"),
+    ],
+    ids=["too few", "too many", "damaged"],
+)
+def test_other_bytes_are_refused(content, message):
+    with pytest.raises(ValueError, match=message):
+        restore_blocks(content, 300)
 
 
 def test_a_transfer_tells_bytes_total_and_time_left(monkeypatch, caplog):

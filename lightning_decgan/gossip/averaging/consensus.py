@@ -143,7 +143,7 @@ class Consensus(StoredMean):
         quantized = QuantizedAverage(collectives, live, weights, gossiped)
         may_round = all(report.may_round and report.is_finite for report in reports.values())
         if is_slow and may_round and references is not None:
-            quantized.plan(references)
+            quantized.plan(references, self.is_for_good)
         # The distance is measured on the parameters in which all workers have a weight. They must come first.
         rest = [name for name in live if name not in quantized.means]
         counted = {name for name in rest if isinstance(live[name], Parameter) and _all_count(weights[name])}

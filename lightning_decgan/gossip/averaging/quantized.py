@@ -7,16 +7,20 @@ A worker sends the rounded difference between its tensor and a reference that al
     a source    for a moving average, the mean of the trained tensor that it follows
     "zero"      for trained tensors, if nothing better is common to all
 
-Each tensor takes the reference that needs the fewest bits to keep the error below a tolerance. That is two thirds of
-the workers' distance from their mean, so that the result is nearer to the exact mean than any worker. Where workers
+Each tensor takes the reference that needs the fewest bits to keep the error below a tolerance. That is a third of the
+workers' distance from their mean, so that the result is much nearer to the exact mean than any worker. Where workers
 nearly agree, it is what 8 bits lose of the way from the origin. Both shrink with the learning rate. A moving average
-has half the tolerance of its source: the workers' averages are nearer to each other, and are what users sample from.
+has three quarters of its source's tolerance, as the workers' averages are nearer to each other.
+
+At the end of a run that keeps a moving average, the user waits for that. The trained tensors then get twice the
+tolerance, which is still nearer to the exact mean than a worker was, and so good enough to resume from.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -24,7 +28,13 @@ from torch.nn import Parameter
 
 from lightning_decgan.gossip.model.inventory import find_sources
 from lightning_decgan.gossip.tensors.fragments import BLOCK, read_elements
-from lightning_decgan.gossip.tensors.rounding import restore_blocks, round_blocks, rounded_bytes
+from lightning_decgan.gossip.tensors.rounding import (
+    LEVELS_OF_A_BYTE,
+    MOST_LEVELS,
+    expected_bytes,
+    restore_blocks,
+    round_blocks,
+)
 from lightning_decgan.gossip.tensors.views import sample
 from lightning_decgan.peers.protocols.all_reduce import Encoder, Weights, all_reduce, senders, squared_norm
 from lightning_decgan.peers.protocols.checksum import checksum
@@ -37,40 +47,42 @@ References = Mapping[str, Mapping[str, Tensor]]
 _LEAST_NUMBERS = 4096  # smaller tensors, such as biases and the statistics of normalization layers, stay exact
 _DTYPES = torch.float32, torch.bfloat16, torch.float16
 _SAMPLED_NUMBERS, _SAMPLED_BLOCKS = 128, 64  # of each tensor: to estimate the workers' distance, and a rounding error
-_TOLERANCE, _OF_SOURCE = 2 / 3, 1 / 2
-_BITS = (2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16)
-_PASS_BITS = 8  # the most bits of one rounding; with more, its error is rounded and sent as well
+_TOLERANCE, _OF_SOURCE, _AT_THE_END = 1 / 3, 3 / 4, 2
+_STEP_BY_ERROR = math.sqrt(12)  # rounding errors are spread evenly over one step
+_LENGTH_BYTES = 4
 _SOURCE_DISTANCE = 0.5  # a moving average is at most this fraction of its norm away from its source
 _NEGLIGIBLE = 1e-4  # a worker sends nothing if its weight is below this fraction of the largest
 
 
+class _Precision(NamedTuple):
+    """The arguments of `round_blocks` that keep a tolerance."""
+
+    levels: float
+    most_step: float
+
+
 class _Rounded(Encoder):
-    """Sends a tensor's difference from a reference, in `bits` a number. It may have any shape and device."""
+    """Sends a tensor's rounded difference from a reference, after its length. It may have any shape and device."""
 
     is_exact = False
 
-    def __init__(self, own: Tensor, mean: Tensor, reference: Tensor, weights: Weights, bits: int) -> None:
+    def __init__(self, own: Tensor, mean: Tensor, reference: Tensor, weights: Weights, precision: _Precision) -> None:
         super().__init__(own, mean.view(-1), weights)
-        self._reference, self._passes = reference.reshape(-1), _passes(bits)
+        self._reference, self._precision = reference.reshape(-1), precision
 
     def size_bytes(self, count: int) -> int:
-        return sum(rounded_bytes(count, bits) for bits in self._passes)
+        return expected_bytes(count, self._precision.levels)
 
     def read(self, numbers: slice) -> Tensor:
         return convert(read_elements(self.own, numbers), "cpu", torch.float32) - self._reference[numbers]
 
     def encode(self, values: Tensor) -> Tensor:
-        bits, *further = self._passes
-        content = round_blocks(values, bits)
-        if not further:
-            return content
-        return torch.cat([content, round_blocks(values - restore_blocks(content, len(values), bits), *further)])
+        content = round_blocks(values, *self._precision)
+        return torch.cat([content.new_tensor([*len(content).to_bytes(_LENGTH_BYTES)]), content])
 
-    def decode(self, content: Tensor, count: int) -> Tensor:
-        bits, *further = self._passes
-        first, rest = content.tensor_split([rounded_bytes(count, bits)])
-        values = restore_blocks(first, count, bits)
-        return values.add_(restore_blocks(rest, count, *further)) if further else values
+    def decode(self, unread: Tensor, count: int) -> tuple[Tensor, Tensor]:
+        end = _LENGTH_BYTES + int.from_bytes(unread[:_LENGTH_BYTES].tolist())
+        return restore_blocks(unread[_LENGTH_BYTES:end], count), unread[end:]
 
     def write(self, numbers: slice, mean: Tensor) -> None:
         self.mean[numbers] = mean + self._reference[numbers]
@@ -119,8 +131,8 @@ class QuantizedAverage:
             encoders = [encoder for name, encoder in self._encoders.items() if name in names]
             all_reduce(self._collectives, "a rounded mean", encoders, bytes_a_second)
 
-    def plan(self, references: References) -> None:
-        """Agree on which tensors are rounded, against which reference, and to how many bits."""
+    def plan(self, references: References, is_last: bool) -> None:
+        """Agree on which tensors are rounded, against which reference, and how finely. `is_last` ends the run."""
         if not self._trained:
             return
         known = {name: self._known(name, references) for name in (*self._trained, *self._untrained)}
@@ -135,10 +147,11 @@ class QuantizedAverage:
             }
         tolerances = self._tolerances(shares, known)
         sources = find_sources(self._untrained, self._trained, within=_SOURCE_DISTANCE)
+        slack = _AT_THE_END if is_last and any("own" not in known[name] for name in sources) else 1
         offers = []
         for name in known:
             if name in tolerances:
-                offers.append(self._offer(name, known[name], tolerances[name]))
+                offers.append(self._offer(name, known[name], slack * tolerances[name]))
             elif source := sources.get(name):
                 tolerance = _OF_SOURCE * tolerances[source]
                 offers.append(self._offer(name, {f"mean of {source}": self._tensors[source]}, tolerance))
@@ -171,24 +184,21 @@ class QuantizedAverage:
             squared_distance += own.numel() * sum(squares.values()) / len(squares)
             spread = math.sqrt(sum(weight * squares[worker] for worker, weight in weights.items()) / total)
             origin = common[name].get("origin")
-            least = _error(_peak(own, origin), _BITS[-1] if origin is None else _PASS_BITS)
-            tolerances[name] = max(_TOLERANCE * spread, least)
+            least_step = _peak(own, origin) / (MOST_LEVELS if origin is None else LEVELS_OF_A_BYTE)
+            tolerances[name] = max(_TOLERANCE * spread, least_step / _STEP_BY_ERROR)
         self.distance = math.sqrt(squared_distance)
         return tolerances
 
-    def _offer(self, name: str, references: Mapping[str, Tensor], tolerance: float) -> dict[str, tuple[int, float]]:
-        """Return the bits that this worker needs with each reference, and the error that it expects."""
+    def _offer(self, name: str, references: Mapping[str, Tensor], tolerance: float) -> dict[str, _Precision]:
+        """Return the precision that this worker needs with each reference that is near enough."""
         own = self._tensors[name]
         if self._weights[name] is None or not math.isfinite(squared_norm(own)):
             return {}
         peaks = {kind: _peak(own, each) for kind, each in references.items()} | {"zero": _peak(own, None)}
-        offer = {}
-        for kind, peak in peaks.items():
-            if enough := [bits for bits in _BITS if bits < 8 * own.itemsize and _error(peak, bits) <= tolerance]:
-                offer[kind] = enough[0], _error(peak, enough[0])
-        return offer
+        step = max(_STEP_BY_ERROR * tolerance, torch.finfo(torch.float32).tiny)
+        return {kind: _Precision(peak / step, step) for kind, peak in peaks.items() if peak < (MOST_LEVELS + 1) * step}
 
-    def _choose(self, name: str, references: Mapping[str, Tensor], offers: Sequence[Mapping[str, list[int]]]) -> None:
+    def _choose(self, name: str, references: Mapping[str, Tensor], offers: Sequence[Mapping[str, list[float]]]) -> None:
         """Take the best reference that all senders offer for a tensor, if there is one."""
         own = self._tensors[name]
         if "own" in references:
@@ -197,24 +207,16 @@ class QuantizedAverage:
         references = {**references, "zero": torch.zeros((), device="cpu").expand(own.numel())}
         kinds = [kind for kind in offers[0] if kind in references and all(kind in offer for offer in offers)]
         if kinds:
-            (bits, _), kind = min((max(offer[kind] for offer in offers), kind) for kind in kinds)
+            (levels, step), kind = min((max(offer[kind] for offer in offers), kind) for kind in kinds)
+            precision = _Precision(max(levels, 1.0), step)
             self.means[name] = torch.empty(own.shape, dtype=own.dtype, device="cpu")
-            self._encoders[name] = _Rounded(own, self.means[name], references[kind], self._weights[name], bits)
+            self._encoders[name] = _Rounded(own, self.means[name], references[kind], self._weights[name], precision)
 
 
 def _without_negligible(weights: Weights) -> Weights:
     if not weights:
         return weights
     return {worker: weight for worker, weight in weights.items() if weight > _NEGLIGIBLE * max(weights.values())}
-
-
-def _passes(bits: int) -> list[int]:
-    return [bits] if bits <= _PASS_BITS else [_PASS_BITS, bits - _PASS_BITS]
-
-
-def _error(peak: float, bits: int) -> float:
-    """Return the root mean square error of rounding blocks whose largest magnitude is `peak`."""
-    return float(peak / math.prod(2**each - 2 for each in _passes(bits)) / math.sqrt(3))
 
 
 def _peak(tensor: Tensor, reference: Tensor | None) -> float:

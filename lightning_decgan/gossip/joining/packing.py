@@ -4,9 +4,9 @@ A large tensor is sent as it is, or a short description takes its place:
 
     known       the joining worker has a tensor with the same bytes
     own         the worker was only briefly away. It keeps its own weight, which gossip will replace
-    difference  the difference from an initial weight, in 6 bits a number. The error is at most 1.6 % of the largest
-                difference in a block of 256 numbers, so it is small in a fine-tuning too. It does not last: gossip
-                replaces a weight, and the next mean a moving average
+    difference  the difference from an initial weight, in under 6 bits a number. The error is at most 1.6 % of the
+                largest difference in a block of 256 numbers, so it is small in a fine-tuning too. It does not last:
+                gossip replaces a weight, and the next mean a moving average
     zeros       Adam's first moment, which some ten steps rebuild
     factors     Adam's second moment, as a factor for its column times one of two for its row, in 1 bit a number
 """
@@ -34,7 +34,7 @@ Form = Literal["exact", "small", "without weights"]
 PACKED = "<packed tensor>"
 """The only key of a dictionary that stands for a tensor. Its value is a list: the kind, and then the details."""
 
-_DIFFERENCE_BITS = 6
+_DIFFERENCE_LEVELS = 31
 _SLICE_NUMBERS = 1 << 18  # numbers that are rounded at a time
 
 
@@ -88,7 +88,7 @@ def _pack_part(part: Part, form: Form, origin: Mapping[str, Tensor]) -> Any:
     details: list[Any] = []
     if rounding == "difference":
         slices = zip(_slices(tensor), _slices(origin[base]), strict=True)
-        details = [base, *(round_blocks(now.cpu() - initial, _DIFFERENCE_BITS) for now, initial in slices)]
+        details = [base, *(round_blocks(now.cpu() - initial, _DIFFERENCE_LEVELS) for now, initial in slices)]
     elif rounding == "factors":
         matrix = _as_matrix(tensor)
         columns = matrix.mean(0).cpu().clamp_(min=torch.finfo(torch.float32).tiny)
@@ -127,7 +127,7 @@ def restore(state: Any, own: Mapping[str, Tensor], origin: Mapping[str, Tensor],
         base, *slices = details
         weight = origin[base].view(shape).to(torch.float32, copy=True)
         for target, content in zip(_slices(weight), slices, strict=True):
-            target.add_(restore_blocks(content, len(target), _DIFFERENCE_BITS))
+            target.add_(restore_blocks(content, len(target)))
         return weight
 
     return _replaced(state, replace, {})

@@ -51,7 +51,7 @@ class Encoder:
         self.own, self.mean, self.weights, self.is_counted = own, mean, weights, is_counted
 
     def size_bytes(self, count: int) -> int:
-        """Return the size of what `encode` makes of `count` numbers."""
+        """Return about how long `encode` makes `count` numbers. All workers must get the same result."""
         return count * self.own.itemsize
 
     def read(self, numbers: slice) -> Tensor:
@@ -62,9 +62,10 @@ class Encoder:
         """Return the bytes of some numbers."""
         return values.view(torch.uint8)
 
-    def decode(self, content: Tensor, count: int) -> Tensor:
-        """Return the numbers that `encode` has encoded. All machines must get the same bits."""
-        return content.view(self.own.dtype)
+    def decode(self, unread: Tensor, count: int) -> tuple[Tensor, Tensor]:
+        """Return the numbers with which some bytes begin, and the bytes after them. All must get the same bits."""
+        content, rest = unread.tensor_split([self.size_bytes(count)])
+        return content.view(self.own.dtype), rest
 
     def write(self, numbers: slice, mean: Tensor) -> None:
         """Store the mean of some numbers."""
@@ -195,8 +196,10 @@ class _AllReduce:
             return
         for shard, share in zip(self._shards(piece, len(shares)), shares.values(), strict=True):
             self._squares = [total + its for total, its in zip(self._squares, share.value, strict=True)]
-            for part, content in zip(shard, share.body.split([part.size_bytes for part in shard]), strict=True):
-                part.encoder.write(part.numbers, part.encoder.decode(content, part.length))
+            unread = share.body
+            for part in shard:
+                mean, unread = part.encoder.decode(unread, part.length)
+                part.encoder.write(part.numbers, mean)
 
 
 def senders(weights: Weights, workers: Sequence[int]) -> dict[int, float]:
@@ -217,8 +220,8 @@ def _means(parts: list[_Part], shares: Shares, squares: list[float]) -> Iterator
     for part in parts:
         weights, values = senders(part.encoder.weights, [*shares]), []
         for worker in weights:
-            content, unread[worker] = unread[worker].tensor_split([part.size_bytes])
-            values.append(part.encoder.decode(content, part.length))
+            numbers, unread[worker] = part.encoder.decode(unread[worker], part.length)
+            values.append(numbers)
         # Products and sums are separate operations, as only some processors would fuse them, and round differently.
         terms = (
             each if weight == 1 else each.double() * weight

@@ -28,7 +28,7 @@ from lightning_decgan.peers.transport.tcp import Flow
 
 _log = logging.getLogger("lightning_decgan")
 
-VERSION = 18
+VERSION = 19
 """The version of the protocol."""
 
 CALL_SECONDS = 4.0
