@@ -368,3 +368,25 @@ def mean_of_rare_words(peers):
 def test_a_few_rows_that_have_moved_in_a_large_embedding_arrive_precisely():
     owns, means = zip(*run_peers(3, mean_of_rare_words).values(), strict=True)
     assert (means[0] - sum(owns) / 3).abs().max() < 0.03
+
+
+def mean_of_many_parts(peers, seed):
+    sizes = torch.randint(4096, 150_000, (20,), generator=torch.Generator().manual_seed(seed)).tolist()
+    origin = {f"{index}": noise(10, size) for index, size in enumerate(sizes)}
+    moved = {name: (1 + int(name) / 7) * noise(11, len(each)) for name, each in origin.items()}
+    model = nn.ParameterDict(
+        {name: origin[name] + each + noise(peers.mesh.worker, len(each)) for name, each in moved.items()}
+    )
+    mean = Consensus(lambda: [model])
+    mean.inventory.gossiped = {*map(id, model.values())}
+    mean.take(peers.collectives, bytes_a_second=40_000, references={"origin": origin})
+    return {name: each.detach() for name, each in model.items()}, {
+        name: mean.means[each] for name, each in model.items()
+    }
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_million_numbers_in_tensors_of_odd_sizes_cross_a_thin_line_in_many_pieces(seed):
+    owns, means = zip(*run_peers(3, mean_of_many_parts, seed).values(), strict=True)
+    assert are_equal(*means)
+    assert max(errors_by_distance(owns, means[0]).values()) < 0.5

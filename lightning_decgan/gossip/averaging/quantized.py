@@ -10,10 +10,10 @@ A worker sends the rounded difference between its tensor and a reference that al
 Each tensor takes the reference that needs the fewest bits to keep the error below a tolerance. That is a third of the
 workers' distance from their mean, so that the result is much nearer to the exact mean than any worker. Where workers
 nearly agree, it is what 8 bits lose of the way from the origin. Both shrink with the learning rate. A moving average
-has three quarters of its source's tolerance, as the workers' averages are nearer to each other.
+has 0.6 of its source's tolerance: the workers' averages are nearer to each other, and are what users sample from.
 
-At the end of a run that keeps a moving average, the user waits for that. The trained tensors then get twice the
-tolerance, which is still nearer to the exact mean than a worker was, and so good enough to resume from.
+In the last mean of a run that keeps a moving average, the trained tensors may be off by two thirds of that distance.
+This shortens the wait for the moving average, and they are still better to resume from than a worker's own.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ References = Mapping[str, Mapping[str, Tensor]]
 _LEAST_NUMBERS = 4096  # smaller tensors, such as biases and the statistics of normalization layers, stay exact
 _DTYPES = torch.float32, torch.bfloat16, torch.float16
 _SAMPLED_NUMBERS, _SAMPLED_BLOCKS = 128, 64  # of each tensor: to estimate the workers' distance, and a rounding error
-_TOLERANCE, _OF_SOURCE, _AT_THE_END = 1 / 3, 3 / 4, 2
+_TOLERANCE, _LAST_TOLERANCE, _OF_SOURCE = 1 / 3, 2 / 3, 0.6
 _STEP_BY_ERROR = math.sqrt(12)  # rounding errors are spread evenly over one step
 _LENGTH_BYTES = 4
 _SOURCE_DISTANCE = 0.5  # a moving average is at most this fraction of its norm away from its source
@@ -145,13 +145,15 @@ class QuantizedAverage:
             known[name] = {
                 kind: known[name][kind] for kind in own if all(each.get(kind) == own[kind] for each in theirs)
             }
-        tolerances = self._tolerances(shares, known)
+        spreads = self._spreads(shares)
+        tolerances = {name: max(_TOLERANCE * each, self._least_error(name, known)) for name, each in spreads.items()}
         sources = find_sources(self._untrained, self._trained, within=_SOURCE_DISTANCE)
-        slack = _AT_THE_END if is_last and any("own" not in known[name] for name in sources) else 1
+        has_moving_average = any("own" not in known[name] for name in sources)  # a frozen copy is the same everywhere
+        fraction = _LAST_TOLERANCE if is_last and has_moving_average else _TOLERANCE
         offers = []
         for name in known:
             if name in tolerances:
-                offers.append(self._offer(name, known[name], slack * tolerances[name]))
+                offers.append(self._offer(name, known[name], max(tolerances[name], fraction * spreads[name])))
             elif source := sources.get(name):
                 tolerance = _OF_SOURCE * tolerances[source]
                 offers.append(self._offer(name, {f"mean of {source}": self._tensors[source]}, tolerance))
@@ -171,23 +173,26 @@ class QuantizedAverage:
         found = {kind: by_name[name] for kind, by_name in references.items() if name in by_name}
         return {"own": own} | {kind: each for kind, each in found.items() if each.numel() == own.numel()}
 
-    def _tolerances(self, shares: Mapping[int, Share], common: References) -> dict[str, float]:
-        """Return the allowed root mean square error of each trained tensor, and estimate `distance`."""
+    def _spreads(self, shares: Mapping[int, Share]) -> dict[str, float]:
+        """Estimate the workers' root mean square distance from the mean of each trained tensor, and `distance`."""
         sizes = [len(sample(tensor, _SAMPLED_NUMBERS)) for tensor in self._trained.values()]
         samples = {worker: share.body.view(torch.float32).split(sizes) for worker, share in shares.items()}
-        tolerances, squared_distance = {}, 0.0
+        spreads, squared_distance = {}, 0.0
         for index, name in enumerate(self._trained):
             own, weights = self._tensors[name], senders(self._weights[name], [*shares])
             total = sum(weights.values())
             mean = sum(weight * samples[worker][index].double() for worker, weight in weights.items()) / total
             squares = {worker: float((each[index] - mean).square().mean()) for worker, each in samples.items()}
             squared_distance += own.numel() * sum(squares.values()) / len(squares)
-            spread = math.sqrt(sum(weight * squares[worker] for worker, weight in weights.items()) / total)
-            origin = common[name].get("origin")
-            least_step = _peak(own, origin) / (MOST_LEVELS if origin is None else LEVELS_OF_A_BYTE)
-            tolerances[name] = max(_TOLERANCE * spread, least_step / _STEP_BY_ERROR)
+            spreads[name] = math.sqrt(sum(weight * squares[worker] for worker, weight in weights.items()) / total)
         self.distance = math.sqrt(squared_distance)
-        return tolerances
+        return spreads
+
+    def _least_error(self, name: str, common: References) -> float:
+        """Return the tolerance of a trained tensor on which the workers nearly agree."""
+        origin = common[name].get("origin")
+        levels = MOST_LEVELS if origin is None else LEVELS_OF_A_BYTE
+        return _peak(self._tensors[name], origin) / levels / _STEP_BY_ERROR
 
     def _offer(self, name: str, references: Mapping[str, Tensor], tolerance: float) -> dict[str, _Precision]:
         """Return the precision that this worker needs with each reference that is near enough."""

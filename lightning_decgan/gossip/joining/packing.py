@@ -4,7 +4,7 @@ A large tensor is sent as it is, or a short description takes its place:
 
     known       the joining worker has a tensor with the same bytes
     own         the worker was only briefly away. It keeps its own weight, which gossip will replace
-    difference  the difference from an initial weight, in under 6 bits a number. The error is at most 1.6 % of the
+    difference  the difference from an initial weight, in about 6 bits a number. The error is at most 1.6 % of the
                 largest difference in a block of 256 numbers, so it is small in a fine-tuning too. It does not last:
                 gossip replaces a weight, and the next mean a moving average
     zeros       Adam's first moment, which some ten steps rebuild

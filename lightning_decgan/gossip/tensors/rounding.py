@@ -7,8 +7,8 @@ a weight that has not changed arrives exactly.
 Most multiples are small, so they are sent in a Huffman code. The bytes are one deflate stream with these sections:
 
     the step of each block, as bfloat16
-    the lower byte of each multiple
-    the upper byte of each multiple, if any needs one
+    the signed byte `lower` of each multiple, which is `lower + 256 * upper`
+    the signed byte `upper` of each, unless all are zero
 """
 
 from __future__ import annotations
@@ -79,9 +79,9 @@ def restore_blocks(content: Tensor, count: int) -> Tensor:
 
 
 def expected_bytes(count: int, levels: float) -> int:
-    """Return about how long `round_blocks` makes `count` normally distributed numbers."""
+    """Return about how long `round_blocks` makes `count` normally distributed numbers. All blocks count alike."""
     bits = math.log2(0.8 + 1.4 * levels)  # their entropy, as the largest of 256 is about three standard deviations
-    return math.ceil(count / BLOCK) * _STEP_BYTES + math.ceil(count * bits / 8)
+    return math.ceil(count / BLOCK) * (_STEP_BYTES + round(BLOCK * bits / 8))
 
 
 def _widened(short_steps: np.ndarray) -> Tensor:

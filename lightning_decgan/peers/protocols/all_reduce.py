@@ -51,7 +51,10 @@ class Encoder:
         self.own, self.mean, self.weights, self.is_counted = own, mean, weights, is_counted
 
     def size_bytes(self, count: int) -> int:
-        """Return about how long `encode` makes `count` numbers. All workers must get the same result."""
+        """Return about how long `encode` makes `count` numbers.
+
+        Pieces are cut by this size. So all workers must get the same, and it must add up exactly over blocks of 256.
+        """
         return count * self.own.itemsize
 
     def read(self, numbers: slice) -> Tensor:
