@@ -113,7 +113,7 @@ def first_state(lab, tuner):
 
 
 def assert_is_rounded(got, state, initial, *names):
-    """Six bits are 63 levels, from the largest difference from the initial weights to its negative."""
+    """There are 63 levels, from the largest difference from the initial weights to its negative."""
     for name in names:
         largest = (state[name] - initial.bfloat16()).abs().max()
         assert (got[name] - state[name]).abs().max() < min(1.01 * largest / 62, RATE)
@@ -121,11 +121,11 @@ def assert_is_rounded(got, state, initial, *names):
 
 @pytest.mark.parametrize("program", [{}, {"optimizer": OptimisticAdam}, {"has_trainer": True}], ids=str)
 @simulated
-def test_a_slow_line_carries_six_bits_for_each_number_that_training_changes(lab, program):
+def test_a_slow_line_carries_under_six_bits_for_each_number_that_training_changes(lab, program):
     first, copied, sent = begin(lab, **program)
     friend = Tuner(lab, first, **program)
     got, (state,) = first_state(lab, friend), copied
-    assert 1.6 < sent[first.machine] / NUMBERS < 1.8
+    assert 1.2 < sent[first.machine] / NUMBERS < 1.4
     assert all(torch.equal(got[name], state[name]) for name in ("frozen", "table", "step"))
     assert_is_rounded(got, state, first.initial, "weight", "average")
     assert torch.allclose(got["exp_avg_sq"], state["exp_avg_sq"], rtol=1e-3, atol=0)

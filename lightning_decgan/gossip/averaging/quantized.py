@@ -213,7 +213,7 @@ class QuantizedAverage:
         kinds = [kind for kind in offers[0] if kind in references and all(kind in offer for offer in offers)]
         if kinds:
             (levels, step), kind = min((max(offer[kind] for offer in offers), kind) for kind in kinds)
-            precision = _Precision(max(levels, 1.0), step)
+            precision = _Precision(max(round(levels), 1), step)
             self.means[name] = torch.empty(own.shape, dtype=own.dtype, device="cpu")
             self._encoders[name] = _Rounded(own, self.means[name], references[kind], self._weights[name], precision)
 

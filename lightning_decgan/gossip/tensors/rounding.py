@@ -40,7 +40,7 @@ def round_blocks(values: Tensor, levels: float, most_step: float = math.inf) -> 
     Args:
         values: the tensor, of any shape and on any device.
         levels: how many steps lie between zero and the largest magnitude of a block, from 1 to `MOST_LEVELS`.
-        most_step: a block whose step would be larger gets more levels, up to `LEVELS_OF_A_BYTE`.
+        most_step: a block whose step would be clearly larger gets more levels, up to `LEVELS_OF_A_BYTE`.
 
     Example:
         >>> restore_blocks(round_blocks(torch.tensor([7.0, 0.0, -2.2]), levels=7), count=3)
@@ -49,7 +49,9 @@ def round_blocks(values: Tensor, levels: float, most_step: float = math.inf) -> 
     flat = convert(values.detach(), "cpu", torch.float32).reshape(-1)
     blocks = pad(flat, (0, -len(flat) % BLOCK)).view(-1, BLOCK)
     peaks = blocks.abs().amax(1, keepdim=True)
-    steps = torch.minimum(peaks / levels, (peaks / LEVELS_OF_A_BYTE).clamp_(min=most_step)).clamp_(min=_LEAST_STEP)
+    # With a whole number of levels, a block of equal numbers is not rounded up or down as a whole.
+    counts = (peaks / most_step).round_().clamp_(max=LEVELS_OF_A_BYTE).clamp_(min=levels)
+    steps = (peaks / counts).clamp_(min=_LEAST_STEP)
     short_steps = (steps.numpy().view(np.uint32) >> 16).astype("<u2")
     rounded = (blocks / _widened(short_steps)).nan_to_num_(0.0).round_().view(-1)[: len(flat)]
     multiples = rounded.numpy().astype(np.int16)  # torch takes several times as long
