@@ -7,8 +7,10 @@ a weight that has not changed arrives exactly.
 Most multiples are small, so they are sent in a Huffman code. The bytes are one deflate stream with these sections:
 
     the step of each block, as bfloat16
-    the signed byte `lower` of each multiple, which is `lower + 256 * upper`
-    the signed byte `upper` of each, unless all are zero
+    the byte `lower` of each multiple
+    the byte `upper` of each multiple, unless all are zero
+
+Both bytes are signed, and a multiple is `lower + 256 * upper`.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from lightning_decgan.gossip.tensors.fragments import BLOCK
 from lightning_decgan.utils.casting import convert
 
 LEVELS_OF_A_BYTE, MOST_LEVELS = 126, 32_000
-"""The most `levels` whose multiples take one byte, and two."""
+"""The largest `levels` for which every multiple fits into one byte, and into two bytes."""
 
 _STEP_BYTES = 2
 _LEAST_STEP = torch.finfo(torch.float32).tiny  # some machines treat smaller numbers as zero
@@ -49,7 +51,7 @@ def round_blocks(values: Tensor, levels: float, most_step: float = math.inf) -> 
     flat = convert(values.detach(), "cpu", torch.float32).reshape(-1)
     blocks = pad(flat, (0, -len(flat) % BLOCK)).view(-1, BLOCK)
     peaks = blocks.abs().amax(1, keepdim=True)
-    # With a whole number of levels, a block of equal numbers is not rounded up or down as a whole.
+    # Whole counts put a block's largest magnitude on a level, so a block of equal numbers keeps its value.
     counts = (peaks / most_step).round_().clamp_(max=LEVELS_OF_A_BYTE).clamp_(min=levels)
     steps = (peaks / counts).clamp_(min=_LEAST_STEP)
     short_steps = (steps.numpy().view(np.uint32) >> 16).astype("<u2")
