@@ -37,7 +37,7 @@ def _find_place(workers: int) -> Place:
         return Place.on_this_machine(worker, workers, f"{port}/{os.environ.get('TORCHELASTIC_RUN_ID')}")
     local_rank = int(os.environ.get("LOCAL_RANK", "0"))
     first_address = address, port + 1  # torchrun's own store listens on `port`
-    return Place.on_machines(worker, workers, first_address, local_rank, needs_key=False)
+    return Place.on_machines(worker, workers, first_address, local_rank)
 
 
 class PlainLoop:

@@ -4,24 +4,14 @@ import asyncio
 import json
 import socket
 import struct
-import time
 import zlib
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
 
 import pytest
 
-from lightning_decgan.peers.membership.members import Row
-from lightning_decgan.peers.membership.tables import encode
-from lightning_decgan.peers.rendezvous.meeting import meet
 from lightning_decgan.peers.transport import dial, security
-from lightning_decgan.peers.transport.link import Link
-from lightning_decgan.peers.transport.mesh import Mesh
-from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.peers.transport.security import Key
-from tests.distributed.workers import free_port
-from tests.peers.processes import KEY, meet_in_vain
+from tests.peers.processes import KEY
 
 OPENING_BYTES, SPAKE_BYTES = 8, 33
 
@@ -48,7 +38,7 @@ def senders(on_path, kind=Key.SECRET, calls=1):
     """From whom a listener and a caller have had messages, if `on_path(reader, writer, address)` is between them."""
     heard = []
 
-    def answer(link, greeting, _):
+    def answer(link, greeting):
         heard.append(greeting["from"])
         link.post({"from": "listener"})
 
@@ -127,47 +117,3 @@ def test_on_one_machine_a_challenge_cannot_be_passed_on():
         await asyncio.gather(pump(reader, its_writer), pump(its_reader, writer))
 
     assert senders(forward, Key.LOCAL) == []
-
-
-def test_a_worker_with_a_key_never_does_without_it():
-    address = "127.0.0.1", free_port()
-    open_to_all = Mesh(Place(0, 2, [], {Key.PUBLIC: ""}, address[1], address[0]))
-    with pytest.raises(TimeoutError, match="worker 0 cannot be reached"):
-        meet_in_vain(Place(1, 2, [address], {Key.SECRET: KEY}))
-    assert not open_to_all.members.rows
-    open_to_all.close()
-
-
-def test_a_call_without_a_key_is_refused_if_the_run_begins_during_its_handshake(tmp_path, monkeypatch):
-    monkeypatch.setenv("HOME", str(tmp_path))
-    address = "127.0.0.1", free_port()
-    place = Place.on_machines(0, 2, address, 0, needs_key=False)
-    place.listener = place.listen()  # so that the port is open, however late the thread of worker 0 starts
-
-    async def call_slowly(pool):
-        first = pool.submit(meet, place)
-        reader, writer = await asyncio.open_connection(*address)
-        await security.prove(reader, writer, Key.PUBLIC, "")
-        both.extend([meet(Place.on_machines(1, 2, address, 0, needs_key=False)), first.result()])
-        link, row = Link(reader, writer, is_caller=True), both[0].mesh.members.own
-        link.post({"version": dial.VERSION, "table": encode([(row, 0.0)]), "to": 0, "workers": 2})
-        try:
-            await link.receive()
-        finally:
-            link.close()
-
-    both = []
-    with ThreadPoolExecutor() as pool, pytest.raises((EOFError, ConnectionError)):
-        asyncio.run(call_slowly(pool))
-    time.sleep(0.1)
-    assert [peers.mesh.is_trusted for peers in both] == [True, True]
-    for peers in both:
-        peers.mesh.close()
-
-
-def test_a_forged_row_does_not_make_a_run_without_a_secret_unpickle_again():
-    mesh, row = Mesh(), Row(name=5, number=1, status={"is_public": True})
-    with mesh.changed:
-        mesh.hear([(row, 0.0)])
-        mesh.hear([(replace(row, heartbeat=99, status={}), 0.0)])
-    assert not mesh.is_trusted

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import pickle
 import resource
 import socket
 import struct
@@ -17,11 +16,9 @@ from pathlib import Path
 
 import pytest
 import torch
-import torch.distributed as dist
 
 from lightning_decgan.peers import PeerError
-from lightning_decgan.peers.backend import make_default_group
-from lightning_decgan.peers.protocols.objects import Objects
+from lightning_decgan.peers.rendezvous import meeting
 from lightning_decgan.peers.rendezvous.meeting import meet
 from lightning_decgan.peers.transport import dial
 from lightning_decgan.peers.transport.link import Link
@@ -139,69 +136,42 @@ class Payload:
         return Path.touch, (self.path,)
 
 
-def _broadcast_without_a_key(folder, home):
-    """As under SLURM on two machines. Worker 1 sends what a stranger would: bare pickles."""
+def _meet_without_a_key(folder, home):
+    """As under SLURM on two machines."""
     worker = int(os.environ["RANK"])
     os.environ["HOME"] = str(Path(folder, home[worker]))
     Path.home().mkdir(exist_ok=True)
-    first = "127.0.0.1", int(os.environ["MASTER_PORT"])
-    peers = meet(Place.on_machines(worker, 2, first, 0, needs_key=False))
-    make_default_group(peers)
-    plain = {"path": Path("a"), "numbers": [1, (2.0, None)], "tensor": torch.ones(1)}
-    found = {"plain": repr(broadcast(peers, plain if worker else None, 1)) == repr(plain), "errors": []}
-    if worker:
-        Objects.dump = lambda _, content, file: pickle.dump(content, file)
-        dist.distributed_c10d._pickler = pickle.Pickler
-    payload = Payload(Path(folder, "loaded"))
-    for send in (lambda: broadcast(peers, payload, 1), lambda: dist.broadcast_object_list([payload], 1)):
-        try:
-            send()
-        except PeerError as error:
-            found["errors"].append(str(error))
+    meeting._WRONG_KEY_SECONDS = 1.0
+    try:
+        peers = meet(Place.on_machines(worker, 2, ("127.0.0.1", int(os.environ["MASTER_PORT"])), 0))
+    except PeerError as error:
+        return str(error)
+    received = broadcast(peers, worker, 1)
     peers.mesh.close()
-    return found
+    return received
 
 
-def test_without_any_secret_a_run_starts_and_unpickles_nothing(tmp_path):
-    first, _ = run_workers(2, _broadcast_without_a_key, str(tmp_path), ("one", "other"))
-    assert first["plain"]
-    assert len(first["errors"]) == 2
-    assert all("needs unpickling" in error and "DECGAN_KEY" in error for error in first["errors"])
-    assert not (tmp_path / "loaded").exists()
+def test_machines_without_a_common_secret_are_all_refused(tmp_path):
+    errors = run_workers(2, _meet_without_a_key, str(tmp_path), ("one", "other"))
+    assert all("set DECGAN_KEY" in error for error in errors)
 
 
 def test_machines_that_share_a_home_folder_have_a_secret(tmp_path):
-    assert (
-        run_workers(2, _broadcast_without_a_key, str(tmp_path), ("one", "one")) == [{"plain": True, "errors": []}] * 2
-    )
-    assert (tmp_path / "loaded").exists()
+    assert run_workers(2, _meet_without_a_key, str(tmp_path), ("one", "one")) == [1, 1]
     assert (tmp_path / "one" / ".lightning_decgan").stat().st_mode & 0o077 == 0
-
-
-def test_a_run_that_has_begun_with_a_secret_takes_no_caller_without_one(tmp_path, monkeypatch):
-    monkeypatch.setenv("HOME", str(tmp_path))
-    first = "127.0.0.1", free_port()
-    with ThreadPoolExecutor() as pool:
-        both = [*pool.map(meet, [Place.on_machines(worker, 2, first, 0, needs_key=False) for worker in (0, 1)])]
-    time.sleep(0.6)
-    for peers in both:
-        with pytest.raises((EOFError, ConnectionError)):
-            asyncio.run(dial.call("127.0.0.1", peers.mesh.members.own.endpoint.port, Key.PUBLIC, "", {}))
-    assert all(peers.mesh.is_trusted for peers in both)
-    for peers in both:
-        peers.mesh.close()
 
 
 def test_a_secret_that_others_can_read_is_not_used(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     assert len(home_key()) == 64
     (tmp_path / ".lightning_decgan").chmod(0o755)
-    assert Place.on_machines(0, 2, ("127.0.0.1", 1), 0, needs_key=False).keys == {Key.PUBLIC: ""}
+    with pytest.raises(PeerError, match="set DECGAN_KEY"):
+        Place.on_machines(0, 2, ("127.0.0.1", 1), 0)
 
 
 @pytest.mark.parametrize("characters", [15, 16])
 def test_a_short_key_gets_a_warning(monkeypatch, caplog, characters):
     monkeypatch.setenv("DECGAN_KEY", "k" * characters)
     with caplog.at_level(logging.WARNING):
-        Place.on_machines(0, 2, ("127.0.0.1", 1), 0, needs_key=True)
+        Place.on_machines(0, 2, ("127.0.0.1", 1), 0)
     assert ("the key has 15 characters" in caplog.text) == (characters == 15)

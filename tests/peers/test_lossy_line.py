@@ -60,7 +60,7 @@ async def striped(sender):
     """Yield both ends of a link, what each receives, and the address, once the end `sender` has got all stripes."""
     ends, inboxes = [], [asyncio.Queue(), asyncio.Queue()]
 
-    def answer(link, greeting, kind):
+    def answer(link, greeting):
         link.post({})
         ends.append(link)
 

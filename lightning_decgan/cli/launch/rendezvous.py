@@ -106,7 +106,7 @@ class Rendezvous:
             link.writer.transport.abort()
         await asyncio.sleep(0)
 
-    def _answer(self, link: Link, greeting: Head, _: Key) -> None:
+    def _answer(self, link: Link, greeting: Head) -> None:
         with self._lock:
             # Only a worker sends a table. Its run goes on, and this command was restarted, so it must not wait.
             self._is_full |= "table" in greeting

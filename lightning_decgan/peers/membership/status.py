@@ -30,8 +30,6 @@ class Status(TypedDict, total=False):
     script: str
     #: Whether other machines see this worker under another address than its own.
     is_behind_router: bool
-    #: Whether some member has no secret key.
-    is_public: bool
 
     # ---- what the worker trains: engine/core.py, gossip/run/sites.py, strategy/elastic/loaders.py ----
     #: A hash of the model's description and the settings.

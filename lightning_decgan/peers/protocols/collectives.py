@@ -148,8 +148,8 @@ class Collectives:
         self.after: Callable[[int], object] = lambda round: None
 
     def may_unpickle(self) -> bool:
-        """Whether other workers' objects may be unpickled: all workers have proved the secret key, and are one site."""
-        return self.mesh.is_trusted and not self.is_between_sites()
+        """Whether other workers' objects may be unpickled: all have proved the key, so it is if they are one site."""
+        return not self.is_between_sites()
 
     @property
     def missing(self) -> set[int]:

@@ -17,7 +17,6 @@ import numpy as np
 import torch
 
 from lightning_decgan.peers.errors import PeerError
-from lightning_decgan.peers.transport.place import KEY_ADVICE
 
 _ZIP = b"PK"  # the beginning of what `torch.save` writes
 
@@ -27,7 +26,7 @@ def warn_of_old_torch() -> None:
     """Warn once if this torch has an unsafe `weights_only`. Call this before `torch.load` reads untrusted data."""
     if torch.__version__ < "2.10":  # `torch.__version__` compares as a version, not as a string
         warnings.warn(
-            f"with torch {torch.__version__} a forged checkpoint, or a forged message in a run without a key, can run"
+            f"with torch {torch.__version__} a forged checkpoint, or a forged message from another site, can run"
             ' code in spite of weights_only (CVE-2026-24747). Use only what you trust, or: pip install "torch>=2.10"',
             stacklevel=2,
         )
@@ -54,7 +53,7 @@ class Objects:
 
     def __init__(self, is_trusted: Callable[[], bool]) -> None:
         self._is_trusted = is_trusted
-        if not is_trusted():  # every run without a key creates an `Objects` at its start
+        if not is_trusted():
             warn_of_old_torch()
 
     def dump(self, content: Any, file: BinaryIO) -> None:
@@ -75,6 +74,6 @@ class Objects:
             return unpack(file)
         except (pickle.UnpicklingError, RuntimeError) as error:
             raise PeerError(
-                "a worker has sent an object that needs unpickling, which can run code. A run that has no key, or"
-                f" whose sites have data of their own, takes only plain values and tensors. For a key, {KEY_ADVICE}"
+                "a worker has sent an object that needs unpickling, which can run code. A run whose sites have data"
+                " of their own takes only plain values and tensors"
             ) from error

@@ -15,16 +15,18 @@ from collections.abc import Callable, Sequence
 from multiprocessing.util import Finalize
 from typing import NamedTuple
 
-from lightning_decgan.launch.invitation import explain_failed_call
+from lightning_decgan.launch.invitation import WrongKey, explain_failed_call
 from lightning_decgan.peers.errors import PeerError, WorkerLost
 from lightning_decgan.peers.membership.members import TICK_SECONDS, Row, State
 from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.peers.protocols.swaps import Swaps
 from lightning_decgan.peers.protocols.world import World
 from lightning_decgan.peers.transport.mesh import NEWS_SECONDS, Mesh
-from lightning_decgan.peers.transport.place import Place
+from lightning_decgan.peers.transport.place import NO_COMMON_KEY, Place
 
 _log = logging.getLogger("lightning_decgan")
+
+_WRONG_KEY_SECONDS = 10.0  # how long worker 0 goes on answering after a wrong key, so that other machines learn it too
 
 
 class Peers(NamedTuple):
@@ -99,7 +101,7 @@ def meet(
 
     Raises:
         TimeoutError: a worker did not connect or could not be reached. The message says which, where, and what to do.
-        PeerError: worker 0 refuses this worker, or its address cannot be used.
+        PeerError: worker 0 refuses this worker, its address cannot be used, or the machines share no key.
     """
     mesh = Mesh(place, timeout, world_timeout)
 
@@ -107,6 +109,8 @@ def meet(
         check_workers()
         if place.worker == 0:
             missing = [worker for worker in range(1, place.workers) if mesh.link_to(worker) is None]
+            if missing and place.has_home_key and mesh.board.door.refusals.seconds_since_wrong_key > _WRONG_KEY_SECONDS:
+                raise PeerError(NO_COMMON_KEY)
             where = f" at {place.address}, port {place.port}" if place.address else ""
             who = f"worker{'s' * (len(missing) > 1)} {', '.join(map(str, missing))}"
             return f"worker 0 waits for {who} to start and connect{where}" if missing else ""
@@ -115,6 +119,8 @@ def meet(
         for contact, problem in mesh.board.problems.items():
             if isinstance(problem, PeerError):
                 raise problem
+            if isinstance(problem, WrongKey) and place.has_home_key:
+                raise PeerError(NO_COMMON_KEY)
             if problem and place.file is None:
                 return f"worker 0 cannot be reached: {explain_failed_call(problem, *contact, meets=True)}"
         return f"worker {place.worker} waits for worker 0 to gather all {place.workers} workers"

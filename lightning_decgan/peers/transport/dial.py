@@ -116,14 +116,14 @@ class Door:
 
     Args:
         keys: the accepted keys, by kind. The mapping is read again for each connection.
-        answer: is called with the link, the greeting and the kind of key of each caller that has proved a key.
+        answer: is called with the link and the greeting of each caller that has proved a key.
         workers: how many workers may connect at the same time.
 
     Attributes:
         refusals: the refusals to log. Only callers that speak this protocol count, so a port scan leaves none.
     """
 
-    def __init__(self, keys: Mapping[Key, str], answer: Callable[[Link, Head, Key], None], workers: int) -> None:
+    def __init__(self, keys: Mapping[Key, str], answer: Callable[[Link, Head], None], workers: int) -> None:
         self._keys, self._answer = keys, answer
         self._most_strangers = _MOST_STRANGERS + workers
         self.refusals = Refusals()
@@ -171,7 +171,7 @@ class Door:
             else:
                 if "token" in greeting:
                     self._links[kind, str(greeting.pop("token"))] = link
-                self._answer(link, greeting, kind)
+                self._answer(link, greeting)
         except (*FAILURES, asyncio.CancelledError) as error:
             _log.debug("a call was refused: %r", error)
             if link:

@@ -47,8 +47,6 @@ class Dispatcher(ABC):
         members: the membership table.
         links: the open links, by the name of the worker at the other end.
         router: finds the link that leads to a worker, also through other workers.
-        is_trusted: whether every member has proved that it knows a secret key. Once false it stays false, because a
-            member without the key could forge the other workers' rows.
         limits: the sizes of the messages that this worker expects.
         on_refusal: by topic, what to do about a message that is too large. It gets the message without its body.
         inbox: the messages of topics that have no handler.
@@ -56,7 +54,7 @@ class Dispatcher(ABC):
     """
 
     def __init__(self, members: Members) -> None:
-        self.members, self.is_trusted = members, True
+        self.members = members
         self.changed = threading.Condition(threading.RLock())
         self.links: dict[int, Link] = {}
         self.router = Router(members, self.links, self.admit)
@@ -89,17 +87,8 @@ class Dispatcher(ABC):
         with self.changed:
             return self.members.view
 
-    def distrust(self) -> None:
-        """Record that a member has no secret key, and tell the other workers before any of its messages is relayed."""
-        with self.changed:
-            if self.is_trusted:
-                self.is_trusted = False
-                self.tell(is_public=True)
-
     def hear(self, table: Table) -> None:
         """Merge a table that another worker has sent; call this with the lock held."""
-        if any(row.status.get("is_public") for row, _ in table):
-            self.distrust()
         self.dispatch(self.members.hear(table))
 
     def statuses(self, workers: Iterable[int]) -> dict[int, Status]:

@@ -22,7 +22,10 @@ from lightning_decgan.peers.transport.security import Key, home_key, private_fol
 _log = logging.getLogger("lightning_decgan")
 
 Address = tuple[str, int]
-KEY_ADVICE = "set DECGAN_KEY to the same secret on every machine, such as what `openssl rand -hex 12` prints"
+NO_COMMON_KEY = (
+    "the machines of a run must share a secret, which keeps strangers out, and these share no home folder to keep one"
+    " in: set DECGAN_KEY to the same text on every machine, such as what `openssl rand -hex 12` prints"
+)
 
 
 @dataclass
@@ -33,7 +36,8 @@ class Place:
         worker: the worker's number. It is -1 in a run that others can join, which assigns a number later.
         workers: the number of workers that are started together; 0 in a run that others can join.
         contacts: the addresses at which to look for the run.
-        keys: the keys to try, by kind.
+        keys: the run's key, by its kind. It is empty until `file` has been read.
+        has_home_key: whether that is the key in the home folder, which other machines may or may not share.
         port: the port to listen on, if it is free.
         address: the address at which others reach this worker. If it is empty, they use the one that it connects from.
         file: in a run on one machine, the file to which worker 0 writes its port and a random key.
@@ -48,6 +52,7 @@ class Place:
     address: str = ""
     file: Path | None = None
     listener: socket.socket | None = None
+    has_home_key: bool = False
 
     @classmethod
     def on_this_machine(cls, worker: int, workers: int, run: str) -> Place:
@@ -58,7 +63,7 @@ class Place:
         return cls(worker, workers, file=folder_of_user() / hashlib.sha256(run.encode()).hexdigest()[:32])
 
     @classmethod
-    def on_machines(cls, worker: int, workers: int, first: Address, local_rank: int, needs_key: bool) -> Place:
+    def on_machines(cls, worker: int, workers: int, first: Address, local_rank: int) -> Place:
         """Return a worker's place in a run on several machines.
 
         Worker 0 listens at `first`, unless DECGAN_PORT names another port.
@@ -74,7 +79,11 @@ class Place:
         own_port = 0 if would_take_first_port else port + local_rank  # 0 lets the system choose
         contacts = [(address, port)] if worker else []
         own_address = "" if worker else address
-        return cls(worker, workers, contacts, _find_keys(needs_key), own_port, own_address)
+        key = os.environ.get("DECGAN_KEY", "")
+        if key and (advice := explain_short_key(key)):
+            _log.warning("%s", advice)
+        keys = {Key.SECRET: key or _read_home_key()}
+        return cls(worker, workers, contacts, keys, own_port, own_address, has_home_key=not key)
 
     def listen(self) -> socket.socket:
         """Open the listening socket. Any worker but worker 0 falls back to a free port if it cannot use its own."""
@@ -112,18 +121,11 @@ def folder_of_user() -> Path:
     return private_folder(Path(tempfile.gettempdir(), f"decgan-{user}"))
 
 
-def _find_keys(is_needed: bool) -> dict[Key, str]:
-    """Return the keys to try: DECGAN_KEY if it is set, or else the key in the home folder and then none at all."""
-    if key := os.environ.get("DECGAN_KEY"):
-        if advice := explain_short_key(key):
-            _log.warning("%s", advice)
-        return {Key.SECRET: key}
-    if is_needed:
-        raise PeerError(f"DECGAN_KEY must be set for a run on several machines: it keeps strangers out; {KEY_ADVICE}")
+def _read_home_key() -> str:
     try:
-        return {Key.SECRET: home_key(), Key.PUBLIC: ""}
-    except (OSError, RuntimeError):  # the home folder is missing or not writable
-        return {Key.PUBLIC: ""}
+        return home_key()
+    except (OSError, RuntimeError) as error:  # the home folder is missing, or others may open it
+        raise PeerError(NO_COMMON_KEY) from error
 
 
 def machine_name() -> str:

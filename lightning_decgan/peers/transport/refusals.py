@@ -35,6 +35,12 @@ class Refusals:
                 line += f" (at most {_MOST_LINES} such lines are logged in an hour)"
             self._lines.append(line)
 
+    @property
+    def seconds_since_wrong_key(self) -> float:
+        """The time since a caller without the key was first noted; 0 if none was."""
+        now = time.perf_counter()
+        return now - min(self._noted[False].values(), default=now)
+
     def log(self) -> None:
         """Write the refusals that have been noted since the last call."""
         while self._lines:

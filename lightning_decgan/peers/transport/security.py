@@ -43,7 +43,6 @@ class Key(enum.IntEnum):
 
     SECRET = 0  #: A key that the machines share: from DECGAN_KEY, an invitation or the home folder.
     LOCAL = 1  #: The random key of a run on one machine. The traffic is not encrypted.
-    PUBLIC = 2  #: No key: the traffic is encrypted, but the caller may be anybody.
 
 
 async def prove(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, kind: Key, key: str) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 from lightning_decgan.launch.description import Launch
-from lightning_decgan.launch.invitation import MOST_WORKERS, WrongKey, is_private
+from lightning_decgan.launch.invitation import MOST_WORKERS, is_private
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.membership.members import CLOSED, ENDED, SILENT, Row, State, Table
@@ -24,8 +24,7 @@ from lightning_decgan.peers.membership.tables import decode, encode
 from lightning_decgan.peers.transport import dial
 from lightning_decgan.peers.transport.dispatcher import Dispatcher
 from lightning_decgan.peers.transport.link import Head, Link
-from lightning_decgan.peers.transport.place import KEY_ADVICE, Address, Place
-from lightning_decgan.peers.transport.security import Key
+from lightning_decgan.peers.transport.place import Address, Place
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -53,10 +52,9 @@ class Switchboard:
         self.problems: dict[Address, Exception | None] = {}
         self._answered: dict[Address, int] = {}  # the name of the worker that answered at each contact address
         self._due: dict[int | Address, float] = {}  # when to connect next; infinite during an attempt
-        self._accepted: dict[Key, str] = {}  # the door reads this very dict, so it is changed in place
         self._broken: set[int] = set()  # the workers whose link has ended, but that are not suspected yet
         self._tasks: set[asyncio.Task[None]] = set()
-        self.door = dial.Door(self._accepted, self._answer, place.workers)
+        self.door = dial.Door(place.keys, self._answer, place.workers)
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine as a background task, and report its errors to the mesh."""
@@ -76,8 +74,6 @@ class Switchboard:
             return
         if not self.links:
             self._place.read_file()
-        self._accepted.clear()
-        self._accepted |= {kind: key for kind, key in self._place.keys.items() if self._accepts(kind, is_caller=False)}
         for row in members.living:
             if row.name not in self.links and row.endpoint.port:
                 is_older = _join_order(own) < _join_order(row)
@@ -110,12 +106,6 @@ class Switchboard:
         if name in self.links:
             return name not in self._due
         return name in self._members.own.apart
-
-    def _accepts(self, kind: Key, is_caller: bool) -> bool:
-        """Whether a link may use this kind of key. A run that has begun with a secret key always requires one."""
-        own = self._members.own
-        is_gathering = not own.run and (is_caller or own.number == 0)
-        return kind is not Key.PUBLIC or is_gathering or not self._mesh.is_trusted
 
     # ---- calling ----
 
@@ -194,14 +184,8 @@ class Switchboard:
 
         If `name` is not 0, only the worker with that name accepts the link.
         """
-        keys = self._keys_to_try()
-        for attempt, (kind, key) in enumerate(keys.items(), start=1):
-            try:
-                link, answer = await dial.call(*address, kind, key, self._greeting() | {"to": name})
-                break
-            except (WrongKey, EOFError, ConnectionResetError):
-                if attempt == len(keys):
-                    raise
+        ((kind, key),) = self._place.keys.items()
+        link, answer = await dial.call(*address, kind, key, self._greeting() | {"to": name})
         if "refusal" in answer:
             link.close()
             if answer.get("is_final"):
@@ -210,9 +194,6 @@ class Switchboard:
                 return self._members.own.name
             raise ConnectionAbortedError(answer["refusal"])
         with self._mesh.changed:
-            if not self._accepts(kind, is_caller=True):  # the run has begun during the handshake
-                link.close()
-                raise WrongKey
             endpoint = self._members.own.endpoint
             if not endpoint.address:
                 called_host, _ = address
@@ -222,28 +203,17 @@ class Switchboard:
                 endpoint = endpoint._replace(address=called_host if is_loopback else own_ip)
                 if is_private(own_ip) and answer.get("seen_at", own_ip) != own_ip:
                     self._mesh.tell(is_behind_router=True)
-            self._adopt(link, answer, kind)
+            self._adopt(link, answer)
             if endpoint != self._members.own.endpoint:
                 self._mesh.update(endpoint=endpoint)
         return link.name
 
-    def _keys_to_try(self) -> dict[Key, str]:
-        """Return the keys with which this worker calls another, in the order in which it tries them."""
-        keys: dict[Key, str] = {kind: key for kind, key in self._place.keys.items() if kind is not Key.PUBLIC}
-        if Key.PUBLIC in self._place.keys and self._accepts(Key.PUBLIC, is_caller=True):
-            if not self._mesh.is_trusted:  # the run has no secret key, so there is no use in trying one
-                keys.clear()
-            keys[Key.PUBLIC] = ""
-        return keys
-
     # ---- answering ----
 
-    def _answer(self, link: Link, greeting: Head, kind: Key) -> None:
+    def _answer(self, link: Link, greeting: Head) -> None:
         """Accept or refuse a caller that has proved a key."""
         with self._mesh.changed, self._mesh.reporting_errors(but=dial.FAILURES):
             own = self._members.own
-            if not self._accepts(kind, is_caller=False):  # the run has begun during the handshake
-                raise WrongKey
             if "table" not in greeting:  # the caller is `decgan status`
                 offer = Launch.read().journal.text(Note.OFFER)
                 link.post(self._greeting() | {"lost": self._mesh.describe_losses(), "offer": offer})
@@ -260,7 +230,7 @@ class Switchboard:
                 dial.refuse(link, reason, is_final)
             else:
                 link.post(self._greeting() | {"seen_at": dial.address_of_caller(link.writer)})
-                self._adopt(link, greeting, kind)
+                self._adopt(link, greeting)
 
     def _refusal(self, caller: Row, workers: int) -> tuple[str, bool] | None:
         """Return why a caller cannot become a member and whether that is final, or None if it can.
@@ -298,20 +268,13 @@ class Switchboard:
             table = self._members.table(is_first=self._members.is_open)
         return {"table": encode(table), "workers": self._place.workers}
 
-    def _adopt(self, link: Link, greeting: Head, kind: Key) -> None:
+    def _adopt(self, link: Link, greeting: Head) -> None:
         """Put a link into service after its greeting, unless an existing link to the same worker is preferred."""
         members = self._members
         table = decode(greeting.get("table"))
         other, _ = table[0]
         link.name = other.name
         link.is_local = other.endpoint.machine == members.own.endpoint.machine
-        if kind is Key.PUBLIC and self._mesh.is_trusted:
-            self._mesh.distrust()
-            _log.warning(
-                "this run has no key: whoever can reach its ports can join it and change its parameters, and objects"
-                " that need unpickling are refused; %s",
-                KEY_ADVICE,
-            )
         if (old := self.links.get(link.name)) is not None:
             # If both workers connected at once, both keep the link that the one with the higher name opened. If the old
             # link was opened much earlier, it has broken unnoticed, and is replaced.

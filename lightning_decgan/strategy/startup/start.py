@@ -133,10 +133,7 @@ def find_place(environment: ClusterEnvironment, machines: int, run: str) -> Plac
         return Place.on_this_machine(worker, workers, f"{port}/{run_name}")
     if isinstance(environment, TorchElasticEnvironment) or torch.distributed.is_initialized():
         port += 1  # torch's own store uses the main port
-    # Require the shared secret that authenticates workers (DECGAN_KEY) if no cluster manager starts them: a user who
-    # sets the other environment variables by hand on each machine can set that one too.
-    needs_key = isinstance(environment, LightningEnvironment)
-    return Place.on_machines(worker, workers, (environment.main_address, port), environment.local_rank(), needs_key)
+    return Place.on_machines(worker, workers, (environment.main_address, port), environment.local_rank())
 
 
 class OpenEnvironment(LightningEnvironment):
