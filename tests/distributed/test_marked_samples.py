@@ -121,7 +121,6 @@ class Remembers(LightningModule):
     def training_step(self, batch, batch_idx):
         self.last_file, self.files = name("string"), (name("tuple"), 1)
         self.losses[name("dictionary key")] = self.global_step
-        setattr(self, name("attribute name"), self.global_step)
         if self.global_step == 0:
             self.phase, self.table = "second", [1, 2]
             self.kept.update(sample("persistent metric"))
@@ -131,7 +130,8 @@ class Remembers(LightningModule):
     def validation_step(self, batch, batch_idx):
         self.metric.update(sample("metric"))
         self.metrics.update(sample("metric in a collection"))
-        self.log("loss", -float(self.current_epoch), sync_dist=True)
+        is_last = self.together.count(2) >= 3  # it is not the best, so the best checkpoint has to be sent
+        self.log("loss", 1.0 if is_last else -float(self.current_epoch), sync_dist=True)
 
     def on_validation_epoch_end(self):
         for metric in (self.metric, self.metrics):
@@ -188,7 +188,8 @@ def with_a_trainer(folder, settings):
     own_folder = (folder if "own" in settings else Path.cwd()) / name("path: checkpoints")
     records.is_compared = settings[0] == settings[1] is not None
     saver = ModelCheckpoint(own_folder, monitor="loss")
-    strategy = DecentralizedGossipStrategy(data=settings[site], shared_attributes=["net.mask", "table"])
+    declared = {"shared_attributes": ["net.mask", "table", "phase"], "own_attributes": ["together"]}
+    strategy = DecentralizedGossipStrategy(data=settings[site], **declared)
     callbacks = [saver, Collects(), Stops("loss"), WeightAveraging(use_buffers=False)]
     logger = CSVLogger(".", version=name("path: version"))
     trainer = make_trainer(strategy, 1, max_epochs=-1, callbacks=callbacks, enable_checkpointing=True, logger=logger)
@@ -216,7 +217,7 @@ def test_with_own_data_no_mark_is_sent(tmp_path, settings):
         assert its["log"].count("net.shown") == its["log"].count("CatMetric keeps states") == 1
         if setting == "own":
             assert its["leaks"] == []
-    assert "Collects.pool" in found[0]["log"]
+    assert "Collects.by file" in found[0]["log"]
 
 
 def test_machines_that_find_their_data_different_send_no_sample(tmp_path):
@@ -263,11 +264,11 @@ def test_a_loop_sends_no_mark_either(tmp_path, front_end):
     assert shared == its_shared
 
 
-def test_data_that_cannot_be_compared_is_shared_and_both_machines_say_so(tmp_path):
+def test_data_that_cannot_be_compared_is_private_and_both_machines_say_so(tmp_path):
     (found, _, first_log), (_, _, second_log) = run(in_a_loop, tmp_path, "node", None)
-    assert {"buffer", "extra state", "metric"} <= {*found}
+    assert "extra state" not in found
     for log in (first_log, second_log):
-        assert log.count("treated as shared") == log.count("--data own") == 1
+        assert log.count("counts as private") == log.count("--data own") == 1
 
 
 class Fails(LightningModule):

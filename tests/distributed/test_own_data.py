@@ -95,7 +95,7 @@ def score_at_two_sites():
         metric(torch.tensor(scores), torch.tensor(labels))
     listed.update(torch.tensor(labels))
     (by_case := ByCase()).update(torch.tensor(scores))
-    assert [*map(float, by_case.compute().values())] == pytest.approx([0.4, (0.9, 0.2)[rank // 2]])
+    assert [*map(float, by_case.compute().values())] == pytest.approx([(0.475, 0.25)[rank // 2], (0.9, 0.2)[rank // 2]])
     values = metrics.compute() | {
         "later": later.compute(),
         "again": later.compute(),

@@ -16,7 +16,7 @@ from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import completed
 from lightning_decgan.peers.rendezvous.meeting import alone
 from lightning_decgan.strategy.checkpoints import site_paths
-from lightning_decgan.strategy.introspection.program import ProgramState
+from lightning_decgan.strategy.introspection.attributes import Attributes
 from tests.unit.programs import make_trainer
 
 
@@ -81,7 +81,6 @@ def test_a_callbacks_average_of_the_parameters_leaves_without_the_buffers_in_it(
     ("declared", "message"),
     [
         ({"shared_attributes": ["0.qeueu"]}, r"shared_attributes must name .* found '0.qeueu'. Did you mean '0.queue'"),
-        ({"own_attributes": ["Pool.images"]}, "own_attributes must name"),
         ({"own_attributes": ["0"]}, "must not cover parameters"),
         ({"own_attributes": ["0.mask"], "shared_attributes": ["0.mask"]}, "in both"),
         ({"own_attributes": [3]}, "must be a list of names"),
@@ -115,9 +114,9 @@ def test_only_a_worker_that_this_machine_has_started_is_of_its_site(monkeypatch,
 
 def test_another_site_can_set_counters_but_no_path_and_no_declaration():
     module = (trainer := make_trainer()).lightning_module
-    state = ProgramState(trainer, sharing_of(module, own_attributes=["total"]))
+    attributes = Attributes(trainer, sharing_of(module, own_attributes=["total"]))
     values = {"self.calls": 7, "self.total": 7, "self.outputs": "/scratch", "self.shared_attributes": "*"}
-    state.assign(state.restore(values))
+    attributes.assign(values)
     assert (module.calls, module.total, module.outputs, hasattr(module, "shared_attributes")) == (7, 0, [], False)
 
 

@@ -21,7 +21,6 @@ from torch.utils._pytree import keystr, tree_flatten_with_path, tree_unflatten
 from lightning_decgan.compat.patches import patch
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.gossip.sharing.names import words_of
 from lightning_decgan.gossip.sharing.policy import has_gathered_states, is_single_number, token_for
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.utils.casting import convert
@@ -109,10 +108,8 @@ def _is_score(metric: Any, value: Any, path: tuple[Any, ...], leaf: Any) -> bool
     if not (leaf.is_floating_point() if isinstance(leaf, Tensor) else isinstance(leaf, float)):
         return False
     if is_single_number(leaf):
-        kind: type = type(metric)
-        is_named_in_code = len(path) == 1 and getattr(path[0], "key", None) in words_of(kind)
         is_of_torchmetrics = metric.compute.__module__.startswith("torchmetrics.") and not isinstance(value, list)
-        return not path or is_named_in_code or (len(path) == 1 and is_of_torchmetrics)
+        return not path or (len(path) == 1 and is_of_torchmetrics)
     sizes = (getattr(metric, name, None) for name in ("num_classes", "num_labels", "num_outputs"))
     return leaf is value and any(leaf.shape == (size,) for size in sizes)
 

@@ -3,7 +3,8 @@
 Each worker publishes its number of samples and hashes of a few of them. Every worker derives the same sites from these,
 without a collective. Between sites only what `gossip/sharing/policy.py` lists is sent and nothing is unpickled, and
 every sample has the same weight (`weighting.py`). A machine with `data="own"` publishes no hashes, and is a site of its
-own whatever the others say. With `site_per_worker=True` each of its workers is a site.
+own whatever the others say. Machines whose data cannot be compared form one site, but keep to that list too.
+With `site_per_worker=True` each worker is a site.
 """
 
 from __future__ import annotations
@@ -83,6 +84,14 @@ def _have_same_data(one: Row, other: Row, setting: str | None) -> bool:
     if _machine(one) == _machine(other):  # scripts that draw random data expect to share it, as under DDP
         return True
     return "own" not in settings and do_digests_match(one_data.digests, other_data.digests)
+
+
+def _cannot_compare(rows: Iterable[Row]) -> bool:
+    """Whether several machines have described their data, and that of one of them could not be read."""
+    described = [row for row in rows if data_of(row).session >= 0]
+    if len({*map(_machine, described)}) < 2 or any(data_of(row).setting == "shared" for row in described):
+        return False
+    return not all(data_of(row).digests for row in described)
 
 
 def do_digests_match(one: Sequence[str], other: Sequence[str]) -> bool:
@@ -242,7 +251,24 @@ class Sites:
         if self._settings.mode.has_rounds or self._settings.data == "shared":
             return False
         with self._mesh.changed:
-            return len(find_sites([self._mesh.members.own, *self._mesh.members.living])) > 1
+            rows = [self._mesh.members.own, *self._mesh.members.living]
+            return len(find_sites(rows)) > 1 or _cannot_compare(rows)
+
+    @property
+    def cannot_compare(self) -> bool:
+        """Whether the workers that the program sees keep their data private only because it cannot be compared."""
+        return not self.has_rounds and not self.has_own_data and _cannot_compare(self._rows(self._world.workers))
+
+    @property
+    def has_rounds(self) -> bool:
+        """Whether the run has common rounds. Its workers then count as one site, as under DDP."""
+        return self._settings.mode.has_rounds
+
+    @property
+    def is_first_of_machine(self) -> bool:
+        """Whether this worker has the lowest number among those that its command has started."""
+        rows = self._rows(self._world.workers)
+        return self._mesh.worker == min(row.number for row in rows if _machine(row) == _machine(self._mesh.members.own))
 
     @property
     def own(self) -> Site:
@@ -275,11 +301,12 @@ class Sites:
         is_guessed = all(data.setting is None and data.session >= 0 for data in published)
         if is_guessed and len({*map(_machine, own_site)}) > 1:
             if not all(data.digests for data in published):
-                flag = "--data {}" if self._settings.mode.is_open else "data='{}'"
-                texts.append(
-                    "the machines' data cannot be compared, so it is treated as shared, and samples may be sent. If"
-                    f" each has data of its own, say {flag.format('own')}; if not, {flag.format('shared')}"
-                )
+                if not self.has_rounds:
+                    texts.append(
+                        "the machines' data cannot be compared, so it counts as private. If it is the same or not"
+                        " confidential, say --data shared (data='shared'). If each machine has data of its own, say"
+                        " --data own, so that their gradients are corrected"
+                    )
             elif not texts:
                 texts.append(f"the machines have the same {sites[0].samples:,} samples, and each trains on a part")
                 level = logging.INFO
@@ -293,7 +320,7 @@ class Sites:
             _log.log(level, "%s", text)
 
     def warn_if_not_compared(self) -> None:
-        """Call `log_changes` if this worker's data counts as shared only because it cannot be compared."""
+        """Call `log_changes` if this worker's data cannot be compared."""
         own = self._mesh.members.own
         if self._settings.data is None and not data_of(own).digests and own.number in self._world.workers:
             self.log_changes()

@@ -2,5 +2,4 @@
 
 policy.py         the list of what may leave a site
 declarations.py   what the user declares shared, or each worker's own
-names.py          the paths that name such state
 """

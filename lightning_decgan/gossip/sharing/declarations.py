@@ -10,17 +10,14 @@ from __future__ import annotations
 
 import difflib
 import enum
-import inspect
-import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
-from types import FunctionType
 from typing import Any
 
 from torch.nn import Module, ModuleList
 from torch.optim.swa_utils import AveragedModel
 
-from lightning_decgan.gossip.sharing.names import children, methods, strings_in, words_of
+_MISSPELT = 0.8  # how similar a name is to an attribute's if it counts as a misspelling of that
 
 
 class Declared(enum.Enum):
@@ -28,6 +25,16 @@ class Declared(enum.Enum):
 
     SHARED = "shared_attributes"
     OWN = "own_attributes"
+
+
+def children(owner: Any) -> Mapping[Any, Any]:
+    """Return the entries of a dictionary, or the attributes of another object. No property is evaluated."""
+    if isinstance(owner, dict):
+        return owner
+    if isinstance(owner, Module):
+        # In a TorchScript module these three are no real dictionaries.
+        return vars(owner) | dict([*owner._parameters.items(), *owner._buffers.items(), *owner._modules.items()])
+    return getattr(owner, "__dict__", {})
 
 
 def check_names(setting: str, names: Any) -> tuple[str, ...]:
@@ -71,7 +78,7 @@ class Declarations:
             sources.append((1, self.given))
         if parts[0] not in children(self.module) and not hasattr(type(self.module), parts[0]):
             # This is no attribute but an entry of a checkpoint, which a callback may have added and declared.
-            adding = (each for each in self.callbacks.values() if parts[0] in _keys_in_checkpoints(each))
+            adding = (each for each in self.callbacks.values() if _adds_to_checkpoints(each))
             sources += [(0, _declared_in(callback)) for callback in adding]
         matches = [
             (depth + name.count("."), kind is Declared.OWN)
@@ -91,22 +98,21 @@ class Declarations:
         return isinstance(self.module, ModuleList | AveragedModel)
 
     def check(self) -> None:
-        """Raise a ValueError if a declared name is not the program's, or if a parameter is declared a worker's own."""
-        roots = [self.module, dict(self.callbacks), *(self.module.children() if self._is_wrapper else ())]
-        owners = [*self.module.modules(), *self.callbacks.values()]
-        files = [sys.modules.get(name) for name in {"__main__", *(type(owner).__module__ for owner in owners)}]
-        roots_of = {Declared.SHARED: roots, Declared.OWN: [*roots, *files]}  # a global variable can only be own
-        sources = [("", roots_of[kind], {kind: [*names]}) for kind, names in self.given.items()]
-        sources += [(f"{type(owner).__name__}.", [owner], _declared_in(owner)) for owner in owners]
-        for prefix, starts, declared in sources:
-            for kind, names in declared.items():
-                for name in names:
-                    is_of_data = name.startswith(("trainer.datamodule", "trainer.train_dataloader"))  # made later
-                    if not is_of_data and not any(self._may_exist(start, name.split(".")) for start in starts):
-                        raise ValueError(
-                            f"{prefix}{kind.value} must name an attribute, a buffer or a checkpoint entry, such as"
-                            f" 'encoder.queue' or 'MyCallback.count', found {name!r}{self._suggest(name)}"
-                        )
+        """Raise a ValueError if a declared name is misspelt, or if a parameter is declared a worker's own.
+
+        A name that resembles no attribute is accepted: it may be a checkpoint's entry, or be created later.
+        """
+        owners = [*self.module.named_modules(), *self.callbacks.items()]
+        sources = [("", "", self.given)] + [
+            (path, f"{type(owner).__name__}.", _declared_in(owner)) for path, owner in owners
+        ]
+        for start, prefix, declared in sources:
+            for kind, name in ((kind, name) for kind, names in declared.items() for name in names):
+                if meant := self._correction(f"{start}.{name}".lstrip(".")):
+                    raise ValueError(
+                        f"{prefix}{kind.value} must name an attribute, a buffer or a checkpoint entry, found {name!r}."
+                        f" Did you mean {meant!r}? If the training creates it, set it to None in __init__"
+                    )
         if any(declared.get(Declared.OWN) for _, _, declared in sources):
             for name, _ in self.module.named_parameters():
                 if self.of(name) is Declared.OWN:
@@ -115,22 +121,17 @@ class Declarations:
                         " the buffers or attributes themselves"
                     )
 
-    def _may_exist(self, owner: Any, parts: Sequence[str]) -> bool:
-        """Whether there is something at this path, or the program's code has the names to create it later."""
-        if not parts:
-            return True
-        entries = children(owner)
-        if "_orig_mod" in entries and parts[0] != "_orig_mod":
-            return self._may_exist(entries["_orig_mod"], parts)
-        if matching := [value for key, value in entries.items() if fnmatchcase(str(key), parts[0])]:
-            return any(self._may_exist(value, parts[1:]) for value in matching)
-        words = {word for thing in (owner, self.module, *self.callbacks.values()) for word in _users_words(type(thing))}
-        return words.union(dir(type(owner)), ["_extra_state"]).issuperset(parts)
-
-    def _suggest(self, name: str) -> str:
-        owners = [*self.module.named_modules(), *self.callbacks.items()]
-        paths = [f"{path}.{key}".lstrip(".") for path, owner in owners for key in children(owner)]
-        return "".join(f". Did you mean {close!r}?" for close in difflib.get_close_matches(name, paths, 1))
+    def _correction(self, path: str) -> str:
+        """Return the path of an attribute that this path resembles, if there is nothing at the path itself."""
+        parts = path.split(".")
+        owners = self.along(parts)
+        for index, (part, owner) in enumerate(zip(parts, owners, strict=False)):
+            names = [*map(str, children(owner)), *dir(type(owner)), *(self.callbacks if not index else ())]
+            if owner is not None and not any(fnmatchcase(name.lstrip("_"), part.lstrip("_")) for name in names):
+                own_names = set(names) - {*dir(Module), *vars(Module())}
+                close = difflib.get_close_matches(part, own_names, 1, _MISSPELT)
+                return ".".join([*parts[:index], *close]) if close else ""
+        return ""
 
 
 def _declared_in(owner: Any) -> dict[Declared, list[str]]:
@@ -150,21 +151,5 @@ def _covers(name: str, parts: Sequence[str]) -> bool:
     return len(patterns) <= len(parts) and all(map(fnmatchcase, parts, patterns))
 
 
-def _users_words(cls: type) -> Iterator[str]:
-    """Yield the words in a class's own code, and the global strings that it uses, as it may for a checkpoint's key."""
-    for base in cls.__mro__:
-        if not base.__module__.startswith(("torch.", "lightning.", "pytorch_lightning.", "lightning_fabric.")):
-            yield from words_of(base, with_bases=False)
-            yield from (text for _, method in methods(base) for text in _global_strings(method))
-
-
-def _keys_in_checkpoints(callback: Any) -> Iterator[str]:
-    """Yield the strings that a callback's `on_save_checkpoint` uses."""
-    for cls in type(callback).__mro__:
-        if inspect.isfunction(hook := inspect.unwrap(vars(cls).get("on_save_checkpoint", bool))):
-            yield from strings_in(hook.__code__)
-            yield from _global_strings(hook)
-
-
-def _global_strings(function: FunctionType) -> list[str]:
-    return [value for value in map(function.__globals__.get, function.__code__.co_names) if isinstance(value, str)]
+def _adds_to_checkpoints(callback: Any) -> bool:
+    return sum("on_save_checkpoint" in vars(cls) for cls in type(callback).__mro__) > 1

@@ -2,7 +2,7 @@
 
 1. Parameters, and the state of optimizers and their schedulers.
 2. The buffers of torch's own layers, codebooks, and moving averages of parameters.
-3. Single numbers, flags and words of the program's code, under names that are written in that code.
+3. Attributes of the module, its layers and its callbacks that are single numbers or flags.
 4. The states of metrics that are reduced by sum, mean, minimum or maximum.
 5. What the user declares shared (`declarations.py`), or passes to a collective.
 
@@ -18,16 +18,15 @@ import re
 import traceback
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
-from functools import cache, cached_property
+from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn import Module, ModuleList, Parameter, Sequential
+from torch.nn import Module, ModuleDict, Parameter
 from torch.nn.parameter import is_lazy
 
-from lightning_decgan.gossip.sharing.declarations import Declarations, Declared
-from lightning_decgan.gossip.sharing.names import children, methods, strings_in, words_of
+from lightning_decgan.gossip.sharing.declarations import Declarations, Declared, children
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -35,6 +34,14 @@ STAYS = "<stays at its site>"
 """Stands for a value that is not sent. As a key, it marks a dictionary from which entries were removed."""
 
 _OF_CODEBOOKS = ("cluster_size", "embed_avg", "embed", "weight")
+_OF_TORCH = (
+    *("running_mean", "running_var", "num_batches_tracked", "weight", "pos_weight", "_u", "_v", "base", "n_averaged"),
+    *("scale", "zero_point", "min_val", "max_val", "eps", "histogram", "observer_enabled", "fake_quant_enabled"),
+)
+_MODULES_OF_TORCH = (
+    *(f"torch.nn.modules.{name}" for name in ("batchnorm", "instancenorm", "loss")),
+    *("torch.nn.utils.parametrizations", "torch.optim.swa_utils", "torch.ao."),
+)
 _REDUCTIONS = ("dim_zero_sum", "dim_zero_mean", "dim_zero_min", "dim_zero_max")
 _AVERAGE = re.compile(r"(?<![a-z])(ema|shadow|avg|average)(?![a-z])|[._]")  # what is ignored in the name of an average
 _MOST_ENTRIES = 10_000  # a larger dictionary within a state dict is sent whole or not at all
@@ -64,23 +71,24 @@ class SharingPolicy:
 
     # ---- names ----
 
-    @cached_property
-    def _words(self) -> frozenset[str]:
-        owners = (*self.declarations.module.modules(), *self.declarations.callbacks.values())
-        classes: set[type] = {*map(type, owners)}
-        return frozenset(["", "_extra_state"]).union(self.declarations.callbacks, *map(words_of, classes))
-
     def known_part(self, path: str) -> str:
-        """Return a path up to its first part that may come from data, such as a file name that is a key."""
+        """Return a path as far as it names attributes. A dictionary's key may come from data, as a file name does."""
         parts = path.split(".")
-        along = self.declarations.along(parts)
-        for index, (part, owner, value) in enumerate(zip(parts, along, along[1:], strict=False)):
-            has_parameters = isinstance(value, Module) and next(value.parameters(), None) is not None
-            is_numbered = isinstance(owner, Sequential | ModuleList) and part.isdigit()
-            is_of_the_model = has_parameters or is_numbered or isinstance(value, Parameter)
-            kind: type = type(owner)
-            if not (is_of_the_model or part in self._words or part in words_of(kind)):
+        owner: Any = self.declarations.module
+        for index, part in enumerate(parts):
+            attributes = {**children(owner), **(self.declarations.callbacks if not index else {})}
+            value = attributes.get(part, attributes.get(f"_{part}"))
+            if part == "_extra_state":  # its entries count if they are named after the layer's attributes
+                continue
+            has_weights = isinstance(value, Parameter) or (
+                isinstance(value, Module) and any(True for _ in value.parameters())
+            )
+            is_attribute = not isinstance(owner, dict | ModuleDict) and not attributes.keys().isdisjoint(
+                [part, f"_{part}"]
+            )
+            if not (is_attribute or has_weights):
                 return ".".join(parts[:index])
+            owner = value
         return path
 
     def name_in_log(self, paths: Iterable[str]) -> None:
@@ -121,8 +129,7 @@ class SharingPolicy:
             return True
         if name in children(owner).get("_reductions", ()):
             return _is_reduced(owner, name) and self.known_part(path) == path
-        is_word = isinstance(value, str) and value in self._words
-        return (is_word or is_single_number(value)) and self.known_part(path) == path
+        return is_single_number(value) and self.known_part(path) == path
 
     @cached_property
     def _parameters_by_shape(self) -> dict[torch.Size, list[str]]:
@@ -193,10 +200,9 @@ class SharingPolicy:
         if declared is None and (name := self._name_in_model(str(key), value)):
             path, declared = name, self.declarations.of(name)
         is_free = declared is not None or not self.is_private()
-        is_known = not is_free and self.known_part(path) == path
-        if is_known and self._is_of_the_training(value):
+        if not is_free and self._is_of_the_training(value):
             return value
-        if isinstance(value, dict) and 0 < len(value) <= _MOST_ENTRIES and (is_free or is_known):
+        if isinstance(value, dict) and 0 < len(value) <= _MOST_ENTRIES:
             selected = self._select(value, path, staying)
             return STAYS if [*selected] == [STAYS] else selected
         if self.allows(path, value):
@@ -221,13 +227,9 @@ class SharingPolicy:
         """Return the name of the model's tensor that an entry is a copy of, as in a callback's average; else ""."""
         if not isinstance(value, Tensor):
             return ""
-        for ending in _endings(key):
-            if name := self._tensors_by_ending.get((ending, value.shape)):
-                return name
-            prefix, _, _ = ending.partition(".")  # a wrapper or a hook may have added it
-            if prefix not in ("module", "model", "_orig_mod") and f"{prefix}." not in self._words:
-                break
-        return ""
+        # A wrapper or a hook may have added a prefix.
+        names = (self._tensors_by_ending.get((ending, value.shape)) for ending in _endings(key)[:3])
+        return next(filter(None, names), "")
 
     def _is_of_the_training(self, value: Any) -> bool:
         """Whether a value is the state of an optimizer, or a list with an average of each parameter."""
@@ -309,15 +311,8 @@ def _is_of_torch(layer: Module, name: str) -> bool:
     stem, _, suffix = name.rpartition("_")
     if suffix in ("mask", "u", "v") and f"{stem}_orig" in layer._parameters:  # of pruning and of `spectral_norm`
         return True
-    kind: type = type(layer)
-    return name in _registered_by_torch(kind)
-
-
-@cache
-def _registered_by_torch(kind: type) -> frozenset[str]:
-    classes = (cls for cls in kind.__mro__ if cls.__module__.startswith("torch.") and cls is not Module)
-    codes = (method.__code__ for cls in classes for _, method in methods(cls))
-    return frozenset(name for code in codes if "register_buffer" in code.co_names for name in strings_in(code))
+    bases = (cls.__module__ for cls in type(layer).__mro__)
+    return name in _OF_TORCH and any(base.startswith(_MODULES_OF_TORCH) for base in bases)
 
 
 def _is_of_codebook(layer: Module, name: str) -> bool:

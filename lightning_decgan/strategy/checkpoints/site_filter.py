@@ -13,7 +13,6 @@ from typing import Any
 
 from lightning_decgan.compat.lightning_api import PACKAGE, ModelCheckpoint
 from lightning_decgan.gossip.sharing.declarations import Declared
-from lightning_decgan.gossip.sharing.names import methods, strings_in
 from lightning_decgan.gossip.sharing.policy import STAYS, SharingPolicy, completed, is_incomplete
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
@@ -21,7 +20,6 @@ from lightning_decgan.strategy.checkpoints import site_paths
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, with_plain_settings
 from lightning_decgan.strategy.checkpoints.own_state import SITES_KEY
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
-from lightning_decgan.strategy.evaluation.epoch_ends import SAVES_KEY
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.local_state import without_local_state
 
@@ -33,7 +31,7 @@ HYPERPARAMETER_KEYS = ("hyper_parameters", "hparams_name", "hparams_type")
 # These entries hold the Trainer's counters, and the state of optimizers and schedulers.
 _OF_THE_TRAINER = (
     *("epoch", "global_step", "pytorch-lightning_version", "loops"),
-    *("optimizer_states", "lr_schedulers", internals.REST_KEY, SITES_KEY, SAVES_KEY),
+    *("optimizer_states", "lr_schedulers", internals.REST_KEY, SITES_KEY),
 )
 _BY_NAME = "callbacks_by_name"  # replaces "callbacks" between sites, as a `state_key` may quote a callback's arguments
 
@@ -135,9 +133,8 @@ def _take_out_data(entries: dict[str, Any], run: Run, sharing: SharingPolicy) ->
 
 def _keys_of_lightning(callback: Any) -> set[str]:
     """Return the keys that Lightning's own code writes into a callback's state, except for a copy of the model."""
-    classes = (cls for cls in type(callback).__mro__ if cls.__module__.startswith(f"{PACKAGE}."))
-    codes = (method.__code__ for cls in classes for name, method in methods(cls) if name == "state_dict")
-    return {key for code in codes for key in strings_in(code)} - {"average_model_state"}
+    base: Any = next(cls for cls in type(callback).__mro__ if cls.__module__.startswith(f"{PACKAGE}."))
+    return {*base.state_dict(callback)} - {"average_model_state"}
 
 
 def _own_entries(run: Run) -> dict[str, Any]:
