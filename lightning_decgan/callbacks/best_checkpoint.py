@@ -47,7 +47,7 @@ class BestCheckpoint(ModelCheckpoint):
     """
 
     # The features may be named after a folder of this machine, and the marks of sites may hold hashes of samples.
-    own_attributes = ("features", "sites")
+    own_attributes = ("features", "sites", "_sites")
     _follows_sites = True  # so the strategy need not warn of this callback
 
     def __init__(

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import time
 
+from lightning_decgan.engine.costs import CostOfMeans
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.averaging.weighing import Lag
@@ -38,6 +40,7 @@ class Averager:
         pacing: Pacing,
         freshness_watch: FreshnessWatch,
         drift: Drift,
+        cost: CostOfMeans,
     ) -> None:
         self._consensus = consensus
         self._peers = peers
@@ -50,6 +53,7 @@ class Averager:
         self._pacing = pacing
         self._freshness_watch = freshness_watch
         self._drift = drift
+        self.cost = cost
 
     @property
     def lag(self) -> Lag:
@@ -62,14 +66,23 @@ class Averager:
             return Lag.STEADY
         return Lag.PAST
 
+    def note_zeros(self) -> None:
+        """Note which weights the program has left at zero. Call this before an exchange is applied for a mean."""
+        if self._gossiper.has_seen_reload():
+            self._consensus.zeros.forget()
+        if self._group.is_leader:
+            self._consensus.zeros.note(self._gossiper.vector.tensors)
+
     @waiting(Wait.MEANS)
     def take(self, mass: float) -> None:
         """Compute the average, in which this worker has the weight `mass`. All workers must call this."""
+        began = time.perf_counter()
         steps = self._gossiper.totals.steps
         swaps = self._peers.swaps
         has_rounds = self._settings.mode.has_rounds
         if not has_rounds:
             swaps.close()
+        self.note_zeros()
         self._gossiper.settle()
         if not has_rounds:
             self._freshness_watch.compare(steps)
@@ -97,6 +110,8 @@ class Averager:
         if world.is_first and is_new:
             self._report_distances(steps)
         self._consensus.settle()
+        if world.moment[:1] != (LAST,):  # the last mean cannot be saved
+            self.cost.add(time.perf_counter() - began, steps)
 
     def _report_distances(self, steps: int) -> None:
         distances = self._consensus.distances()

@@ -51,4 +51,4 @@ def teacher_in_the_module(folder):
             self.teacher.data.lerp_(self.w.data, 0.1)
 
     model = Model().fit(max_steps=100, limit_val_batches=0)
-    expect(((model.w - model.teacher).mean().item(), "teacher" in model.said), (near(0.45, 0.15), model.slow >= 0))
+    expect((model.w - model.teacher).mean().item(), near(0.45, 0.15))

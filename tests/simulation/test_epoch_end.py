@@ -32,9 +32,9 @@ class Validated(Notes):
         self.log_dict({"loss": 1.0, "accuracy": 0.5}, sync_dist=True)
 
 
-@pytest.mark.parametrize(("pace", "latencies"), [("equal", 8), ("own", 5)])
+@pytest.mark.parametrize(("settings", "latencies"), [({}, 8), ({"pace": "own", "evaluate": "fast"}, 5)])
 @simulated
-def test_a_validation_with_a_checkpoint_costs_four_workers_few_latencies(lab, pace, latencies):
+def test_a_validation_with_a_checkpoint_costs_four_workers_few_latencies(lab, settings, latencies):
     times = []
 
     def in_batch(module, worker, batch):
@@ -42,8 +42,8 @@ def test_a_validation_with_a_checkpoint_costs_four_workers_few_latencies(lab, pa
         time.sleep(STEP_SECONDS)
 
     def script():
-        settings = {"max_epochs": 3, "enable_checkpointing": True, "default_root_dir": os.environ["RANK"]}
-        trainer = make_trainer(DecentralizedGossipStrategy(pace=pace), 1, num_nodes=4, **settings)
+        options = {"max_epochs": 3, "enable_checkpointing": True, "default_root_dir": os.environ["RANK"]}
+        trainer = make_trainer(DecentralizedGossipStrategy(**settings), 1, num_nodes=4, **options)
         trainer.fit(Validated(in_batch), DataLoader(range(4 * 10)), DataLoader(range(4)))
 
     workers = lab.torchrun(script, [lab.network.add(mbit=1000, latency_seconds=LATENCY_SECONDS / 2) for _ in range(4)])

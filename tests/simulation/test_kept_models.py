@@ -100,14 +100,12 @@ class Saves(Callback):
 
 
 @both_paces
-@pytest.mark.parametrize(
-    ("saved", "averaged"), [((), [0, 5]), ((0, 1), [0, 1, 2, 3, 4, 5]), ((3, 4), [0, 4, 5])], ids=str
-)
+@pytest.mark.parametrize("saved", [(), (0, 1), (3, 4)], ids=str)
 @simulated
-def test_a_checkpoint_at_an_epochs_end_holds_what_its_hook_has_seen(lab, pace, saved, averaged):
+def test_the_hook_at_each_epochs_end_sees_the_mean_which_its_checkpoint_holds(lab, pace, saved):
     seen = {}
     means = fit(lab, pace, lambda _: [Saves(lab.folder, saved, seen)], max_epochs=6, limit_val_batches=0)
-    assert [epoch for epoch in means if epoch < 6] == averaged
+    assert [epoch for epoch in means if epoch < 6] == [*range(6)]
     assert len(seen) == len(saved)
     assert {file: torch.load(file)["state_dict"]["weight"].item() for file in seen} == seen
 

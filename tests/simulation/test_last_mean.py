@@ -144,7 +144,7 @@ class Home:
 
         def train():
             usual = {"max_steps": 30, "callbacks": [self.saver], "enable_checkpointing": True}
-            strategy = DecentralizedGossipStrategy(min_workers=workers)
+            strategy = DecentralizedGossipStrategy(min_workers=workers, pace="own")
             trainer = make_trainer(strategy, 1, default_root_dir=disk, **usual | settings)
             trainer.fit(self.module, DataLoader(torch.zeros(1000)), DataLoader(torch.zeros(20)))
             return lab.kernel.now
@@ -196,33 +196,19 @@ def test_validations_that_wait_long_say_how_to_win_the_time_back(lab, flags):
     fast = Home(lab, 0.5, flags=flags, **settings)  # the other machine takes the flags from the run
     Home(lab, 1.0, fast, **settings)
     lab.finish()
-    told = fast.worker.said("as several checkpoints are kept. Validate less often")
+    told = fast.worker.said("say --evaluate fast")
     assert (len(told), longest_gap(fast.times["batch"][10:]) < 4) == ((0, True) if flags else (1, False))
 
 
 @simulated
 def test_a_slower_friend_with_a_moving_average_does_not_hold_up_a_validation(lab):
-    settings = {"max_steps": 50, "val_check_interval": 20}
+    settings = {"max_steps": 50, "val_check_interval": 20, "flags": {"evaluate": "fast"}}
     fast = Home(lab, 0.5, **settings)
     slow = Home(lab, 1.0, fast, **settings)
     lab.finish()
     assert longest_gap(fast.times["batch"][10:]) < 4
     assert sum(when > fast.times["batch"][30] for when in slow.times["validation"]) == 1
     assert are_equal(fast.module.state_dict(), slow.module.state_dict())
-
-
-@simulated
-def test_a_slow_first_machine_fetches_only_the_best_checkpoint_and_only_after_the_training(lab):
-    saver = {"monitor": "step", "mode": "max", "save_top_k": 2, "filename": "{step:.0f}"}
-    settings = {"saver": saver, "flags": {"evaluate": "fast"}, "max_steps": 50, "val_check_interval": 20}
-    slow = Home(lab, 1.0, **settings)
-    lab.wait(0.5)
-    fast = Home(lab, 0.5, slow, **settings)
-    lab.finish()
-    assert longest_gap(fast.times["batch"][10:]) < 4
-    (file,) = (lab.folder / "disk 0").glob("step*")
-    assert file.read_bytes() == (lab.folder / "disk 1" / "step=40.ckpt").read_bytes()
-    assert slow.worker.said(f"step=20.ckpt stays on the machine {fast.machine.address}")
 
 
 @simulated

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -14,6 +14,7 @@ from torch.nn import Module, Parameter
 from lightning_decgan.gossip.averaging.quantized import QuantizedAverage, References
 from lightning_decgan.gossip.averaging.stored_mean import StoredMean
 from lightning_decgan.gossip.averaging.weighing import Lag, Report, Weighing
+from lightning_decgan.gossip.averaging.zeros import Zeros
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.model.inventory import Inventory, is_mask_or_spectral_vector
 from lightning_decgan.malloc import release_freed_memory
@@ -33,6 +34,16 @@ WORTH_ASKING_BYTES = 1 << 20
 _STRIDE = 7  # a tensor's distance from its mean is estimated from every 7th element
 _LONG_SECONDS = 2.5  # a line is slow if the exact numbers of one worker take longer than this
 _GRACE_SECONDS = 60.0  # the longest break of such a line that a mean survives
+
+
+class BufferBroadcasts(Protocol):
+    """Sends all workers the buffers that must agree, and whose mean would be of no use, such as a queue."""
+
+    def has_news(self) -> bool:
+        """Whether this worker has any to send."""
+
+    def make_equal(self) -> None:
+        """Send them. All workers must call this."""
 
 
 class Consensus(StoredMean):
@@ -58,6 +69,8 @@ class Consensus(StoredMean):
         relative_distance: the same divided by `|x_mean|`, or `None`.
         is_for_good: whether the worker has no more use for its own weights, as the training ends. On a slow line the
             average then replaces them in `settle`, which saves a copy of the model.
+        broadcasts: makes buffers equal before they are averaged.
+        zeros: remembers which of this worker's weights are zero.
     """
 
     def __init__(
@@ -67,6 +80,8 @@ class Consensus(StoredMean):
         self.distance: float | None = None
         self.relative_distance: float | None = None
         self.is_for_good = False
+        self.zeros = Zeros()
+        self.broadcasts: BufferBroadcasts | None = None
 
     # In inference mode the averages could not be written to outside of Lightning's evaluation.
     @torch.inference_mode(False)
@@ -101,7 +116,14 @@ class Consensus(StoredMean):
         group = group or Group(collectives)
         if group.size > 1 and not collectives.is_alone:
             own_report = own_report._replace(group=group.workers)
-        left_out, reports = self._compare(tensors, collectives, own_report)
+        if group.is_leader and not collectives.is_alone:
+            parameters = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, Parameter)}
+            own_report = own_report._replace(zeros=self.zeros.describe(parameters))
+        has_news = self.broadcasts is not None and not collectives.is_alone and self.broadcasts.has_news()
+        left_out, reports = self._compare(tensors, collectives, own_report._replace(has_news=has_news))
+        if self.broadcasts is not None and any(report.has_news for report in reports.values()):
+            self.broadcasts.make_equal()
+            left_out, reports = self._compare(tensors, collectives, own_report)
         last_means = {report.last_mean for report in reports.values()}
         if len(last_means) == 1 and None not in last_means and self._left_out is not None:
             return False
@@ -116,8 +138,11 @@ class Consensus(StoredMean):
         with changed(collectives.mesh.members, grace_seconds=_grace_seconds(live, weighing.leaders)):
             if group.is_leader:
                 has_followers = len(weighing.leaders) < len(reports)
-                with changed(collectives, everybody=[*weighing.leaders] if has_followers else "all"):
+                with changed(collectives, everybody=[*weighing.leaders] if has_followers else collectives.everybody):
                     own, means = self._average(collectives, live | of_group, weighing, references)
+                    described = [report.zeros or {} for report in weighing.leaders.values()]
+                    for name, mask in self.zeros.common(live, described, collectives).items():
+                        means[name].masked_fill_(mask, 0)
                 result = means, len(own) < len(live), self.distance, self.relative_distance
             means, is_rounded, self.distance, self.relative_distance = group.share("a mean", result)
         self._replaces_own = self.is_for_good and is_rounded

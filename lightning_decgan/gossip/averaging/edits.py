@@ -18,8 +18,6 @@ from lightning_decgan.gossip.model.inventory import statistics
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, without_rest_of_storage
 from lightning_decgan.peers.protocols.checksum import checksum
 
-_SMALL = 4096  # buffers with up to this many elements count as small
-
 
 class Edits:
     """Detects the tensors that hooks change on the first worker, and applies the changes on the other workers."""
@@ -27,7 +25,6 @@ class Edits:
     def __init__(self, module: Module) -> None:
         self._module = module
         self._edited: set[str] = set()
-        self._at_last_notice = fingerprints(self._buffers())
         self._before: tuple[dict[str, Any], list[Tensor]] | None = None
 
     @property
@@ -64,34 +61,20 @@ class Edits:
         now = fingerprints(self._tensors() if has_drawn else self._buffers())
         self._edited |= {name for name, fingerprint in now.items() if fingerprint != before.get(name, fingerprint)}
 
-    def make_notice(self, sharing: SharingPolicy) -> dict[str, dict[str, Tensor]]:
-        """On the first worker, return the tensors that hooks have `edited`, and other small buffers that `changed`."""
+    def make_notice(self, sharing: SharingPolicy) -> dict[str, Tensor]:
+        """On the first worker, return the tensors that hooks have edited."""
+        edited, self._edited = self._edited, set()
         tensors = self._sendable(sharing)
-        changed = self._take_changed_buffers() & tensors.keys()
-        edited = self._edited & tensors.keys()
-        self._edited = set()
-        small = {name for name in changed - edited if tensors[name].numel() <= _SMALL}
-        return {
-            kind: {name: without_rest_of_storage(tensors[name].detach()) for name in names}
-            for kind, names in (("edited", edited), ("changed", small))
-        }
+        return {name: without_rest_of_storage(tensors[name].detach()) for name in edited & tensors.keys()}
 
     @torch.no_grad()
-    def follow(self, notice: dict[str, dict[str, Tensor]], sharing: SharingPolicy) -> None:
-        """On another worker, load the edited tensors, and the buffers that changed on the first worker but not here."""
+    def follow(self, notice: dict[str, Tensor], sharing: SharingPolicy) -> None:
+        """On another worker, load the edited tensors."""
         tensors = self._sendable(sharing)
-        changed_locally = self._take_changed_buffers()
-        changed_on_first = {name: value for name, value in notice["changed"].items() if name not in changed_locally}
-        for name, value in (changed_on_first | notice["edited"]).items():
+        for name, value in notice.items():
             if name in tensors and tensors[name].shape == value.shape:
                 tensors[name].copy_(value)
         self._edited.clear()
-        self._take_changed_buffers()  # so that the values just loaded do not count as local changes
-
-    def _take_changed_buffers(self) -> set[str]:
-        """Return the names of the buffers that have changed since the last call."""
-        before, self._at_last_notice = self._at_last_notice, fingerprints(self._buffers())
-        return {name for name, fingerprint in self._at_last_notice.items() if fingerprint != before.get(name)}
 
     def _sendable(self, sharing: SharingPolicy) -> dict[str, Tensor]:
         staying = sharing.kept_buffers(self._module)

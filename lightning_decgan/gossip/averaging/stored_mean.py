@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils._pytree import tree_map_only
 
 from lightning_decgan.gossip.model.inventory import Inventory
 from lightning_decgan.gossip.tensors.views import as_real, memory_of
@@ -48,6 +48,16 @@ class StoredMean:
             own[name] = live[name].detach() if self._replaces_own else _copy(live[name])
         self._left_out, self._live = left_out, live
         self._own, self._means = [own[name] for name in live], [means[name] for name in live]
+
+    def export(self) -> dict[str, Tensor]:
+        """Return the last average by the names of the tensors."""
+        return dict(zip(self._live, self._means, strict=True))
+
+    def adopt(self, means: dict[str, Tensor]) -> None:
+        """Keep what `export` has returned on a worker with the same model."""
+        self.forget()
+        tensors = self.inventory.tensors()
+        self._store({name: tensors[name] for name in means}, {}, means, {})
 
     def settle(self) -> None:
         """Finish an average, after the caller has compared it with this worker's values or corrected it."""
@@ -105,7 +115,8 @@ class StoredMean:
         known = {memory_of(tensor) for tensor in self.inventory.tensors().values()}
         tensors = {name: value for name, value in values.items() if _is_dense(value)}
         if any(value.is_floating_point() and memory_of(value) not in known for value in tensors.values()):
-            with self.averages():  # `state_dict()` derives new tensors from the weights, so load the averages first
+            # `state_dict()` derives new tensors from the weights, so load the averages first.
+            with self._temporarily_holding([] if self.is_applied else self._means):
                 return tree_map_only(Tensor, lambda value: value.detach().clone(), module.state_dict())
         means = {}
         for live, mean, _ in self._values():
@@ -117,15 +128,17 @@ class StoredMean:
         values.update({name: means.get(memory_of(value), value) for name, value in tensors.items()})
         return values  # the same dict object, because torch stores the versions of layers in an attribute of it
 
-    def averages(self, content: Any = None) -> AbstractContextManager[None]:
-        """Return a context manager within which the model holds the last average.
-
-        It does nothing if `content` is given and contains none of the averaged tensors.
-        """
-        addresses = {tensor.data_ptr() for tensor in self._live.values()}
-        tensors = (leaf for leaf in tree_leaves(content) if _is_dense(leaf))
-        is_needed = content is None or any(tensor.data_ptr() in addresses for tensor in tensors)
-        return self._temporarily_holding(self._means if is_needed and not self.is_applied else [])
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Give the model the last average within the block, if it does not hold it already."""
+        if self.is_applied:
+            yield
+            return
+        self.apply()
+        try:
+            yield
+        finally:
+            self.restore()
 
     @contextmanager
     def _temporarily_holding(self, values: list[Tensor]) -> Iterator[None]:

@@ -36,6 +36,8 @@ class Report(NamedTuple):
         last_mean: a checksum of its last mean, or None if its model has changed since then.
         is_finite: whether all its trained parameters are finite. Others, such as masks, need not be.
         group: the workers of its group, with the leader first.
+        zeros: a checksum of where each tensor is zero, for those that have zeros.
+        has_news: whether it has buffers to broadcast before the mean.
     """
 
     summaries: dict[str, list[Any]]
@@ -48,6 +50,8 @@ class Report(NamedTuple):
     may_round: bool = False
     is_finite: bool = True
     group: Sequence[int] = ()
+    zeros: dict[str, str] | None = None
+    has_news: bool = False
 
 
 class Weighing:

@@ -1,6 +1,6 @@
 """Puts the checkpoints of `ModelCheckpoint` callbacks where the script expects them, when the training ends.
 
-In a run without rounds any worker may have written one, so the first worker collects them. Under `decgan run`,
+In a run without rounds the writer may have changed, so the first worker collects them. Under `decgan run`,
 `best_model_path` and `last_model_path` then open on every machine. A machine uses the first worker's file if it shares
 that disk, or else the final model that it has saved itself (`own_model.py`) if that is the same model. Only otherwise
 is the file sent.
@@ -8,7 +8,6 @@ is the file sent.
 
 from __future__ import annotations
 
-import math
 import os
 import secrets
 from typing import Any
@@ -25,7 +24,6 @@ PATHS = ("best_model_path", "last_model_path")
 
 _REDIRECTED = "_paths_of_the_run"  # an attribute of the callback, as that may move on to another Trainer
 _WHAT = "the best checkpoint"
-_FURTHER_FILES_SECONDS = 60.0
 
 
 def savers_of(trainer: Any) -> list[ModelCheckpoint]:
@@ -48,27 +46,13 @@ def restore_paths(trainer: Any) -> None:
 
 
 def bring_to_first(run: Run, catalog: Catalog) -> None:
-    """Copy the kept checkpoints that other machines have written to the first worker. All workers must call this.
-
-    Those that `PATHS` name are always copied, and further ones as long as the measured line needs a minute for them.
-    """
-    savers = savers_of(run.trainer)
-    named = {getattr(saver, attribute) for saver in savers for attribute in PATHS} - {""}
-    kept = sorted(named.union(*(saver.best_k_models for saver in savers)))
-    speed = run.engine.roster.line_speed() if run.engine else None
-    bytes_left = _FURTHER_FILES_SECONDS * speed.bytes_a_second if speed else math.inf
+    """Copy the checkpoints that `PATHS` name to the first worker, if another has written them. All must call this."""
+    named = {getattr(saver, attribute) for saver in savers_of(run.trainer) for attribute in PATHS} - {""}
     # What the first worker has written itself is not fetched, although another site's copy of it may be newer.
-    missing = [path for path in kept if not catalog[catalog.file_for(path)].is_here]
-    listed = [(catalog.id_of(catalog.file_for(path)), path in named) for path in missing]
-    of_first, *_ = run.gather_values(listed, _WHAT)
-    for checkpoint_id, is_named in of_first:
-        file = catalog.find(checkpoint_id)
-        if not run.peers.world.is_first:
-            ensure_local(file, run, most_bytes=0)
-        elif is_named:
-            ensure_local(file, run, most_bytes=math.inf)
-        else:
-            bytes_left -= ensure_local(file, run, most_bytes=max(bytes_left, 1))
+    missing = [file for file in map(catalog.file_for, sorted(named)) if not catalog[file].is_here]
+    of_first, *_ = run.gather_values([*map(catalog.id_of, missing)], _WHAT)
+    for checkpoint_id in of_first:
+        ensure_local(catalog.find(checkpoint_id), run, is_wanted=run.peers.world.is_first)
 
 
 def bring_to_each_machine(run: Run, catalog: Catalog) -> None:
@@ -101,7 +85,7 @@ def _bring(run: Run, catalog: Catalog, file: str, stamp: list[int]) -> str:
     found = file if stamp_of(file) == stamp else catalog.own_file_like(file)
     is_wanted = bool(file) and not found and current_launcher().is_first_of_command(run.peers)
     target = file if run.peers.world.is_first else _free_name(file)
-    if ensure_local(target, run, most_bytes=math.inf if is_wanted else 0):
+    if ensure_local(target, run, is_wanted):
         found = target
     return run.sites.from_first_of_machine(_WHAT, found)
 

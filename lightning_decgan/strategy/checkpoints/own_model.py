@@ -22,7 +22,7 @@ from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.fit_state import Run
-from lightning_decgan.strategy.introspection.program import find_hook
+from lightning_decgan.strategy.introspection.hooks import has_hook
 from lightning_decgan.utils.locks import try_lock
 
 _log = logging.getLogger("lightning_decgan")
@@ -49,7 +49,7 @@ class OwnModel:
         """Keep a copy of the trained weights during a validation whose hooks may swap in others, such as an EMA."""
         trainer = self._run.trainer
         modules = internals.averaged_modules(trainer)
-        may_swap = len(modules) > 1 or bool(find_hook(trainer, "on_validation_start", "on_validation_epoch_start"))
+        may_swap = len(modules) > 1 or has_hook(trainer, "on_validation_start", "on_validation_epoch_start")
         may_save = self._run.may_requeue or (self._is_needed and (self.path or self._folder()))
         if may_swap and may_save:
             trained = (weight for module in modules for weight in module.parameters() if weight.requires_grad)

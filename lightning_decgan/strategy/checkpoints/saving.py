@@ -28,7 +28,6 @@ from lightning_decgan.strategy.checkpoints.loading import Loader
 from lightning_decgan.strategy.checkpoints.shard import make_shard
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
-from lightning_decgan.strategy.introspection.access_tracking import find_caller
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.utils.files import stamp_of
 from lightning_decgan.utils.temporary import changed
@@ -73,7 +72,7 @@ class Checkpoints:
         return self._inquiry.exists
 
     def save(self, original: Callable[..., None], filepath: str | Path, *args: Any, **kwargs: Any) -> None:
-        """Replace `Trainer.save_checkpoint`: meet the other workers, and then call the original.
+        """Replace `Trainer.save_checkpoint`: meet the others, and call the original while the model holds the mean.
 
         Some code bypasses this. MLflow's `autolog`, for example, calls the strategy directly on the main worker alone.
         """
@@ -81,14 +80,14 @@ class Checkpoints:
             original(filepath, *args, **kwargs)
         # A worker that is still joining leaves the saving to those that train.
         elif not (self._run.is_outside and self._run.stage is Stage.TRAINING):
-            # A hook may save another checkpoint meanwhile. `changed` restores this checkpoint's agreement after that.
-            world = self._run.peers.world
-            is_users_call, inquiry, self._inquiry = bool(find_caller()), self._inquiry, None
-            with (
-                world.among(world.participants),
-                changed(self, _together=agree(self._run, self._evaluations, filepath, is_users_call, inquiry)),
-            ):
-                original(filepath, *args, **kwargs)
+            world, engine = self._run.peers.world, self._run.engine
+            inquiry, self._inquiry = self._inquiry, None
+            with world.among(world.participants):
+                together = agree(self._run, self._evaluations, filepath, inquiry)
+                holding = engine.consensus.applied() if engine and together and together.has_mean else nullcontext()
+                # A hook may save another checkpoint meanwhile. `changed` restores this one's agreement after that.
+                with holding, changed(self, _together=together):
+                    original(filepath, *args, **kwargs)
 
     def save_alone(self, path: str, is_last: bool = True) -> str:
         """Save this worker's state without meeting the others, wait until it is on disk, and return the file.
@@ -171,19 +170,17 @@ class Checkpoints:
 
             def write_file() -> None:
                 try:
-                    # Callbacks may have added tensors of the model to the checkpoint.
-                    with run.engine.consensus.averages(checkpoint) if run.engine else nullcontext():
-                        if make_manifest is not None:
-                            checkpoint[stored.MANIFEST_KEY] = make_manifest()
-                        write()
-                        self._note_on_disk(checkpoint, file)
-                        if make_manifest is not None or outdated:  # all workers are about to remove the older shards
-                            internals.wait_until_written(self._plugin)
+                    if make_manifest is not None:
+                        checkpoint[stored.MANIFEST_KEY] = make_manifest()
+                    write()
+                    self._note_on_disk(checkpoint, file)
+                    if make_manifest is not None or outdated:  # all workers are about to remove the older shards
+                        internals.wait_until_written(self._plugin)
                 except Exception:  # the disk may be full
                     stored.remove_shards(file, names, self._plugin)
                     raise
 
-            if self._let_one_write(file, shards[0]["worker"] if shards else together.writer, write_file):
+            if self._let_one_write(file, shards[0]["worker"] if shards else run.peers.world.workers[0], write_file):
                 self._note_on_disk(checkpoint, file)
             if run.settings.mode.is_open and is_after_fit:  # the script saves its final model
                 internals.wait_until_written(self._plugin)

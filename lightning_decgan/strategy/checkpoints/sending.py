@@ -39,27 +39,27 @@ _INDEX_BYTES = 1 << 16  # a checkpoint is a zip file, and this many bytes at its
 
 
 class NotSent(PeerError):
-    """Raised if a checkpoint stays where it is: it is larger than a worker wants, or its owner cannot send it."""
+    """Raised if a checkpoint stays where it is, because its owner cannot send it."""
 
 
 _FAILURES = NotSent, WorkerLost, TooLarge, OSError  # of one transfer; the run goes on
 
 
 class _Holding(NamedTuple):
-    """What a worker has under a checkpoint's name, and the size of the largest file that it wants instead.
+    """What a worker has under a checkpoint's name, and whether it wants the newest file.
 
     `written_at` is in seconds relative to the present, because the clocks of machines differ.
     """
 
     worker: int
-    most_bytes: float
+    is_wanted: bool
     written_at: float = -math.inf
     checksum: int = 0
     size_bytes: int = 0
 
 
 @contextmanager
-def local_copy(path: str, run: Run, most_bytes: float = math.inf, completes: bool = True) -> Iterator[str]:
+def local_copy(path: str, run: Run, is_wanted: bool = True, completes: bool = True) -> Iterator[str]:
     """Yield a path at which this worker can read the newest checkpoint of this name. All workers must call this.
 
     A worker that lacks the file receives a temporary copy, which is deleted after the block.
@@ -67,20 +67,20 @@ def local_copy(path: str, run: Run, most_bytes: float = math.inf, completes: boo
     Args:
         path: the checkpoint's path on this machine.
         run: this worker's `Run`.
-        most_bytes: the size of the largest file that this worker wants. With 0 it gets `path` back unchanged.
+        is_wanted: whether this worker wants the file. If not, it gets `path` back unchanged.
         completes: another site sends a checkpoint without its private entries. Whether to put this worker's own in
             their place; if not, the caller must do so with `site_filter.py`.
 
     Raises:
         NotSent, WorkerLost, TooLarge: in a worker that wants the file and has not got it.
     """
-    own = _holding(path, run, most_bytes)
+    own = _holding(path, run, is_wanted)
     holdings = [*map(_Holding._make, run.gather_values(own, "load_checkpoint"))]
     # A machine that was lost may have an older file of this name.
     newest = max(holdings, key=lambda each: (each.written_at, each.checksum))
     source = next(each for each in holdings if each.checksum == newest.checksum)
     lacking = (each for each in holdings if each.checksum != source.checksum)
-    takers = [each.worker for each in lacking if each.most_bytes >= max(source.size_bytes, 1)]
+    takers = [each.worker for each in lacking if each.is_wanted]
     with tempfile.TemporaryDirectory() as folder:  # a copy at `path` would be out of date next time
         copy = os.path.join(folder, "copy.ckpt")
         is_of_other_site = bool(takers) and _transfer(path, copy, run, source, takers)
@@ -92,28 +92,24 @@ def local_copy(path: str, run: Run, most_bytes: float = math.inf, completes: boo
                 checkpoint = _read_plain(copy) if is_of_other_site else _read(copy, run)
                 save_and_wait(plugin, site_filter.from_other(checkpoint, run) if must_complete else checkpoint, copy)
             yield copy
-        elif most_bytes and own.checksum != source.checksum:
-            row = run.peers.mesh.view.rows.get(source.worker)
-            machine = row.endpoint.host if row else f"of worker {source.worker}"
-            raise NotSent(f"{_name(path)} stays on the machine {machine}, as it would take too long to send")
         else:
             yield path
 
 
-def ensure_local(path: str, run: Run, most_bytes: float) -> int:
-    """Store what `local_copy` receives at `path`, and return its size. All workers must call this.
+def ensure_local(path: str, run: Run, is_wanted: bool) -> bool:
+    """Store what `local_copy` receives at `path`, and return whether it has. All workers must call this.
 
     A failure is only a warning, because the script may never open the file.
     """
     try:
-        with local_copy(path, run, most_bytes) as file:
+        with local_copy(path, run, is_wanted) as file:
             if path and file != path:
                 with replaced(Path(path)) as temporary:
                     shutil.copyfile(file, temporary)
-                return os.path.getsize(path)
+                return True
     except _FAILURES as error:
         _log.warning("%s does not open on this machine: %s", path or "a checkpoint", error)
-    return 0
+    return False
 
 
 def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int]) -> bool:
@@ -184,11 +180,11 @@ def _name(path: str) -> str:
     return os.path.basename(path) or "a checkpoint"
 
 
-def _holding(path: str, run: Run, most_bytes: float) -> _Holding:
+def _holding(path: str, run: Run, is_wanted: bool) -> _Holding:
     if not os.path.isfile(path):
-        return _Holding(run.worker, most_bytes)
+        return _Holding(run.worker, is_wanted)
     size_bytes = os.path.getsize(path)
     with open(path, "rb") as file:
         file.seek(max(size_bytes - _INDEX_BYTES, 0))
         checksum = zlib.crc32(file.read())
-    return _Holding(run.worker, most_bytes, os.path.getmtime(path) - time.time(), checksum, size_bytes)
+    return _Holding(run.worker, is_wanted, os.path.getmtime(path) - time.time(), checksum, size_bytes)

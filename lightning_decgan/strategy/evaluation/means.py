@@ -1,8 +1,7 @@
-"""Decides whether a validation or a checkpoint uses the exact mean of all workers' models, or a worker's own model.
+"""Decides whether a validation or a checkpoint gets the mean of all workers' models, or each worker keeps its own.
 
-At equal pace it always uses the mean. Otherwise the workers vote when they meet. They take the mean if a score is to
-belong to it, if it is cheap, or if the training is ending. If a worker's moving averages are behind the others', they
-also take a mean that is merely brief. Without a mean such a worker does not write the checkpoint.
+By default it always gets the mean. With `evaluate="fast"` or `"local"`, workers that have no common rounds vote when
+they meet. They take the mean if it is cheap, if the training is ending, or if a checkpoint is filed under a score.
 """
 
 from __future__ import annotations
@@ -18,7 +17,6 @@ from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.utils.temporary import changed
 
 _PART = 0.05  # the mean is cheap if it takes at most this fraction of the time since the last validation or checkpoint
-_BRIEF_SECONDS = 3.0
 
 
 class Vote(NamedTuple):
@@ -27,14 +25,12 @@ class Vote(NamedTuple):
     Attributes:
         is_cheap: whether the mean would take little time at this worker's bandwidth.
         is_needed: whether the mean is needed whatever it costs.
-        is_brief: whether the mean would take a few seconds at most.
         lag: how many steps this worker has missed since the last mean (`Lag`).
         averages: how many weights it has changed since then without an optimizer, as moving averages are.
     """
 
     is_cheap: bool = True
     is_needed: bool = True
-    is_brief: bool = True
     lag: int = 0
     averages: int = 0
 
@@ -45,16 +41,10 @@ def are_behind(votes: Sequence[Sequence[int]]) -> list[bool]:
     return [standing < max(standings) for standing in standings]
 
 
-def is_first_outdated(votes: Sequence[Sequence[int]]) -> bool:
-    """Whether the first worker's own model is clearly worse than another's."""
-    *_, lag, _ = votes[0]
-    return lag == Lag.STALE or are_behind(votes)[0]
-
-
 def is_taken(votes: Sequence[Sequence[int]]) -> bool:
-    """Whether the workers take the mean, given all their votes."""
-    are_cheap, are_needed, are_brief, *_ = zip(*votes, strict=True)
-    return all(are_cheap) or any(are_needed) or (all(are_brief) and any(are_behind(votes)))
+    """Whether the workers take the mean, given all their votes. Rank 0 saves, so its model must not be outdated."""
+    are_cheap, are_needed, (first_lag, *_), _ = zip(*votes, strict=True)
+    return all(are_cheap) or any(are_needed) or first_lag == Lag.STALE or are_behind(votes)[0]
 
 
 class Means:
@@ -74,10 +64,10 @@ class Means:
         """Vote for the mean until the next batch, so that a score and the checkpoints under it have the same model."""
         self._scored_batch = self._run.trainer.fit_loop.total_batch_idx
 
-    def vote(self) -> Vote:
+    def vote(self, is_required: bool) -> Vote:
         """Return this worker's vote. The cost is judged once per batch, so a validation and its checkpoints agree."""
         run, engine = self._run, self._run.engine
-        if engine is None or run.stage is not Stage.TRAINING or run.settings.pace == "equal":
+        if engine is None or is_required or run.stage is not Stage.TRAINING or run.settings.mode.has_rounds:
             return Vote()
         voted_batch, voted_at, is_cheap = self._last
         now, seconds = time.perf_counter(), engine.roster.average_seconds(engine.gossiper.vector.size_bytes)
@@ -87,9 +77,8 @@ class Means:
         return Vote(
             is_cheap,
             internals.is_ending(run.trainer) or self._scored_batch == run.trainer.fit_loop.total_batch_idx,
-            seconds <= _BRIEF_SECONDS,
             engine.averager.lag,
-            len(self._averages()),
+            len(engine.consensus.inventory.moving_averages()),
         )
 
     def take(self, is_evaluated: bool) -> None:
@@ -102,11 +91,3 @@ class Means:
         # With rounds a checkpoint also holds each worker's own weights.
         with changed(engine.consensus, is_for_good=is_last and is_evaluated and not run.settings.mode.has_rounds):
             engine.take_average()
-
-    def moving_average(self) -> str:
-        """Return the name of a weight that has changed although no optimizer holds it; "" if there is none."""
-        return next(iter(self._averages()), "")
-
-    def _averages(self) -> list[str]:
-        assert self._run.engine is not None
-        return self._run.engine.consensus.inventory.moving_averages()

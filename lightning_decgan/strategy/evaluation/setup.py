@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -11,14 +11,18 @@ from lightning_decgan.compat.lightning_api import MisconfigurationException
 from lightning_decgan.gossip.run.generators import get_random_state, go_on_from
 from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.evaluation import choice
-from lightning_decgan.strategy.evaluation.epoch_ends import EpochEnds
-from lightning_decgan.strategy.evaluation.means import Means
-from lightning_decgan.strategy.fit_state import Run, Stage
+from lightning_decgan.strategy.evaluation.means import Means, Vote
+from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.random_state import RandomState
 from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
+
+_FEWER_MEANS = (
+    "Validations, checkpoints and on_train_epoch_end get that mean, so have fewer of them. Or say --evaluate fast"
+    " (evaluate='fast' in the strategy). You then promise that no code of yours chooses a model by a score, and that"
+    " each score is a mean over samples or a torchmetrics metric that all workers compute"
+)
 
 EVALUATIONS = ("consensus", "local", "fast")
 """The values of the strategy's argument `evaluate`."""
@@ -30,7 +34,6 @@ class Evaluations:
     Attributes:
         setting: the strategy's argument `evaluate`.
         means: casts this worker's vote on whether to average all workers' models.
-        epoch_ends: decides whether the hooks at the end of an epoch get that average.
         has_mean: whether the workers average their models for the current validation.
         has_collectives: whether the user's code calls collectives in validation steps; None until that is known.
         validates_as: the rank and the world size for which the validation loaders were made.
@@ -41,16 +44,12 @@ class Evaluations:
         self._run = run
         self.setting = setting
         self.means = Means(run)
-        self.epoch_ends = EpochEnds(run)
         self.has_mean = True
         self.has_collectives: bool | None = None
         self.validates_as: tuple[int, int] | None = None
         self.scripts_state: dict[str, Any] = {}
         self._last_state: dict[str, Any] = {}
         self._calls_before_batches = 0
-        self._has_saved_itself = False
-        self._validated: tuple[int, bool] | None = None  # the last validation's batch, and whether it had the mean
-        self._epoch_end_has_mean: bool | None = None  # None outside of those hooks
         self._until_predicted = ExitStack()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -66,46 +65,16 @@ class Evaluations:
         """Whether the user lets a validation differ from DDP's to save time. `shares.py` says how."""
         return self.setting == "fast"
 
-    def why_mean(self) -> str:
-        """Return why a validation needs the average of all workers whatever it costs, or "" if it does not."""
-        trainer = self._run.trainer
-        if self.setting == "local":
-            return ""
-        if (reason := choice.why_callbacks_choose(trainer)) or self.is_fast:
-            return reason
-        return (
-            "the program has saved a checkpoint itself"
-            if self._has_saved_itself
-            else choice.why_program_may_choose(trainer)
-        )
-
-    def see_users_checkpoint(self) -> bool:
-        """Take the mean for later scores, as the user's code saves checkpoints and may choose among them.
-
-        Returns:
-            Whether this checkpoint must hold the first worker's own model, because its hook may have scored that.
-        """
-        run = self._run
-        may_choose = self.setting == "consensus" and run.stage is Stage.TRAINING
-        is_unforeseen = may_choose and not self.why_mean()
-        self._has_saved_itself = True
-        if may_choose and self._epoch_end_has_mean is not None and run.traits.has_epoch_end_hook:
-            self.epoch_ends.see_checkpoint(self._epoch_end_has_mean)
-            return not self._epoch_end_has_mean
-        if is_unforeseen and self._has_just_validated(with_mean=False) and run.peers.world.is_first:
-            _log.warning(
-                "each worker has just validated its own model, so the scores are not exactly those of this checkpoint."
-                " Later validations wait for the average of all models, which their checkpoints then hold"
-            )
-        return False
-
-    def _has_just_validated(self, with_mean: bool) -> bool:
-        return self._validated == (self._run.trainer.fit_loop.total_batch_idx, with_mean)
+    def vote(self) -> Vote:
+        """Return this worker's vote on whether a validation or a checkpoint gets the mean."""
+        return self.means.vote(is_required=self.setting == "consensus")
 
     def begin_training(self) -> None:
         """Start the timer for means, and warn if checkpoints will not hold the model that is scored."""
         run = self._run
         self.means.begin_training()
+        if self.setting == "consensus" and not run.settings.mode.has_rounds and run.engine is not None:
+            run.engine.averager.cost.advice = _FEWER_MEANS
         may_have_others = run.settings.mode.is_open or len(run.peers.world.workers) > 1
         savers = internals.savers_by_score(run.trainer)
         if self.model == "local" and savers and may_have_others and run.peers.world.is_first:
@@ -119,8 +88,7 @@ class Evaluations:
         """Save the script's random state and forget the last `fit`'s validations, at the start of a `fit`."""
         self.scripts_state = get_random_state()
         self._last_state = {}
-        self.validates_as = self.has_collectives = self._validated = None
-        self.epoch_ends.forget()
+        self.validates_as = self.has_collectives = None
 
     def end_fit(self) -> None:
         """Keep the training's random state, for a checkpoint that the script saves after `fit`."""
@@ -139,7 +107,7 @@ class Evaluations:
         assert self._run.engine is not None
         assert self._run.draws is not None
         self._run.draws.save()  # a validation does not change what the training draws
-        if self.why_mean():
+        if self.is_fast and internals.files_by_score(self._run.trainer):
             self.means.require()
         if self._run.settings.mode.has_rounds:
             # An exchange from an earlier step may still be in flight. Apply it now, before hooks swap in other weights.
@@ -151,8 +119,6 @@ class Evaluations:
         run = self._run
         if run.stage is None:
             return
-        if not run.trainer.sanity_checking:
-            self._validated = run.trainer.fit_loop.total_batch_idx, self.has_mean
         # In the sanity check all workers still have the same model.
         if self.has_mean and not (run.trainer.sanity_checking and self.model == "consensus"):
             self.apply_mean()
@@ -160,21 +126,18 @@ class Evaluations:
             internals.validation_loop(run.trainer).reset()
 
     @contextmanager
-    def ending_epoch(self, logged_before: Collection[str]) -> Iterator[None]:
-        """Give the model the average within the block, if the hooks at the end of this epoch need it.
-
-        All workers must call this. `logged_before` has the names that this worker has logged in other hooks.
-        """
-        engine, was_validated = self._run.engine, self._has_just_validated(with_mean=True)
+    def ending_epoch(self) -> Iterator[None]:
+        """Give the model the mean within the block, if the user has an `on_train_epoch_end`. All must call this."""
+        run, engine = self._run, self._run.engine
         assert engine is not None
-        has_mean = self.model == "consensus" and self.epoch_ends.needs_mean(was_validated, logged_before, self.is_fast)
-        if has_mean:
-            self.means.require()
-            self.apply_mean()
-        with changed(self, _epoch_end_has_mean=has_mean):
+        is_wanted = self.setting == "consensus" or (self.is_fast and internals.files_by_score(run.trainer))
+        if not (is_wanted and run.traits.has_epoch_end_hook):
             yield
-        if has_mean:
-            engine.consensus.restore()
+            return
+        self.means.require()
+        self.apply_mean()
+        yield
+        engine.consensus.restore()
 
     def choose_predictions(self, is_for_one_device: bool) -> None:
         """Let each worker predict all samples as rank 0 of 1, if the script expects that. All workers must call this.

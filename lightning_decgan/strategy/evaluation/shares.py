@@ -1,12 +1,11 @@
 """Lets workers at their own pace agree on the model and on the shares of the data for a validation.
 
 By default the workers have equal shares as under DDP, which is right for every score, but all wait for the slowest.
-With `evaluate="fast"` each gets a share that fits its pace. `choice.py` and `means.py` decide on the model.
+With `evaluate="fast"` each gets a share that fits its pace. `means.py` decides on the model.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -20,7 +19,6 @@ from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 from lightning_decgan.utils.temporary import changed
 
-_NOTICEABLE, _NOTICEABLE_SECONDS = 0.1, 20.0  # the user is told if validations wait for this part of the time, and long
 _ONE_BATCH = 1e-9  # a factor on a worker's pace that leaves it the smallest share
 
 
@@ -41,12 +39,10 @@ class _Report(NamedTuple):
 
 
 class Validations:
-    """Prepares the validations of one `fit` at own pace, and says what their waits cost."""
+    """Prepares the validations of one `fit` at own pace."""
 
     def __init__(self, run: Run, engine: Engine, evaluations: Evaluations, logs: Logs) -> None:
         self._run, self._engine, self._evaluations, self._logs = run, engine, evaluations, logs
-        self._began, self._waited_seconds = time.perf_counter(), 0.0
-        self._has_told_cost = False
 
     @contextmanager
     def agreed(self) -> Iterator[None]:
@@ -55,23 +51,18 @@ class Validations:
         loaders, batches = internals.loaders_and_batches(internals.validation_loop(self._run.trainer))
         batch_sizes = [samplers.sampler_of(loader) and samplers.batch_size_of(loader) for loader in loaders]
         evaluations = self._evaluations
-        own = _Report(
-            evaluations.means.vote(), evaluations.has_collectives, self._engine.roster.pace_of(worker), batch_sizes
-        )
+        own = _Report(evaluations.vote(), evaluations.has_collectives, self._engine.roster.pace_of(worker), batch_sizes)
         reports = {each: _Report(*fields) for each, fields in collectives.gather_values("a validation", own).items()}
         reports.setdefault(worker, own)  # the others may have evicted this worker, and met without it
         self._run.update_members()
         capacities = self._capacities(reports)
         is_one_site = len(capacities) == len(reports)  # otherwise not all workers may have a share to weight by
-        seconds_before = collectives.seconds
         with (
             changed(evaluations, has_mean=means.is_taken([report.vote for report in reports.values()])),
             samplers.validating_by_pace(loaders if capacities else [], batches, capacities, worker) as samples,
             changed(self._logs, share=samples if is_one_site else 0),
         ):
             yield
-        self._waited_seconds += collectives.seconds - seconds_before
-        self._tell_cost()
 
     def _capacities(self, reports: dict[int, _Report]) -> dict[int, tuple[float, list[int | None]]]:
         """Return the pace and the batch sizes of each worker of this site; nothing if they take equal shares."""
@@ -89,21 +80,3 @@ class Validations:
         if len({*paces.values()}) == 1:
             return {}
         return {worker: (pace / max(paces.values()), reports[worker].batch_sizes) for worker, pace in paces.items()}
-
-    def _tell_cost(self) -> None:
-        """Say once how to win back the time that validations have waited, if that is much."""
-        engine = self._engine
-        part = self._waited_seconds / (time.perf_counter() - self._began)
-        is_much = part > _NOTICEABLE and self._waited_seconds > _NOTICEABLE_SECONDS
-        could_be_fast = self._evaluations.setting == "consensus" and engine.settings.pace == "own"
-        if self._has_told_cost or not (is_much and could_be_fast) or internals.is_ending(self._run.trainer):
-            return
-        self._has_told_cost = True
-        reason = self._evaluations.why_mean()
-        causes = f"slower workers, and for the average of all models, as {reason}" if reason else "slower workers"
-        detail = (
-            f"this worker has spent {part:.0%} of its time in validations waiting for {causes}. Validate less often."
-            " Or, if each score is a mean over samples or a torchmetrics metric that all workers compute, and your own"
-            " code chooses no checkpoint by it, say --evaluate fast (evaluate='fast' in the strategy)"
-        )
-        engine.events.add("waits", engine.steps, None, detail)
