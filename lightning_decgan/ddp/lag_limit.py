@@ -8,7 +8,9 @@ collective in which all workers have waited for each other.
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 
+from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.dispatcher import Message
@@ -54,12 +56,16 @@ class ScriptLagLimit:
         """Stay until all scripts have ended, so that no rank changes. Leave at once if a worker waits for this one."""
         mesh, until = self._mesh, time.perf_counter() + _EXIT_SECONDS
         self._report((LAST,))
-        with mesh.changed:
-            while self._behind(self._own) & {*mesh.view.workers}:
-                if self._collectives.awaited or time.perf_counter() > until:
-                    return
-                self._repeat()
-                mesh.changed.wait(_REPEAT_SECONDS)
+
+        def remaining() -> set[int]:
+            return self._behind(self._own) & {*mesh.view.workers}
+
+        def may_leave() -> bool:
+            self._repeat()
+            return not remaining() or bool(self._collectives.awaited) or time.perf_counter() > until
+
+        with suppress(PeerError):  # this worker's own script has ended well
+            mesh.wait(may_leave, set, "to end their scripts", is_in_background=True)
 
     def _behind(self, position: _Position) -> set[int]:
         others = {*self._world.workers} - {self._mesh.worker}

@@ -4,6 +4,7 @@
     DistributedDataParallel    gives a network the weights of rank 0
     the first forward pass     compares the weights, and makes one engine for all wrapped networks
     optimizer.step             gossips, once all optimizers have stepped
+    eval, state_dict           give the networks the mean of all workers, until they are trained again
 
 Such a script reads its rank once, and counts its own steps. So nobody joins or skips, and a loss ends the run.
 """
@@ -30,8 +31,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from lightning_decgan.ddp.buffers import BufferDrift, Samples, sample_buffers
 from lightning_decgan.ddp.lag_limit import ScriptLagLimit
+from lightning_decgan.ddp.means import ScriptMeans
+from lightning_decgan.ddp.uses import Uses
 from lightning_decgan.engine import plain_loop
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.engine.same_start import SameStart, digest_weights, refuse_start
@@ -42,7 +44,6 @@ from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.mode import TORCHRUN_POLICY
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
-from lightning_decgan.gossip.tensors.codebooks import find_codebooks
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers import PeerError, WorkerLost
@@ -55,9 +56,14 @@ _SILENCE = timedelta(seconds=60)  # an eviction ends the run, so a line gets mor
 _UNSEEN_CHANGES = 5  # how often the weights may change before the first optimizer step, as when they are initialized
 _TOGETHER = "To train on several machines, start the first with decgan run --min-workers N, for N workers in all"
 _OTHER_CALLS = (
-    "Under decgan run each worker has its own gradients and weights. If the script skips a step or stops because of"
-    " the gradient norm, an overflow or a score, the workers decide differently: all_reduce that value first, as in"
+    "Under decgan run each worker has its own gradients. If the script skips a batch or stops because of the gradient"
+    " norm or an overflow, the workers decide differently: all_reduce that value first, as in"
     " dist.all_reduce(norm, dist.ReduceOp.MAX). If it resumes, every machine needs the same checkpoint"
+)
+
+_FEWER_MEANS = (
+    "A network gets that mean when the script validates, copies or saves it. With --evaluate local, each rank keeps its"
+    " own weights there, which lack what the others have learned last"
 )
 
 current: Worker | None = None
@@ -71,15 +77,15 @@ def connect(timeout: timedelta | None) -> None:
     settings = Settings(timeout=_SILENCE, world_timeout=max(timeout or timedelta(), Settings.world_timeout))
     peers = plain_loop.connect(settings)
     peers.collectives.only_root_waits = True
+    settings.data = settings.data or "shared"  # only buffers could hold samples, and the script lets DDP send those
     current = current or Worker(peers, settings, planned)
 
 
 class _Network(NamedTuple):
-    """A wrapped network's number on all workers, the parameters that DDP would average, and its first buffers."""
+    """A wrapped network's number on all workers, and the parameters that DDP would average."""
 
     number: int
     trained: set[Tensor]
-    buffers: Samples
 
 
 class Worker:
@@ -98,13 +104,14 @@ class Worker:
     def add(self, wrapper: DistributedDataParallel, kept: Collection[int]) -> None:
         """Give a wrapper's network the weights of rank 0, but for the tensors whose id is in `kept`. A collective."""
         self._fix_workers()
+        if self._training is not None:
+            self._training.end_loop()
         self._end_training(settle=True)
         module, collectives = wrapper.module, self._peers.collectives
         consistency.compare_workers(collectives, self._sites.describe_module(module, with_buffers=False))
         consistency.start_from_first(collectives, module, self._sites.sharing(module), kept)
         trained = {parameter for parameter in module.parameters() if parameter.requires_grad}
-        self._networks[wrapper] = _Network(next(self._numbers), trained, {})
-        self._networks[wrapper].buffers.update(self._sample_buffers([wrapper]))
+        self._networks[wrapper] = _Network(next(self._numbers), trained)
 
     @torch.compiler.disable
     def before_forward(self, wrapper: DistributedDataParallel) -> None:
@@ -125,7 +132,9 @@ class Worker:
     def average(self) -> None:
         """Give all wrapped networks the exact mean of all workers. A collective."""
         if self._training is not None:
+            self._training.means.before_training(is_new_pass=False)
             self._training.engine.average()
+            self._training.means.note_equal_weights()
 
     def warn_if_unwrapped(self) -> None:
         """Warn unless an engine has been made, by any front end. Call this when the script is seen to train."""
@@ -144,9 +153,11 @@ class Worker:
         """Stop gossiping because the script has ended. Unless it has failed, wait for the other workers."""
         if self._peers.mesh.members.own.endpoint.pid != os.getpid():  # a loader's forked process ends
             return
-        self._end_training(settle=False)
         if getattr(sys, "last_value", None) is None:
+            if self._training is not None:
+                self._training.end_loop()
             self._lag_limit.finish()
+        self._end_training(settle=False)
 
     def _refuse_copies(self, optimizer: Optimizer, *_: Any) -> None:
         copied = {parameter for wrapper in self._copies for parameter in wrapper.parameters()}
@@ -211,24 +222,17 @@ class Worker:
         if len(devices := {str(parameter.device) for parameter in trained}) > 1:
             raise ValueError(f"a worker's wrapped networks must be on one device, found {', '.join(sorted(devices))}")
         modules = ModuleList(wrapper.module for wrapper in common)
-        initial = {name: values for wrapper in common for name, values in self._networks[wrapper].buffers.items()}
-        buffers = BufferDrift(self._peers.mesh, lambda: self._sample_buffers([*self._networks]), initial)
-        return _Training(modules, trained, self._peers, self._settings, self._lag_limit, start, buffers)
+        training = _Training(modules, trained, self._peers, self._settings, self._lag_limit, start)
+        training.engine.broadcasts.left_out = {
+            id(buffer)
+            for wrapper in common
+            for name, buffer in wrapper.module.named_buffers()
+            if not wrapper.broadcast_buffers or name in wrapper.parameters_to_ignore
+        }
+        return training
 
     def _trained_by(self, wrapper: DistributedDataParallel) -> list[Tensor]:
         return [parameter for parameter in wrapper.parameters() if parameter in self._networks[wrapper].trained]
-
-    def _sample_buffers(self, wrappers: list[DistributedDataParallel]) -> Samples:
-        """Sample the buffers that DDP would broadcast, if they may be sent and do not gossip as codebooks."""
-        samples: Samples = {}
-        for wrapper in (each for each in wrappers if each.broadcast_buffers):
-            module, network = wrapper.module, self._networks[wrapper]
-            left_out = self._sites.sharing(module).kept_buffers(module)
-            left_out |= {id(each) for name, each in module.named_buffers() if name in wrapper.parameters_to_ignore}
-            for layer, _ in find_codebooks(module, network.trained).values():
-                left_out.update(map(id, layer.buffers()))
-            samples |= sample_buffers(module, f"{type(module).__name__}[{network.number}]", left_out)
-        return samples
 
     def _end_training(self, settle: bool) -> None:
         training, self._training = self._training, None
@@ -247,9 +251,8 @@ class _Training:
         settings: Settings,
         lag_limit: ScriptLagLimit,
         start: SameStart,
-        buffers: BufferDrift,
     ) -> None:
-        self._trained, self._lag_limit, self._buffers = trained, lag_limit, buffers
+        self._trained, self._lag_limit = trained, lag_limit
         self._named: dict[str, Tensor] = {name: each for name, each in modules.named_parameters() if each in trained}
         self._loop = plain_loop.PlainLoop(modules, [], [])  # the engine finds the optimizers when they step
         peers.begin_session()
@@ -258,6 +261,11 @@ class _Training:
         peers.collectives.before, peers.collectives.after = self._shared_steps, self._align_steps
         self._driver.follow_step = self._end_step
         self._driver.begin()
+        self.engine.slow_machine.advice = "A script for torchrun cannot skip steps; a Trainer or a Node can"
+        self.engine.averager.cost.advice = _FEWER_MEANS
+        self.means = ScriptMeans(self.engine)
+        takes_means = settings.flags.get("evaluate", "consensus") == "consensus" and peers.world.size > 1
+        self._uses = Uses(modules, self.means.apply if takes_means else lambda: None)
         self._boundary = StepBoundary()
         self._depth = 0  # the number of steps in progress: one optimizer may wrap another
         self._weights, self._unseen_changes = fingerprints(self._named), 0
@@ -273,8 +281,10 @@ class _Training:
         self.engine.gossiper.step_offset = highest - self.engine.steps
 
     def see_forward(self) -> None:
-        """Raise a RuntimeError if the weights keep changing although no optimizer has been seen to step."""
+        """Prepare for a training pass. Raises a RuntimeError if weights change although no optimizer has stepped."""
         self._depth = 0  # the script may have caught an error in a step
+        self._uses.before_training_pass()
+        self.means.before_training(is_new_pass=True)
         if self._loop.steps:
             return
         before, self._weights = self._weights, fingerprints(self._named)
@@ -287,7 +297,9 @@ class _Training:
 
     @torch.compiler.disable
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        self._depth += self._trains(optimizer)
+        if self._trains(optimizer):
+            self._depth += 1
+            self.means.before_training(is_new_pass=False)
 
     @torch.compiler.disable
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -304,20 +316,26 @@ class _Training:
         engine = self.engine
         with hidden_from_autograd(engine.gossiper.vector.tensors):
             self._driver.end_step()
-        self._buffers.see_step(self._shared_steps())
         self._lag_limit.step()
         if engine.peers.world.is_outside:
             raise WorkerLost(f"the others have evicted this worker: {engine.peers.mesh.members.own.reason}")
         self._driver.begin_step()
+        self._uses.after_step()
+
+    def end_loop(self) -> None:
+        """Train no more, but still come to the means that other workers ask for."""
+        self._hooks.close()
+        self.means.has_ended = True
+        with suppress(PeerError):  # this worker's own loop has ended well
+            self._driver.wait_for_group()
+        self.engine.peers.swaps.close()
 
     def end(self, settle: bool) -> None:
         """Stop gossiping. With `settle`, first apply the swaps that are open, as the neighbours do."""
         self._hooks.close()
-        if getattr(sys, "last_value", None) is None:
-            with suppress(PeerError):  # this worker's own loop has ended well
-                self._driver.wait_for_group()
+        self._uses.close()
+        self.means.close()
         if settle:
-            self.engine.peers.swaps.close()
             self.engine.gossiper.settle()
         self.engine.release()
         self.engine.peers.mesh.limits.model_bytes = float("inf")  # the next network may be larger

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -14,12 +13,12 @@ from torch.distributed.utils import _to_kwargs
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel as TorchWrapper
 
+from lightning_decgan.compat.ddp_options import ignore_comm_hook
 from lightning_decgan.compat.patches import misfit
 
 if TYPE_CHECKING:
     from lightning_decgan.ddp.worker import Worker
 
-_log = logging.getLogger("lightning_decgan")
 
 # The arguments of torch's class that are read here, and the others that are known.
 _READ = {
@@ -93,12 +92,7 @@ class DistributedDataParallel(TorchWrapper):
         """Return the hook that gives all workers their exact mean at the end of a `join` block."""
         return _Average(self)
 
-    def register_comm_hook(self, *args: Any, **kwargs: Any) -> None:
-        """Say that the hook is not used."""
-        if dist.get_rank() == 0:
-            _log.warning("DDP's communication hook is not used: gossip sends no gradients, and compresses by itself")
-
-    _register_builtin_comm_hook = register_comm_hook
+    register_comm_hook = _register_builtin_comm_hook = ignore_comm_hook
 
     def _set_static_graph(self) -> None:
         self.static_graph = True

@@ -205,6 +205,7 @@ class _Group(ProcessGroup):
         return self._name
 
     def rank(self) -> int:
+        self._world.on_rank_read()
         return self._world.rank if self._subgroup is None else self._subgroup.index(self._mesh.worker)
 
     def size(self) -> int:

@@ -277,6 +277,8 @@ class Group:
         """Raise an error if the members will never come. `since` remembers when each reason for that was first seen."""
         mesh, now = self._mesh, time.perf_counter()
         mesh.check()
+        if errand := mesh.errand():
+            errand()
         if now - began > _INTERRUPT_SECONDS:
             self._interrupt()
         if (gone := self._why_gone()) and now - since.setdefault("gone", now) > _PARTING_SECONDS:

@@ -325,24 +325,26 @@ def test_workers_that_decide_differently_are_told_the_cause_and_the_cure(lab, ca
 
 @pytest.mark.parametrize("case", ["broadcast", "not broadcast", "own data"])
 @simulated
-def test_a_buffer_that_ddp_would_keep_equal_is_named_when_it_drifts(lab, case):
+def test_the_buffers_that_ddp_would_broadcast_are_those_of_rank_0(lab, case):
     def script(rank):
         layers = nn.Sequential(nn.utils.spectral_norm(nn.Linear(2, 2)), nn.BatchNorm1d(2))
         for name in ("codes", "set_by_first", "counter", "constant"):
             layers.register_buffer(name, torch.rand(3))
         network = DistributedDataParallel(layers, broadcast_buffers=case != "not broadcast")
         optimizer = torch.optim.SGD(network.parameters())
-        for _ in range(40):
+        for _ in range(48):
             network(torch.randn(4, 2) + 9 * rank).sum().backward()
             layers.codes = torch.eye(3)[rank]
             layers.set_by_first += rank == 0
             layers.counter += 1
             optimizer.step()
+        return [getattr(layers, name).tolist() for name in ("codes", "set_by_first", "counter")], layers[1].running_mean
 
-    results(lab, script, **({"data": "own"} if case == "own data" else {}))
-    named = ["these buffers differ between the workers: Sequential[0].codes, Sequential[0].set_by_first"]
-    for each in lab.workers:
-        assert [line.split(". ")[0] for line in each.said("buffers differ")] == named * (case == "broadcast")
+    (first, first_statistics), (second, second_statistics) = results(
+        lab, script, **({"data": "own"} if case == "own data" else {})
+    )
+    assert not torch.equal(first_statistics, second_statistics)
+    assert (first == second) == (case == "broadcast")
 
 
 @simulated

@@ -40,6 +40,8 @@ class Status(TypedDict, total=False):
     first_batch: str
     #: A short checksum of each random generator's seed, which shows if workers draw alike (`gossip/run/seeds.py`).
     seeds: dict[str, list[Any]]
+    #: Whether it runs a Fabric loop that reads its step from the strategy. Nobody can join any other.
+    reads_progress: bool
     #: With `decgan train`, the name of its site in the table of classes.
     site_name: str
     #: The names of the workers that average their gradients with this one, itself included and their leader first.

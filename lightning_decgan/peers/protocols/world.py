@@ -38,7 +38,7 @@ class World:
         moment: the point that the program has reached.
         participants: which workers take part in collectives.
         asked: which of `"rank"` and `"size"` the program has read since this set was last cleared.
-        watched: wraps the rank before the program gets it, so that the wrapper can record how the program uses it.
+        on_rank_read: a callback that runs when the program reads its rank through `torch.distributed`.
         on_enter: a callback that runs, with the mesh's lock held, when the moment has changed.
         on_ranks: a callback that gets this worker's rank and the world size whenever they may have changed.
     """
@@ -48,7 +48,7 @@ class World:
         self.moment: Moment = ()
         self.participants = Participants.ALL
         self.asked: set[str] = set()
-        self.watched: Callable[[int], int] = int
+        self.on_rank_read: Callable[[], None] = lambda: None
         self.on_enter: Callable[[], None] = lambda: None
         self.on_ranks: Callable[[int, int], None] = lambda rank, size: None
         self._position: tuple[int, ...] = (0,)  # session, epoch and batch
@@ -58,8 +58,7 @@ class World:
     def rank(self) -> int:
         """This worker's index in `workers`, or 0 while it is solo."""
         self.asked.add("rank")
-        rank = 0 if self.is_first else self.workers.index(self._mesh.worker)
-        return self.watched(rank)
+        return 0 if self.is_first else self.workers.index(self._mesh.worker)
 
     @property
     def size(self) -> int:

@@ -39,6 +39,8 @@ _BODIES: dict[str, int | Literal["model", "program"]] = {
     "result": "program",
     "message": "program",
     "edits": "program",
+    "buffers": "program",
+    "mean": "program",
     "join state": "program",
 }
 _SWAP_MODELS, _SWAP_EXTRA_BYTES = 4, 16_000_000  # a codec may widen half precision, and pad small tensors

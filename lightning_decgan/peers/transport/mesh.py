@@ -78,6 +78,7 @@ class Mesh(Dispatcher):
             which takes effect at the next `World.refresh`.
         session: the number of the current `fit`, `test` or similar call. All workers count these calls alike.
         error_name: the type of the error that has ended this session, if any. The others learn it when this one leaves.
+        errand: returns work that others need from this worker while it waits, or None. It is done without the lock.
         interrupt: is called in a wait that has lasted `NEWS_SECONDS` while no large message travels. It may raise.
     """
 
@@ -94,6 +95,7 @@ class Mesh(Dispatcher):
         super().__init__(Members(own, timeout, is_open=not self.place.workers))
         self.worker = own.number
         self.interrupt: Callable[[], None] = lambda: None
+        self.errand: Callable[[], Callable[[], None] | None] = lambda: None
         self.board = Switchboard(self, self.place)
         self._handlers |= {
             "ping": lambda message: True,
@@ -225,6 +227,13 @@ class Mesh(Dispatcher):
         with waiting(Wait.WORKERS), self.changed:
             # `ready` comes before `check`, so that if all workers hit the same error, each raises its own.
             while not (result := ready()):
+                if errand := self.errand():
+                    self.changed.release()
+                    try:
+                        errand()
+                    finally:
+                        self.changed.acquire()
+                    continue
                 waited_for = [worker for worker in missing() if worker != self.worker]
                 self.check(waited_for)
                 seconds = time.perf_counter() - began

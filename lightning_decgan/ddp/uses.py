@@ -1,0 +1,79 @@
+"""Notices that a script for torchrun is about to validate or save one of its networks.
+
+Such a script has no hooks. So a *use* is any of these between two training passes: `eval()`, a forward pass without
+gradients, `state_dict()`, and a copy or a pickle. What the script does that often in every step belongs to the step,
+as when it updates a moving average from `state_dict()`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import wraps
+from typing import Any
+
+import torch
+from torch.nn import Module
+
+from lightning_decgan.compat.patches import patched
+
+_COMPARED_STEPS = 3
+
+
+class Uses:
+    """Calls `on_use` before the script uses one of the `networks` in a way that its last steps have not."""
+
+    def __init__(self, networks: Module, on_use: Callable[[], None]) -> None:
+        self._networks, self._on_use = networks, on_use
+        self._layers = {*map(id, networks.modules())}
+        self._counts = Counter[str]()  # the uses since the last step, by their kind
+        self._earlier = deque[Counter[str]](maxlen=_COMPARED_STEPS)
+        self._has_stepped = False
+        self._hooks, self._patches = ExitStack(), ExitStack()
+        replacements = {name: self._watched(name) for name in ("train", "state_dict", "__getstate__")}
+        self._patches.enter_context(patched(Module, **replacements))
+
+    def after_step(self) -> None:
+        """Begin to count anew, and to watch forward passes."""
+        if self._has_stepped:  # what precedes the first step is the script's setup
+            self._earlier.append(self._counts)
+        self._counts, self._has_stepped = Counter(), True
+        self._hooks.close()
+        for network in self._networks.children():
+            if not isinstance(network, torch.jit.ScriptModule):  # it takes no hooks
+                self._hooks.enter_context(network.register_forward_pre_hook(self._before_forward))
+
+    def before_training_pass(self) -> None:
+        """Stop watching forward passes. The hooks would break a compiled graph, and a step must keep its weights."""
+        self._hooks.close()
+
+    def close(self) -> None:
+        """Stop watching."""
+        self._hooks.close()
+        self._patches.close()
+
+    def _watched(self, name: str) -> Callable[..., Any]:
+        original = getattr(Module, name)
+
+        @wraps(original)
+        def method(layer: Module, *args: Any, **kwargs: Any) -> Any:
+            stays_in_training = name == "train" and (args[0] if args else kwargs.get("mode", True))
+            if id(layer) in self._layers and not stays_in_training:
+                self._see(name)
+                if name == "__getstate__":  # a copy must not have the hooks
+                    self._hooks.close()
+            return original(layer, *args, **kwargs)
+
+        return method
+
+    @torch.compiler.disable
+    def _before_forward(self, network: Module, _: Any) -> None:
+        if not torch.is_grad_enabled():
+            self._see(f"a forward pass with training={network.training}")
+
+    def _see(self, kind: str) -> None:
+        self._counts[kind] += 1
+        if self._has_stepped and self._counts[kind] > min((each[kind] for each in self._earlier), default=0):
+            self._hooks.close()  # they would keep the script from exporting a network
+            self._on_use()
