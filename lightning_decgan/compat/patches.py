@@ -2,8 +2,7 @@
 
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
-Python's and NumPy's code is not compared: `exits.py` replaces `sys.exit`, `strategy/requeue.py` wraps `Process.start`,
-and `gossip/run/twisters.py` gives their global random generators a subclass.
+Python's code is not compared: `exits.py` replaces `sys.exit`, and `strategy/requeue.py` wraps `Process.start`.
 """
 
 from __future__ import annotations
@@ -27,12 +26,15 @@ PATCHES = {
     # ---- on one Trainer, by strategy/routes.py and strategy/rerouting.py ----
     f"{_LOOPS}:_TrainingEpochLoop.advance": "skips batches, and avoids a broadcast in each",
     f"{_LOOPS}:_TrainingEpochLoop.on_advance_end": "chooses the model and the data to validate",
+    f"{_LOOPS}:_FitLoop.on_advance_start": "takes over the seeds that hooks have set",
     f"{_LOOPS}:_FitLoop.on_advance_end": "pairs the collectives at the end of an epoch",
     f"{_LOOPS}:_FitLoop.max_batches": "notices that the program reads the length of an epoch",
     "lightning.pytorch:Trainer.save_checkpoint": "makes all workers meet before the model is read",
     f"{_CONNECTORS}.checkpoint_connector:_CheckpointConnector.resume_start": "fetches a file from another machine",
     "lightning.pytorch.plugins:Precision.clip_gradients": "scales the limit to one worker's larger gradients",
     f"{_CONNECTORS}.logger_connector.result:_ResultCollection.log": "avoids a collective for each value",
+    f"{_CONNECTORS}.logger_connector.logger_connector:_LoggerConnector.log_metrics": "reduces the values of steps",
+    "lightning.pytorch.profilers:Profiler.profile": "tells whose hook reads a rank or the length of an epoch",
     f"{_CONNECTORS}.data_connector:_DataLoaderSource.dataloader": "builds all workers' loaders from one random state",
     "lightning.pytorch.callbacks:ModelCheckpoint.on_train_batch_end": "avoids comparing clocks in each batch",
     "lightning.pytorch.callbacks:ModelCheckpoint.file_exists": "shares its collective with the save that follows",
@@ -42,6 +44,9 @@ PATCHES = {
     f"{_ACCELERATOR}:_AcceleratorConnector._check_config_and_set_final_flags": "accepts the strategy on Apple's GPU",
     f"{_ACCELERATOR}:ParallelStrategy": "is hidden during that check",
     "torch.distributed:is_initialized": "keeps Lightning from making a gloo group around prepare_data",
+    # ---- by fabric.py and strategy/sync_batchnorm.py ----
+    "torch.nn.parallel:DistributedDataParallel.register_comm_hook": "is given to Fabric's wrapper, and does nothing",
+    "torch.nn.modules.batchnorm:_BatchNorm.forward": "normalizes over the batches of a machine's devices",
     # ---- by strategy/like_ddp.py, strategy/rerouting.py and strategy/launchers.py ----
     "lightning.pytorch:Trainer.model": "is a proxy with DDP's attributes",
     f"{_LOOPS}.fetchers:_PrefetchDataFetcher.__next__": "is behind a proxy that yields this worker's share",
@@ -69,6 +74,9 @@ PATCHES = {
     "lightning.pytorch.tuner:Tuner.scale_batch_size": "searches without gossip on a Trainer for one device",
     "hydra.core.utils:datetime": "gives all workers the same output folder",
     "torch.nn.parallel:DistributedDataParallel": "gossips instead of averaging gradients",
+    "torch.nn:Module.train": "gives a script that validates the mean of all workers",
+    "torch.nn:Module.state_dict": "gives a script that saves the mean of all workers",
+    "torch.nn:Module.__getstate__": "does the same for a script that copies or pickles a network",
     "torch.distributed:init_process_group": "connects to the run",
     "torch.distributed:new_group": "uses the run's connections",
     "torch.distributed:monitored_barrier": "works without gloo",

@@ -34,6 +34,8 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_decgan.engine.averager import Averager
+from lightning_decgan.engine.broadcasts import Broadcasts
+from lightning_decgan.engine.costs import CostOfMeans, SlowMachine
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.gradients import Gradients
 from lightning_decgan.engine.influence import Influence
@@ -118,20 +120,21 @@ class Engine:
         self.drift = Drift(self.events, has_sites=lambda: bool(self.correction.share))
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
         self._stall_warning = StallWarning(mesh, settings, self.events)
+        self.slow_machine = SlowMachine(mesh, self.events, speaks=lambda: self.sites.is_first_of_machine)
 
         # Who takes part, and how far each has come.
         self.sites = Sites(peers, settings)
         self.group = Group(collectives, interrupt)
         mesh.note(group=None)
         self.roster = Roster(mesh, self.events, self.sites.among)
-        self._influence = Influence(peers, settings, self.policy, self.group, self.roster)
+        self._influence = Influence(peers, settings, self.group, self.roster)
         self.clock = Clock(mesh, is_shared=False)
         self.pacing = Pacing(peers, self.clock, self.roster)
         self.freshness = Freshness()
         self._freshness_watch = FreshnessWatch(self.freshness, mesh, self.roster, self.events, settings.gossip_every)
         self._batches_with_collectives = 0  # counts consecutive batches only
         self._steps_before_batch = 0
-        self._collective_seconds_before_batch = 0.0
+        self._waited_seconds_before_batch = 0.0
         self._steps_at_failure: dict[int, int] = {}  # how far the run was when the script of each worker failed
 
         # The model, and what moves it.
@@ -175,7 +178,10 @@ class Engine:
             pacing=self.pacing,
             freshness_watch=self._freshness_watch,
             drift=self.drift,
+            cost=CostOfMeans(self.events, speaks=lambda: self.sites.is_first_of_machine),
         )
+        self.broadcasts = Broadcasts(module, peers, self.sites, self._layout, self.group, self.roster)
+        self.consensus.broadcasts = self.broadcasts
         self.joiner = Joiner(self, training, self._freshness_watch)
 
         collectives.outlive_losses = self.policy.outlives_losses
@@ -228,6 +234,9 @@ class Engine:
         self.consensus.inventory.trained = {id(each) for each in module.parameters() if each.requires_grad}
         self.peers.collectives.is_by_moment = self.policy.pairs_by_moment
         self.clock.is_shared = not self.settings.mode.has_rounds
+        self.roster.may_skip = self.policy.may_skip
+        if self.policy.may_skip or not self.settings.overlap:
+            self.slow_machine.advice = None
         self.recorder.begin()
         mesh.on("about", lambda message: message.head == session and self._about)
         self.launcher.restart.note_begin()
@@ -240,6 +249,8 @@ class Engine:
         # An outer step moves the mean when its exchange is applied, and `Auto` may let exchanges finish late.
         if self.settings.outer is not None or self.exchanges.may_use_auto:
             self.gossiper.may_be_late = True
+        if self.settings.buffers != "local":
+            self.broadcasts.begin(self.steps)
         self.watch_updates()
         self.gossiper.begin_timing()
 
@@ -248,12 +259,9 @@ class Engine:
     def begin_batch(self, position: Position) -> None:
         """Start a batch; `position` is its epoch and its number within that epoch, counted from 1."""
         world = self.peers.world
-        collectives = self.peers.collectives
         world.enter((*position, 0))
         self.update_members()
         self.exchanges.assign_codebook_restarts()
-        if self.policy.has_barrier:
-            collectives.gather_values("the beginning of a batch", None)
         factors = self.replicas.broadcast(NEXT_BATCH, self._influence.factors())
         self.replicas.compare()
         self.gradients.watch_parameters()
@@ -263,7 +271,13 @@ class Engine:
         self.optimizers.pace_factor, self.optimizers.scale.workers = factors
         self.roster.stopwatch.start(self.gossiper.vector.device)
         self._steps_before_batch = self.steps
-        self._collective_seconds_before_batch = collectives.seconds
+        self._waited_seconds_before_batch = self._waited_seconds
+
+    @property
+    def _waited_seconds(self) -> float:
+        """How long this worker has waited for others so far. With rounds, a slower neighbour makes its gossip late."""
+        for_gossip = self.gossiper.totals.wait_seconds if self.settings.mode.has_rounds else 0.0
+        return self.peers.collectives.seconds + self.broadcasts.seconds + for_gossip
 
     def correct_gradients(self, optimizer: Optimizer, scaler: Any = None) -> None:
         """Correct the gradients for this site's data now, and not in the step. See `Node.correct_gradients`."""
@@ -285,6 +299,7 @@ class Engine:
         self._exchange()
         # Only the leader has added increments. Its followers need them before they compute the next gradient.
         self.replicas.broadcast("the gossip after a step", None, with_buffers=True)
+        self.broadcasts.after_step(self.steps + self.gossiper.step_offset, may_wait=not self.policy.may_skip)
         self._close_step()
 
     def _complete_update(self) -> float:
@@ -317,6 +332,8 @@ class Engine:
         self.exchanges.update_compression()
         self.freshness.count_step(self.optimizers.pace_factor)
 
+        self.consensus.zeros.see_step(self.gossiper.vector.tensors, self.steps)
+
         # This is the gossip itself: it counts the step, adds the increments and takes the snapshot.
         self.gossiper.step()
 
@@ -347,7 +364,7 @@ class Engine:
         self.optimizers.is_training = False
         self.launcher.restart.note_batch(self.steps)
         has_stepped = self.steps > self._steps_before_batch
-        waited_seconds = collectives.seconds - self._collective_seconds_before_batch
+        waited_seconds = self._waited_seconds - self._waited_seconds_before_batch
         finished_step = None
         if has_stepped:
             finished_step = self.steps
@@ -358,11 +375,11 @@ class Engine:
             self._batches_with_collectives += 1
         else:
             self._batches_with_collectives = 0
-        roster.may_skip = self._batches_with_collectives < _LOCKSTEP_BATCHES
+        roster.may_skip = self.policy.may_skip and self._batches_with_collectives < _LOCKSTEP_BATCHES
         enters_lockstep = self._batches_with_collectives == _LOCKSTEP_BATCHES
-        if enters_lockstep and self.policy.weights_by_speed and self.peers.world.is_first:
-            detail = f"the program calls {call} in its batches, so all workers wait for the slowest"
-            self.events.add_once("pace", self.steps, None, detail)
+        if enters_lockstep and not self.settings.mode.has_rounds and self.peers.world.is_first:
+            detail = f"the program calls {call} in its batches, so each step waits for all workers"
+            self.events.add_once("lockstep", self.steps, None, detail)
         if not self.settings.mode.has_rounds and not self.peers.world.is_outside:
             self.clock.publish(record or self._training.batch_record(), is_urgent)
 
@@ -433,14 +450,18 @@ class Engine:
         remaining = len(mesh.view.workers)
         if has_changed and remaining < self.settings.min_workers and not self.settings.mode.is_open:
             raise WorkerLost(f"{remaining} workers are left, fewer than min_workers={self.settings.min_workers}")
-        if self.roster.is_due and not self.settings.mode.has_rounds:
+        if self.roster.is_due:
             self.publish_status()
+            self.slow_machine.look(self.steps)
         elif self.steps.bit_count() == 1 and not self.settings.mode.has_rounds:  # a short run ends before that is due
             self.sites.warn_if_not_compared()
         self.launcher.follow(mesh)
 
     def publish_status(self) -> None:
         """Publish this worker's speed and distance from its neighbours, and recompute the averaging weights."""
+        if self.settings.mode.has_rounds:
+            self.roster.publish_speed()
+            return
         report = self.gossiper.last_report
         if report is not None and report.neighbor_distance is not None:
             self.peers.mesh.note(distance=report.neighbor_distance)
@@ -456,6 +477,7 @@ class Engine:
 
     def settle(self) -> None:
         """Apply the exchange in flight if a neighbour may have applied its half. A whole group must call this."""
+        self.averager.note_zeros()
         self.gossiper.settle()
         self.replicas.broadcast("the gossip before a mean", None)
 
@@ -503,6 +525,7 @@ class Engine:
             codebook.follow(is_first=True)
         self.gossiper.close()
         self.correction.begin_anew()  # frees its memory
+        self.consensus.zeros.forget()
         self.peers.swaps.close()
         self.gossiper.vector.leave_device()
         self.peers.collectives.forget_gossip()

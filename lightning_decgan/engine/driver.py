@@ -53,6 +53,11 @@ class LoopDriver:
         self._is_progress_read = True
         return self.engine.steps
 
+    @property
+    def counts_steps_itself(self) -> bool:
+        """Whether the loop has never read `progress`, and so cannot continue from another worker's step."""
+        return not self._is_progress_read
+
     def begin(self, has_described_data: bool = False) -> None:
         """Start the run or join it, and begin the first step."""
         if not has_described_data:
@@ -75,7 +80,7 @@ class LoopDriver:
             engine.move_to(loop.steps)  # a skip or a rejoin has moved the loop
             engine.wait_for_stragglers()
             engine.move_to(loop.steps)  # this worker may also rejoin while it waits
-            if engine.roster.stays_slower and not self._is_progress_read:
+            if engine.policy.may_skip and engine.roster.stays_slower and not self._is_progress_read:
                 detail = (
                     "all workers wait for this slower one, which cannot skip steps because the training loop counts"
                     " them itself. Read the step count from `node.progress` (or `fabric.strategy.progress`) instead"
@@ -85,6 +90,7 @@ class LoopDriver:
 
     def end_step(self, samples: int = 1) -> None:
         """Count a step of this many samples, and gossip. Call this when all optimizers have stepped."""
+        self._loop.refuse_if_lacking()  # until now the loop could have loaded its own
         self._loop.steps += 1
         self.engine.gossip()
         self.engine.end_batch(samples)

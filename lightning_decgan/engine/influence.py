@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lightning_decgan.gossip.run.mode import PacePolicy
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.weighting import share_of
@@ -18,32 +17,21 @@ class Influence:
 
     peers: Peers
     settings: Settings
-    policy: PacePolicy
     group: Group
     roster: Roster
 
-    @property
-    def _has_weights(self) -> bool:
-        """Whether workers are weighted by their speeds or their sites, rather than equally."""
-        return self.policy.weights_by_speed or self.roster.has_sites
-
     def mass_in_mean(self) -> float:
-        """Return the weight of this worker's group in the mean of all workers."""
-        if self._has_weights:
-            return self.roster.weight.mass
-        if self.settings.mode.has_rounds:  # `factors` weights the groups
-            return 1.0
-        return self.group.size
+        """Return the weight of this worker's group in the mean of all workers. With rounds, `factors` weights it."""
+        return 1.0 if self.settings.mode.has_rounds else self.roster.weight.mass
 
     def factors(self) -> tuple[float, float]:
         """Return the factor on this worker's steps, and the number of groups N for the factor √N."""
-        if self._has_weights:
+        if not self.settings.mode.has_rounds:
             return self.roster.weight.factor, self.roster.effective_workers
         sizes = self.roster.sizes(self.peers.world.workers)
         workers = sizes.total()
-        factor = 1.0
-        if self.settings.mode.has_rounds:  # all leaders weigh the same in a swap, so a larger group takes larger steps
-            factor = self.group.size * len(sizes) / workers
+        # All leaders weigh the same in a swap, so a larger group takes larger steps.
+        factor = self.group.size * len(sizes) / workers
         return factor, workers / max(sizes.values())
 
     @property

@@ -6,16 +6,20 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import torch
+from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_decgan.engine import connection
+from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed
+from lightning_decgan.peers.rendezvous.elastic import refuse
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.utils.local_state import without_local_state
@@ -48,13 +52,22 @@ class PlainLoop:
         self._optimizers = [*optimizers]
         self.schedulers = [*schedulers]
         self.steps = 0
+        self.lacking: list[str] = []  # the changed buffers that this worker has not got when it joined
         self._sharing: SharingPolicy | None = None
+        self._buffers_at_start: dict[str, Any] = {}
 
     def guard(self, sites: Sites) -> None:
         """Check the user's declarations, and from now on keep out of copies what may not be sent."""
         self._sharing = sites.sharing(self._module)
         self._sharing.declarations.check()
         SiteMetrics.declare(self._sharing.is_shared_metric)
+        self._buffers_at_start = fingerprints(self._undeclared_buffers(self._sharing.between_sites(True)))
+
+    def _undeclared_buffers(self, sharing: SharingPolicy) -> dict[str, Tensor]:
+        """Return the buffers that stay at this site, although the user has not declared them each worker's own."""
+        dense = ((name, each) for name, each in self._module.named_buffers() if each.layout == torch.strided)
+        staying = ((name, each) for name, each in dense if not sharing.allows(name, each))
+        return {name: buffer for name, buffer in staying if sharing.declarations.of(name) is None}
 
     def modules(self) -> list[Module]:
         """Return the model, as a list of one module."""
@@ -83,15 +96,29 @@ class PlainLoop:
         state["optimizers"] = [*map(without_local_state, state["optimizers"])]
         if self._sharing is not None:
             state["state_dict"] = self._sharing.select(state["state_dict"])
+            now = fingerprints(self._undeclared_buffers(self._sharing))
+            changed = (name for name, each in now.items() if each != self._buffers_at_start.get(name))
+            state["lacking"] = [*map(self._sharing.known_part, changed)]
         return state
 
     def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
         """Load what `copy` has returned, and keep this worker's own values for the rest."""
+        self.lacking = copy.pop("lacking", []) if is_new else []
         weights = copy["state_dict"]
         if self._sharing is not None:
             weights = self._sharing.between_sites(False).select(weights)
         weights = completed(weights, self._module.state_dict())
         self.load_state_dict(copy | {"state_dict": weights})
+
+    def refuse_if_lacking(self) -> None:
+        """End a worker that has joined, and would train without a buffer that the run has changed."""
+        for name in self.lacking:
+            refuse(
+                f"this worker cannot join: the training has changed the buffer {name}, which may hold samples and so is"
+                f" not sent. Start all machines with --shared-attribute {name} to send it, or with --own-attribute"
+                f" {name} if each worker may begin afresh. If the machines' data is the same or not confidential,"
+                " --data shared sends all"
+            )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the module, optimizers and schedulers, and the step count."""

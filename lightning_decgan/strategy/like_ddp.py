@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.utils.data._utils.signal_handling import _set_SIGCHLD_handler
 
+from lightning_decgan.compat.ddp_options import ignore_comm_hook
 from lightning_decgan.compat.lightning_api import SLURMEnvironment
 from lightning_decgan.compat.patches import Proxy, patch_signal
 from lightning_decgan.engine.no_sync import SyncSwitches
@@ -52,6 +53,8 @@ class Unwrapped(Proxy):
     def process_group(self) -> Any:
         """The process group of all workers."""
         return torch.distributed.group.WORLD
+
+    register_comm_hook = _register_builtin_comm_hook = staticmethod(ignore_comm_hook)
 
     def join(self, *_: Any, **__: Any) -> Any:
         """Return a context that does nothing: unequal numbers of batches need no special handling here."""

@@ -46,7 +46,16 @@ def test_a_script_loads_its_own_checkpoint_with_objects_where_ddp_does(runs: dic
 
 def test_a_slower_mac_joins_and_keeps_its_own_pace(lab: Lab) -> None:  # noqa: F811
     """One names the strategy and one passes an object, which Lightning would refuse with Apple's GPU."""
-    lab.start("--address", "127.0.0.1", "--port", str(lab.port), script=SCRIPT, arguments=(lab.folder, "name"))
+    lab.start(
+        "--address",
+        "127.0.0.1",
+        "--port",
+        str(lab.port),
+        "--pace",
+        "own",
+        script=SCRIPT,
+        arguments=(lab.folder, "name"),
+    )
     lab.wait_until((lab.folder / "begun").exists)
     lab.start("--join", lab.invitation, script=SCRIPT, arguments=(lab.folder, "object"))
     lab.wait_until(lambda: all(machine.poll() is not None for machine in lab.machines))

@@ -13,7 +13,6 @@ from contextlib import suppress
 import torch
 
 from lightning_decgan.gossip.model.layout import caches
-from lightning_decgan.gossip.sharing.names import OF_THE_MACHINE
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.gossip.tensors.vector import describe_tensors
 from lightning_decgan.peers.protocols.averages import copy_from_first
@@ -21,6 +20,9 @@ from lightning_decgan.peers.protocols.collectives import Collectives
 
 _MOST_DIFFERENCES = 5  # an error message lists at most this many differences of a kind
 _LIBRARIES = (sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages())
+
+# These methods may differ between machines, because they set paths and batch sizes.
+_OF_THE_MACHINE = re.compile(r"__\w+__|\w+_dataloader|prepare_data|setup")
 
 
 def describe_module(module: torch.nn.Module, with_buffers: bool = True, left_out: Collection[str] = ()) -> list[str]:
@@ -101,7 +103,7 @@ def digest_code(module: torch.nn.Module) -> dict[str, str]:
     digests = {}
     for cls in {cls for layer in module.modules() for cls in type(layer).__mro__}:
         for name, method in vars(cls).items():
-            if not inspect.isfunction(method) or OF_THE_MACHINE.fullmatch(name):
+            if not inspect.isfunction(method) or _OF_THE_MACHINE.fullmatch(name):
                 continue
             with suppress(OSError, TypeError):  # it has no source file
                 is_installed = inspect.getfile(inspect.unwrap(method)).startswith(_LIBRARIES)

@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parameter import is_lazy
+from torch.nn.utils.parametrizations import _SpectralNorm
 
 from lightning_decgan.gossip.tensors.views import as_real, sample
 from lightning_decgan.peers.protocols.checksum import checksum
@@ -147,8 +148,14 @@ def find_sources(
 
 
 def statistics(module: Module) -> set[int]:
-    """Return the ids of the buffers of normalization layers, which each worker computes from its own batches."""
-    return {id(buffer) for layer in module.modules() if isinstance(layer, _NormBase) for buffer in layer.buffers()}
+    """Return the ids of the buffers of normalization layers, which each worker computes for itself."""
+    found = set[int]()
+    for layer in module.modules():
+        for name, buffer in layer._buffers.items():
+            is_spectral = name.endswith(("_u", "_v")) and f"{name[:-2]}_orig" in layer._parameters
+            if is_spectral or isinstance(layer, _NormBase | _SpectralNorm):
+                found.add(id(buffer))
+    return found
 
 
 def is_mask_or_spectral_vector(name: str, names: Collection[str]) -> bool:

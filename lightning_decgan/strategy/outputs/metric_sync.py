@@ -3,11 +3,14 @@
 Lightning reduces each value, and the number of samples behind it, separately. On a high-latency network two logged
 metrics would cost four latencies, and a value that only one worker has logged would be paired with an unrelated
 collective. Here, reading the first value reduces all of them together, matched by name.
+
+A step's value is reduced at once only if a callback or a scheduler monitors it. `step_values.py` serves the loggers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,7 +21,9 @@ from lightning_decgan.gossip.sharing.policy import token_for
 from lightning_decgan.peers.backend import reduction
 from lightning_decgan.strategy import internals, like_ddp
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.outputs.step_values import StepValues
 from lightning_decgan.strategy.traits import monitored_names
+from lightning_decgan.utils.temporary import changed
 
 
 class Logs:
@@ -26,13 +31,16 @@ class Logs:
 
     Attributes:
         share: this worker's samples in a validation with unequal shares; otherwise 0.
-        names_before_epoch_end: the names of the values that were logged elsewhere than in `on_train_epoch_end`.
     """
 
     def __init__(self, run: Run) -> None:
         self._run, self.share = run, 0
-        self.names_before_epoch_end: set[str] = set()
+        self._reduced: set[str] = set()  # the names whose last values have been reduced at once
+        self._step_values: StepValues | None = None
         self._logged: str | None = None  # the name of the value that is being logged
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_step_values": None}
 
     def log(self, original: Callable[..., None], fx: str, name: str, value: Any, **settings: Any) -> None:
         """Call Lightning's `log` with our own reduce function, unless the user has named a process group."""
@@ -40,8 +48,6 @@ class Logs:
             settings["sync_dist_fn"] = _Sync(self)
         if self.share and fx == "on_validation_epoch_end" and settings.get("batch_size") is None:
             settings["batch_size"] = self.share  # Lightning would give every worker's mean the weight 1
-        if fx != "on_train_epoch_end" and name not in self.names_before_epoch_end:
-            self.names_before_epoch_end |= {name, f"{name}_step", f"{name}_epoch"}
         self._logged = name
         try:
             original(fx, name, value, **settings)
@@ -55,8 +61,10 @@ class Logs:
         samples.
         """
         if self._logged is not None:
+            self._reduced.discard(self._logged)
             if self._run.connection is not None and self._is_monitored(self._logged):
                 like_ddp.reduce(self._run, value, reduce_op)
+                self._reduced.add(self._logged)
             return value
         # This is the second call for a mean. The first has returned the finished mean, so Lightning must divide by one.
         if caller.result is not None:
@@ -76,9 +84,44 @@ class Logs:
         is_monitored_anywhere = bool(tokens) and any(token_for(each) in tokens for each in names)
         if not is_monitored_anywhere and monitored_names(trainer).isdisjoint(names):  # a monitor may change later
             return False
+        if self._run.settings.pace != "own":
+            return True
         # At their own pace, workers reduce only the last value before an epoch ends or a validation begins.
-        is_last = trainer.training and (trainer.is_last_batch or internals.is_validation_due(trainer))
-        return self._run.settings.mode.has_rounds or is_last
+        with self._run.accesses.ignored():
+            return trainer.training and (trainer.is_last_batch or internals.is_validation_due(trainer))
+
+    def log_metrics(self, original: Callable[..., None], metrics: dict[str, Any], step: int | None = None) -> None:
+        """Replace Lightning's `log_metrics`, so that loggers get a step's values reduced over all workers."""
+        run, trainer = self._run, self._run.trainer
+        self.write_rows()
+        operations = {
+            name: metric.meta.sync.op
+            for name, metric in internals.values_of_step(trainer)
+            if name in metrics and _is_synced(metric) and metric.meta.name not in self._reduced
+        }
+        is_in_batch = internals.is_in_batch(trainer)
+        if not (operations and is_in_batch) or run.connection is None or run.peers.collectives.is_alone:
+            original(metrics, step=step)
+            return
+        values = dict(metrics)
+        if step is None and "step" not in values:  # Lightning would take these two when the row is written
+            values.setdefault("epoch", trainer.current_epoch)
+            step = internals.logging_step(trainer)
+        self._step_values = self._step_values or StepValues(run.peers)
+        order = internals.logging_step(trainer) if step is None else step
+        self._step_values.add(order, values, operations, partial(self._write_row, original, step))
+        trainer._logger_connector._logged_metrics.update(metrics)
+
+    def _write_row(self, original: Callable[..., None], step: int | None, values: dict[str, Any]) -> None:
+        with changed(self._run.trainer._logger_connector, _logged_metrics={}):  # these are no longer the latest
+            original(values, step=step)
+
+    def write_rows(self, is_last_call: bool = False) -> None:
+        """Write the rows that have waited for other workers' values. After the last call, none waits."""
+        if self._step_values is not None:
+            self._step_values.write_complete(is_last_call)
+        if is_last_call:
+            self._step_values = None
 
     def reduce(self, until: Any = None) -> Any:
         """Reduce the pending epoch values until the metric `until` is done, and return its result.
@@ -113,12 +156,8 @@ class Logs:
 
     def _due(self) -> dict[str, Any]:
         """Return the epoch values that were logged with `sync_dist=True` and have yet to be reduced, by key."""
-
-        def is_due(sync: Any) -> bool:
-            return isinstance(sync.fn, _Sync) and sync.should and not sync.rank_zero_only
-
         values = internals.uncomputed_values(self._run.trainer, only_at_end=True)
-        return {key: metric for key, metric in values if metric.is_tensor and is_due(metric.meta.sync)}
+        return {key: metric for key, metric in values if metric.is_tensor and _is_synced(metric)}
 
 
 class _Sync:
@@ -136,6 +175,11 @@ class _Sync:
         return isinstance(other, _Sync)
 
     __hash__ = object.__hash__
+
+
+def _is_synced(metric: Any) -> bool:
+    sync = metric.meta.sync
+    return isinstance(sync.fn, _Sync) and sync.should and not sync.rank_zero_only
 
 
 def _has_torchmetrics(module: torch.nn.Module) -> bool:

@@ -40,6 +40,7 @@ class Files:
     def __init__(self, run: Run) -> None:
         self._run = run
         self.folders: list[str] = []
+        self._project = ""  # the folder into which all workers of this machine write their shards
         self.split_suffix = self.own_suffix = ""
         self._logs_suffix: str | None = None  # the suffix with which this worker logs; None if it does not log
         self._run_name = ""  # the run whose files are on this machine
@@ -71,15 +72,20 @@ class Files:
     def own_folders(self) -> list[str]:
         """Return this worker's project and home folders."""
         home = os.path.expanduser("~")  # this is "/" in some containers, and every path would be below it
-        project = self._run.trainer.default_root_dir
+        project = self._project or self._run.trainer.default_root_dir
         return [project] if home == "/" else [project, home]
 
     # ---- who writes ----
 
     def agree(self) -> None:
         """Give all workers worker 0's folders and log versions, so that any can take over. All must call this."""
+        self._project = ""
         own = self._describe(self.own_folders())
-        first = self._run.gather_values(self._between_machines(own))[0]
+        node = self._run.trainer.node_rank
+        reports = self._run.gather_values([node, self._between_machines(own)])
+        _, first = reports[0]
+        if self._run.settings.mode.has_rounds:
+            self._project = _common_project(first, next(its for its_node, its in reports if its_node == node))
         if self._run.settings.data == "own":
             first = self._run.sites.from_first_of_machine("the folders of logs", own)
         mesh, world = self._run.peers.mesh, self._run.peers.world
@@ -194,6 +200,17 @@ class Files:
         folders = [saver.dirpath and self.on_this_machine(saver.dirpath) for saver in savers]
         folders += [logger.log_dir if hasattr(logger, "_version") else None for logger in trainer.loggers]
         return [os.stat(folder).st_ino if folder and os.path.isdir(folder) else None for folder in folders]
+
+
+def _common_project(first: Mapping[str, Any], first_here: Mapping[str, Any]) -> str:
+    """Return the project folder of this machine, given the descriptions of worker 0 and of this machine's first.
+
+    Hydra names a folder after the second in which a process starts. If worker 0's is here too, the disk is shared.
+    """
+    folder = first["folders"][0]
+    hydra = sys.modules.get("hydra.core.hydra_config")
+    is_shared = hydra is not None and hydra.HydraConfig.initialized() and os.access(folder, os.W_OK)
+    return folder if is_shared else first_here["folders"][0]
 
 
 def _tracked_run(logger: Any) -> str | None:
