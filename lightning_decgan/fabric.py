@@ -23,8 +23,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
+from lightning_decgan.compat.ddp_options import OPTIONS_OF_DDP, follow_options, ignore_comm_hook
 from lightning_decgan.compat.exits import watch_exits
 from lightning_decgan.compat.lightning_api import PACKAGE, ClusterEnvironment, set_rank_zero
+from lightning_decgan.compat.patches import patch
 from lightning_decgan.engine.connection import connect
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
@@ -34,11 +36,12 @@ from lightning_decgan.engine.step_boundary import StepBoundary
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules
-from lightning_decgan.gossip.run.seeds import BEFORE_TRAINING, RandomNumbers, draw_own_random_numbers
+from lightning_decgan.gossip.run.seeds import RandomNumbers, draw_own_random_numbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import describe_error
 from lightning_decgan.peers import PeerError
+from lightning_decgan.peers.membership.status import Status
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse, report_refusal
 from lightning_decgan.peers.rendezvous.meeting import Peers
@@ -52,18 +55,16 @@ from lightning_decgan.utils.checks import check_choice
 
 if TYPE_CHECKING or PACKAGE == "lightning.pytorch":
     from lightning.fabric.strategies import DDPStrategy, Strategy
+    from lightning.fabric.wrappers import _FabricModule
 else:
     from lightning_fabric.strategies import DDPStrategy, Strategy
+    from lightning_fabric.wrappers import _FabricModule
 
 _SEED_SPACING = 1 << 20  # the distance between two workers' seeds; a sampler adds the epoch to its seed
-_OPTIONS_OF_DDP = (
-    "find_unused_parameters", "static_graph", "gradient_as_bucket_view", "bucket_cap_mb", "broadcast_buffers",
-    "process_group_backend",
-)  # fmt: skip
 _TOO_LATE = (
     "a worker cannot join a Fabric loop that has begun: the loop counts its own steps. To begin on several machines"
-    " together, start the first with decgan run --min-workers N. To join at any time, start it with --pace own, and let"
-    " the loop go by fabric.strategy.progress"
+    " together, start the first with decgan run --min-workers N. To join at any time, let the loop go by"
+    " fabric.strategy.progress"
 )
 
 
@@ -74,10 +75,10 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
 
     Args:
         pace: `"equal"`: every worker does every step, so the loop may count its steps itself. `"own"`: a slower worker
-            skips steps, and others can join at any time; the loop must then read its step from `progress`.
+            skips steps. For that, and for a worker to join later, the loop must read its step from `progress`.
         start_method: `"popen"`, `"spawn"`, `"fork"` or `"forkserver"`, as for Fabric's `DDPStrategy`.
-        **settings: the settings of `Node`. With `decgan run` at equal pace, the run begins when `min_workers` workers
-            are there. Options of DDP such as `find_unused_parameters` are accepted, and have no effect.
+        **settings: the settings of `Node`. With `decgan run`, the run begins when `min_workers` workers are there.
+            Options of DDP are accepted as by the Trainer's strategy.
 
     Raises:
         ValueError, TypeError: a setting is not valid.
@@ -101,8 +102,8 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         super().__init__()
         check_choice("pace", pace, ("equal", "own"))
         check_choice("start_method", start_method, ("popen", "spawn", "fork", "forkserver"))
-        settings = {name: value for name, value in settings.items() if name not in _OPTIONS_OF_DDP}
-        self.settings = Settings(pace=pace, **settings)
+        of_gossip = {name: value for name, value in settings.items() if name not in OPTIONS_OF_DDP}
+        self.settings = Settings(pace=pace, **follow_options(settings) | of_gossip)
         self._start_method = start_method
         # Fabric fills in these three.
         self.cluster_environment: Any = None
@@ -135,7 +136,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
 
         Read it only after `fabric.setup` and `fabric.load`, because a late worker joins the run on the first read.
         """
-        return self._begin().progress
+        return self._begin(reads_progress=True).progress
 
     def average(self) -> None:
         """Give the models the exact mean of all workers. All workers must call this; `fabric.save` calls it too."""
@@ -241,14 +242,12 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         super().setup_environment()
         place = partial(start.find_place, environment, self.num_nodes, "")
         self._peers = connect(settings, environment.world_size(), place)
+        # What `fabric.setup` returns passes this call on to DDP's wrapper, which does not exist here.
+        patch(_FabricModule, register_comm_hook=ignore_comm_hook)
         if environment.world_size() > 1:
             watch_exits()
-        if settings.mode.is_open and settings.pace == "equal":
-            # With fewer than `min_workers`, training pauses until others join. Here none can, so never pause.
-            settings.min_workers = 1
-            if self._peers.world.is_outside:
-                report_refusal(self._peers.mesh, _TOO_LATE)
-                refuse(_TOO_LATE)
+        if settings.pace == "equal" and self._peers.world.is_outside and not _can_be_joined(self._peers):
+            self._refuse_if_late(self._peers)
         set_rank_zero(self.global_rank)
 
     @override
@@ -353,12 +352,17 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
                 " steps: optimizer = fabric.setup_optimizers(optimizer)"
             )
 
-    def _begin(self) -> LoopDriver:
+    def _begin(self, reads_progress: bool = False) -> LoopDriver:
         """Return the driver, creating it on first use, because models and optimizers may be set up one by one."""
         if self._driver is not None:
             return self._driver
         if self._peers is None or not self._loop.optimizers():
             raise RuntimeError("there is no progress yet: call fabric.setup(model, optimizer) first")
+        if self.settings.mode.is_open and self.settings.pace == "equal" and not reads_progress:
+            # With fewer than `min_workers`, training pauses until others join. Here none can, so never pause.
+            self.settings.min_workers = 1
+            self._refuse_if_late(self._peers)
+        self._peers.mesh.tell(reads_progress=reads_progress)
         if (earlier := DecentralizedGossipStrategy._gossiping) is not None:
             earlier._end()
         self._peers.begin_session()
@@ -379,10 +383,17 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         if is_late:
             counts = [count + 1 if count == steps - 1 else count for count in self._loop.batch_record().schedules]
             move_schedules(self._loop.schedulers, [], BatchRecord(schedules=counts))
-        self._seed(driver.engine)
+        self._seed(driver.engine, is_late)
+        if not reads_progress and driver.engine.slow_machine.advice:
+            driver.engine.slow_machine.advice += ". The loop must then count by fabric.strategy.progress"
         return driver
 
-    def _seed(self, engine: Engine) -> None:
+    def _refuse_if_late(self, peers: Peers) -> None:
+        if peers.world.is_outside:
+            report_refusal(peers.mesh, _TOO_LATE)
+            refuse(_TOO_LATE)
+
+    def _seed(self, engine: Engine, is_late: bool) -> None:
         """Leave the script's seeds as DDP would, unless workers skip steps: then seed them as a `Node` does."""
         if self.settings.pace == "own":
             draw_own_random_numbers(engine.peers.mesh.worker, engine.steps)
@@ -390,13 +401,15 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         draws = self._draws = RandomNumbers(engine.peers, engine.gossiper.vector.device)
         draws.cure = "call torch.manual_seed(seed + fabric.global_rank) after fabric.setup"
         draws.begin()
+        if is_late:
+            draws.note_late_join()
         if engine.steps:  # a resumed run must not repeat the noise of its first steps
             draws.seed("resumed", engine.steps)
 
     def _end_step(self, driver: LoopDriver) -> None:
         steps = self._loop.steps + 1
         if self._draws is not None:  # Fabric has no hook before a step
-            self._draws.compare(BEFORE_TRAINING, leader=driver.engine.group.workers[0])
+            self._draws.before_step(driver.engine.group)
         # An optimizer that has been idle for some batches is not waited for. When it steps again, this exchange may
         # fall between two optimizers' steps of one batch.
         with hidden_from_autograd(held(self._loop.optimizers()) if len(self._boundary.idle_steps) > 1 else ()):
@@ -404,7 +417,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
             driver.begin_step()
         set_rank_zero(self.global_rank)
         # At equal pace the step count jumps only if this worker was evicted, and the others have continued without it.
-        if self._loop.steps != steps and self.settings.pace == "equal":
+        if self._loop.steps != steps and self.settings.pace == "equal" and driver.counts_steps_itself:
             self._end(is_over=False)
             refuse(_TOO_LATE)
 
@@ -460,6 +473,17 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         if isinstance(error, Exception) and not isinstance(error, PeerError) and not self.settings.mode.is_open:
             self._driver.engine.peers.mesh.fail(describe_error(error, self._driver.engine.sites.is_private))
         self._end(is_over=error is None)
+
+
+def _can_be_joined(peers: Peers) -> bool:
+    """Wait until the run's loop has begun, and return whether it goes by `progress`."""
+
+    def statuses() -> list[Status]:
+        of_others = peers.mesh.statuses(peers.mesh.view.workers).values()
+        return [status for status in of_others if "reads_progress" in status or "furthest" in status]
+
+    peers.mesh.wait(lambda: statuses() or not peers.mesh.view.workers, list, "to begin their loop")
+    return any(status.get("reads_progress") for status in statuses())
 
 
 class _Checkpoints(WholeFiles):

@@ -132,6 +132,7 @@ class Node:
         """
         if self._has_joined:
             self.engine.sharing.load_own_part(state["state_dict"])
+            self._loop.lacking = []
             return
         self._loop.load_state_dict(state)
         self._same_start.tell(self._loop.optimizers(), self._loop.steps)

@@ -55,6 +55,8 @@ from lightning_decgan.gan import DecentralizedGANModule, ProjectedDiscriminator
 from lightning_decgan.gan.checks import check_classes
 from lightning_decgan.gan.networks.pretrained import feature_maps
 from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.strategy import DecentralizedGossipStrategy
+from lightning_decgan.strategy.introspection.hooks import is_library
 from lightning_decgan.utils.checks import check_integer
 from lightning_decgan.utils.files import import_from_here
 from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
@@ -123,6 +125,7 @@ def make_run(
         # cuDNN's fastest algorithm differs from run to run, and the options for GPUs ask for it.
         **({"benchmark": False} if config.trainer.get("deterministic") else {}),
     )
+    _declare_speed(config, trainer)
     launcher = trainer.strategy.launcher
     starts_scripts = isinstance(launcher, _SubprocessScriptLauncher)
     if starts_scripts and not launcher.cluster_environment.creates_processes_externally:
@@ -321,3 +324,15 @@ def _check_amount(config: DictConfig, trainer: Trainer, callbacks: dict[str, Any
 
 
 add_retired_names("resume")
+
+
+def _declare_speed(config: DictConfig, trainer: Any) -> None:
+    """Choose the faster ways that are right for this command, where the user has left the choice open."""
+    strategy = trainer.strategy
+    if not isinstance(strategy, DecentralizedGossipStrategy) or strategy.settings.mode.has_rounds:
+        return
+    if strategy.settings.may_declare_pace:
+        strategy.settings.assign("pace", "own")
+    has_users_callbacks = not all(is_library(type(callback).__module__) for callback in trainer.callbacks)
+    if "evaluate" not in config.strategy and not has_users_callbacks:
+        strategy.evaluate = "fast"

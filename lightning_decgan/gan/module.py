@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import inspect
 import math
+import re
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -63,6 +64,9 @@ SCHEDULES = {
 # These betas did better than (0.5, 0.9) with the hinge loss, the default loss, WGAN-GP and R3GAN.
 DEFAULT_OPTIMIZER = functools.partial(OptimisticAdam, betas=(0.0, 0.99))
 
+_OURS = ("lightning_decgan", "lightning", "pytorch_lightning")
+_HOOKS_OF_LAYERS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+_OUTSIDE_STEPS = re.compile(r"__|setup|configure_|\w+_dataloader|(on_)?(validation|test|predict|fit|train_epoch)_")
 _OF_THE_OBJECTIVE = (
     *("generate", "discriminate", "discriminator_loss", "generator_loss", "paired_loss", "penalty"),
     *("manual_backward", "backward", "on_before_backward"),
@@ -302,7 +306,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         if getattr(strategy, "is_open", False):  # ranks change there
             worker = strategy.worker  # type: ignore[attr-defined]
         elif self.trainer.world_size > 1:
-            worker = self.global_rank
+            worker = strategy.worker if hasattr(strategy, "worker") else self.global_rank
         else:
             return nullcontext()
         seed = int(torch.randint(2**32, (), device="cpu"))
@@ -472,12 +476,24 @@ class DecentralizedGANModule(LightningModule, Objective):
         for name, loss in self._losses.items():
             self.log(name, loss, batch_size=len(real))
 
+    @property
+    def may_skip_steps(self) -> bool:
+        """Whether no code of the user's runs in a step, so that a slower worker of a gossip run may skip steps."""
+        layers = [layer for layer in self.modules() if layer is not self]
+        hooks = [hook for layer in self.modules() for name in _HOOKS_OF_LAYERS for hook in vars(layer)[name].values()]
+        own_classes = [cls for cls in type(self).__mro__ if not _is_of_libraries(cls)]
+        methods = [each for cls in own_classes for name, each in vars(cls).items() if not _OUTSIDE_STEPS.match(name)]
+        optimizers = self.trainer.optimizers if self._trainer else []
+        parts = [*layers, *hooks, *optimizers, *filter(None, [self.augment])]
+        has_own_methods = any(callable(each) or isinstance(each, property) for each in methods)
+        return self._has_only_our_objective() and not has_own_methods and all(map(_is_of_libraries, parts))
+
     def _has_only_our_objective(self) -> bool:
         """Whether the losses, the penalties and the calls of the networks are all this package's."""
         methods = [getattr(self, name) for name in _OF_THE_OBJECTIVE]
         parts = [*methods, type(self.loss), *(each.function for each in self._penalties)]
         packages = {str(getattr(part, "__module__", "")).partition(".")[0] for part in parts}
-        return packages <= {"lightning_decgan", "lightning", "pytorch_lightning"}
+        return packages <= {*_OURS}
 
     def _update_ema_generator(self, latent: Tensor, labels: Tensor | None) -> None:
         """Let the averaged generator follow a step that was taken with these latents and labels."""
@@ -607,3 +623,9 @@ def _is_plain(value: object) -> bool:
     if isinstance(value, list | tuple):
         return all(isinstance(one, str) for one in value)
     return value is None or isinstance(value, str | int | float | np.generic)
+
+
+def _is_of_libraries(part: Any) -> bool:
+    """Whether a class, a function or an object's class comes from torch, Lightning or this package."""
+    package = str(getattr(part, "__module__", "")).partition(".")[0]
+    return package in (*_OURS, "torch", "lightning_fabric", "builtins", "abc", "typing")

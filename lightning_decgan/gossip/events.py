@@ -26,10 +26,10 @@ class GossipEvent:
             Gossip: `"payload_rejected"`, `"not_published"`, `"apart"` (the workers' models do not converge to each
             other), `"no_swaps"` (this one has not gossiped for long), `"network"` (what `compression="auto"` has
             chosen), `"stalled"` (a setting makes steps wait for the network), `"topology"` (it had to be replaced).
-            Paces: `"behind"` (this worker skips steps), `"pace"` (why a slower worker cannot skip steps, so that all
-            wait for it), `"waits"` (what that costs), `"waits_for_site"`, `"average"` (a moving average lags).
-            After joining: `"copied"` (the attributes that this worker has got), `"differs"` (those that it could not
-            get), `"rates"` (it follows the run's learning rates instead of its own).
+            Paces: `"pace"` (all wait for a slow machine), `"lockstep"` (each step calls a collective), `"behind"` (this
+            worker skips steps), `"waits"` (what means, or steps that may not be skipped, cost), `"waits_for_site"`.
+            After joining: `"copied"` (the attributes that this worker has got), `"rates"` (it follows the run's
+            learning rates instead of its own).
             Data: `"data"` (workers may have the same batches), `"epoch"` (how many passes an epoch makes).
         step: the number of batches that this worker had trained on.
         worker: the worker that recorded the event.
@@ -56,10 +56,8 @@ _ROUTINE = ("worker_joined", "worker_left", "joined", "copied", "whole", "networ
 _OF_A_GROUP = (
     "joined",
     "copied",
-    "differs",
     "dropped",
     "behind",
-    "average",
     "rates",
     "waits",
     "set_back",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
@@ -26,7 +25,6 @@ from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher, current_l
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy import like_ddp
 from lightning_decgan.strategy.fit_state import Run
-from lightning_decgan.strategy.introspection.access_tracking import is_library
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
 from lightning_decgan.utils.checks import check_integer
@@ -34,6 +32,7 @@ from lightning_decgan.utils.checks import check_integer
 _T = TypeVar("_T")
 # In these hooks, scripts usually compute how many steps the training will have.
 _PLANNING_HOOKS = ("setup", "configure_optimizers", "on_fit_start", "on_train_start")
+_OWN_FOLDER = "<each machine keeps its own folder>"
 
 
 class WorkerStrategy(DDPStrategy):
@@ -154,6 +153,7 @@ class WorkerStrategy(DDPStrategy):
     @property
     @override
     def global_rank(self) -> int:
+        self.run.accesses.note_rank()
         if self._peers is None:
             return super().global_rank
         if self._plans_as_founder():  # the rank must stay below the size
@@ -178,24 +178,19 @@ class WorkerStrategy(DDPStrategy):
     @override
     def world_size(self) -> int:
         # Code that computes its number of steps from this expects epochs of a fixed length.
-        if self._hook in _PLANNING_HOOKS and self.is_fitting and self.trainer.max_steps == -1:
+        if self.run.accesses.hook in _PLANNING_HOOKS and self.is_fitting and self.trainer.max_steps == -1:
             self.run.accesses.note_length()
         if self._peers is None:
             return super().world_size
         size = self._peers.world.size
         return self._founders if self._plans_as_founder() else size
 
-    @property
-    def _hook(self) -> str | None:
-        """The name of the hook that Lightning is running."""
-        return self.run.hook_outside_module or getattr(self.run.module, "_current_fx_name", None)
-
     def _plans_as_founder(self) -> bool:
         """Whether a joining worker's script is planning its training, which must come out as the run's did.
 
         In later hooks scripts also write files by their rank, so there it is the real one.
         """
-        return self._hook in ("setup", "configure_optimizers") and self.is_outside
+        return self.run.is_planning and self.is_outside
 
     @property
     def _founders(self) -> int:
@@ -223,9 +218,8 @@ class WorkerStrategy(DDPStrategy):
     def is_global_zero(self) -> bool:
         if self._peers is None:
             return super().is_global_zero
-        # `watched` records the steps in which the user's code asks this, so that they are not skipped.
-        world = self._peers.world
-        return world.watched(0 if world.is_first else 1) == 0
+        self.run.accesses.note_rank()
+        return self._peers.world.is_first
 
     @property
     @override
@@ -289,15 +283,17 @@ class WorkerStrategy(DDPStrategy):
     def broadcast(self, obj: _T, src: int = 0) -> _T:
         if self._peers is None or self._peers.collectives.is_alone:
             return obj
-        # Lightning and this package broadcast the folders of checkpoints and logs, and no other text.
-        if isinstance(obj, str | os.PathLike | None) and is_library(sys._getframe(1).f_globals.get("__name__", "")):
-            return self._broadcast_path(obj, src)
         # All workers send their objects, in case that the source is lost. Between sites only the source may.
         may_send = is_single_number(obj) or not self.run.sites.is_private
+        is_own_folder = self.settings.data == "own" and self._is_folder_of_trainer(obj)
         for _ in self._peers.world.workers:
             is_source = self._peers.world.workers.index(self.worker) == src
-            received = self._broadcast(obj if is_source else without_rest_of_storage(obj) if may_send else STAYS, src)
-            if not (isinstance(received, str) and received == STAYS):
+            own = obj if is_source else without_rest_of_storage(obj) if may_send else STAYS
+            received = self._broadcast(_OWN_FOLDER if is_own_folder else own, src)
+            marker = received if isinstance(received, str) else ""
+            if is_own_folder or marker == _OWN_FOLDER:
+                return self._folder_of_machine(obj)
+            if marker != STAYS:
                 return received
         raise WorkerLost(f"the worker of rank {src} was lost before its broadcast")
 
@@ -306,14 +302,21 @@ class WorkerStrategy(DDPStrategy):
         self.run.update_members()
         return received
 
-    def _broadcast_path(self, path: Any, source: int) -> Any:
-        """Return the source's path; with `data="own"`, that of the first worker on this machine."""
-        has_own_folders = self.settings.data == "own"
-        received = self._broadcast(STAYS if has_own_folders else path, source)
-        if has_own_folders:
-            first = self.run.sites.from_first_of_machine("broadcast of a folder", path and os.fspath(path))
-            return Path(first) if isinstance(path, Path) else first
-        return path if received == STAYS else received
+    def _is_folder_of_trainer(self, value: Any) -> bool:
+        """Whether a value is a path within the folders of logs and checkpoints, which Lightning broadcasts."""
+        if not isinstance(value, str | os.PathLike):
+            return False
+        owners = (*self.trainer.loggers, *self.trainer.checkpoint_callbacks)
+        named = (getattr(owner, name, None) for owner in owners for name in ("save_dir", "root_dir", "dirpath"))
+        folders = [os.fspath(each) for each in (self.trainer.default_root_dir, *named) if isinstance(each, str | Path)]
+        return any(os.fspath(value).startswith(folder) for folder in folders if folder)
+
+    def _folder_of_machine(self, path: Any) -> Any:
+        """Return this worker's path; with `data="own"`, that of the first worker on its machine."""
+        if self.settings.data != "own":
+            return path
+        first = self.run.sites.from_first_of_machine("broadcast of a folder", path and os.fspath(path))
+        return Path(first) if isinstance(path, Path) else first
 
     @override
     def reduce(self, tensor: Any, group: Any | None = None, reduce_op: Any = "mean") -> Any:

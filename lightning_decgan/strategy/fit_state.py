@@ -21,7 +21,7 @@ from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.data.resume import DataOrder
 from lightning_decgan.strategy.introspection.access_tracking import AccessTracker
-from lightning_decgan.strategy.introspection.program import named_callbacks
+from lightning_decgan.strategy.introspection.hooks import named_callbacks
 from lightning_decgan.strategy.traits import Traits, combined, own_traits
 from lightning_decgan.topology import Topology
 
@@ -49,10 +49,10 @@ class Run:
         stage: the stage of the current `fit`; None outside of a `fit`.
         is_training: true from `on_train_start` until the `fit` is torn down.
         is_split_in_setup: whether the user's `setup` has read the rank and the world size.
-        hook_outside_module: `"setup"` while those hooks run, as Lightning does not name a DataModule's; else "".
+        is_in_setup: whether the `setup` hooks run.
         traits: those of all workers' programs that lead to collectives.
         data_order: tracks the position of the training loaders, for resuming.
-        accesses: records where the user's code has read the epoch length or checked for rank 0.
+        accesses: records whether the user's code has read the epoch length or a rank.
         reported_length: the epoch length that is reported to the user's code on all sites; None until this `fit` has a
             training loader.
         read_own_checkpoint: returns the checkpoint that holds this site's own state, while that has yet to be resumed.
@@ -72,7 +72,7 @@ class Run:
         self.stage: Stage | None = None
         self.is_training = self.is_split_in_setup = False
         self.data_order = DataOrder(seen=int)  # `int()` is 0: no batch is done. Unlike a lambda, it can be pickled.
-        self.hook_outside_module = ""
+        self.is_in_setup = False
         self.traits = Traits()
         self.accesses = AccessTracker()
         self.reported_length: int | None = None
@@ -120,6 +120,11 @@ class Run:
         return self.module is not None and self.trainer.state.fn == TrainerFn.FITTING
 
     @property
+    def is_planning(self) -> bool:
+        """Whether `setup` or `configure_optimizers` runs."""
+        return self.is_in_setup or getattr(self.module, "_current_fx_name", None) == "configure_optimizers"
+
+    @property
     def is_outside(self) -> bool:
         """Whether this worker is joining a run and does not take part in it yet."""
         return self.connection is not None and self.connection.world.is_outside
@@ -133,7 +138,7 @@ class Run:
     def tell_rank(self) -> None:
         """Give Lightning's rank-zero decorators this worker's rank."""
         world = self.peers.world
-        set_rank_zero(world.watched(world.workers.index(self.worker)))
+        set_rank_zero(self.accesses.watched_rank(world.workers.index(self.worker)))
 
     def update_members(self) -> None:
         """Drop lost workers and update the ranks. The first of the remaining workers then logs and saves."""
@@ -141,7 +146,7 @@ class Run:
         if world.participants is not Participants.ALL or self.trainer.state.finished:
             return
         engine = self.engine if self.stage else None
-        is_report_due = engine is not None and not self.settings.mode.has_rounds and engine.roster.is_due
+        is_report_due = engine is not None and engine.roster.is_due
         mesh = self.peers.mesh
         situation = mesh.view, world.workers, mesh.session, self.stage, self.is_training, world.is_outside
         if engine and not is_report_due and situation == self._situation:
@@ -209,8 +214,7 @@ class Run:
 
     def agree_on_traits(self) -> None:
         """Wait for all workers, and combine their programs' traits. All workers must call this."""
-        own = own_traits(self.trainer, self.traits.saves_at_epoch_end)
-        self.traits = combined(self.gather_values(own, "barrier"))
+        self.traits = combined(self.gather_values(own_traits(self.trainer), "barrier"))
 
     def check_signal(self) -> None:
         """Raise if this worker has received SIGTERM. No broadcast is needed, as the launcher forwards it to all."""

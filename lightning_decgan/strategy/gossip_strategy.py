@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
+from lightning_decgan.compat.ddp_options import follow_options
 from lightning_decgan.compat.lightning_api import (
     PACKAGE,
     Accelerator,
@@ -48,7 +49,7 @@ from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.transport.activity import Activity
-from lightning_decgan.strategy import internals, like_ddp, rerouting, routes
+from lightning_decgan.strategy import internals, like_ddp, rerouting, routes, sync_batchnorm
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints import best_model, loading
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
@@ -116,13 +117,13 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             `"exact"` until sending a message takes longer than a step, and `"auto"` from then on.
         gossip_every: exchange after every n-th batch; with `accumulate_grad_batches`, after every n-th step.
         outer: `OuterNesterov(lr, momentum)` adds momentum to what changed between two exchanges.
-        buffers: `"local"` keeps buffers on each worker. `"average"` also gossips floating-point buffers (BatchNorm
-            statistics), which `"auto"` sends exactly. It cannot be combined with `outer`, or with other compressions
-            but `"exact"` and `"bfloat16"`.
-        evaluate: `"consensus"` validates as DDP does: all workers have their average model, and equal shares of the
-            data. With `pace="own"` they do without a costly average if no score can choose a checkpoint. `"fast"` also
-            gives slower workers smaller shares, and declares that your own code chooses no checkpoint by a score.
-            `"local"` validates each worker's own model.
+        buffers: `"broadcast"` gives all workers rank 0's values of the buffers that training changes, every few steps;
+            normalization statistics stay local. `"local"` keeps all buffers on each worker. `"average"` gossips the
+            floating-point ones, which `"auto"` sends exactly; it cannot be combined with `outer`, or with other
+            compressions but `"exact"` and `"bfloat16"`.
+        evaluate: with `"consensus"` the module holds the mean of all workers in every validation, checkpoint and
+            `on_train_epoch_end`. `"fast"` does without a costly mean, and gives slower workers less to validate; you
+            promise that no code of yours chooses a model by a score. `"local"` validates each worker's own model.
         seed: the seed for random topologies and for compression.
         timeout: how long a worker may stay silent before the others go on without it; `None`: 30 seconds, 10 with
             `decgan run`.
@@ -131,9 +132,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         on_failure: `"continue"` without a worker that is lost, or `"raise"` an error that names it.
         min_workers: the fewest workers that may train. With fewer, a run of `decgan run` pauses until others join, and
             any other run ends with an error.
-        pace: `"equal"`: all workers train the same number of batches, so all wait for the slowest. `"own"`: a clearly
-            slower worker skips batches that faster ones have done, and `max_delay` has no effect. `None`:
-            `"own"` with `decgan run`, unless `overlap=False`, and `"equal"` with other launchers.
+        pace: `"equal"`: every worker runs every step, so all wait for the slowest. `"own"`: a clearly slower worker
+            skips steps, and `max_delay` has no effect; you promise that steps keep no state but weights, optimizers,
+            schedulers, metrics and declared attributes. `None` means `"equal"`, but under `decgan run` or with
+            `data="own"` a `DecentralizedGANModule` that runs none of your code in a step declares `"own"`.
         max_mbit: Mbit/s that this worker's gossip with other machines may use on average, in each direction; it implies
             `"auto"`.
         lr_scale: a factor on the learning rates, applied inside the optimizers' steps, so schedules do not see it.
@@ -141,10 +143,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             for others. N counts groups, so it is 2 for two machines of eight GPUs. A number applies to all optimizers,
             and 1 turns scaling off. `None` means `"auto"`, but 1 with `overlap=False` and for a checkpoint that was
             trained without the factor. `"auto"` falls if machines have their own data and their weights stay far apart.
-        data: `"own"`: each machine has data of its own, which its workers share and which stays there; the pace is then
-            `"own"` by default. `"shared"`: all machines have the same data. `None`: the workers compare their data to
-            find out. At equal pace under launchers other than `decgan run`, a difference is only logged, and the data
-            is split as under DDP.
+        data: `"own"`: each machine has data of its own, which its workers share and which stays there. `"shared"`: all
+            machines have the same data, or may see each other's. `None`: the workers compare their data, and what
+            cannot be compared counts as private. At equal pace under launchers other than `decgan run`, a difference
+            is only logged, and the data is split as under DDP.
         site_weight: the weight of a sample of this machine's own data, relative to the samples of other machines.
         site_per_worker: whether each worker of this machine has other data, and so is a site. It implies `data="own"`.
         site_correction: whether workers correct their gradients for their different data, so that they learn what
@@ -165,8 +167,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             that worker.
         start_method: how workers are started: `"popen"`, `"spawn"`, `"fork"` or `"forkserver"`; in a notebook it is
             always `"fork"`.
-        find_unused_parameters, static_graph, gradient_as_bucket_view, bucket_cap_mb, broadcast_buffers,
-            process_group_backend: options of DDP, so that a script may keep them. They have no effect.
+        broadcast_buffers: as for DDP, `False` means `buffers="local"`.
+        find_unused_parameters, static_graph, gradient_as_bucket_view, bucket_cap_mb, process_group_backend,
+            ddp_comm_hook, ddp_comm_state, ddp_comm_wrapper, model_averaging_period: options of DDP, so that a script
+            may keep them. They have no effect.
 
     Raises:
         ValueError, TypeError: when the strategy is created or given to a Trainer, if a setting is not valid or the
@@ -198,7 +202,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         compression: str | Compression | None = None,
         gossip_every: int = 1,
         outer: OuterNesterov | None = None,
-        buffers: Literal["local", "average"] = "local",
+        buffers: Literal["broadcast", "local", "average"] = "broadcast",
         evaluate: Literal["consensus", "local", "fast"] = "consensus",
         seed: int = 0,
         timeout: timedelta | None = None,
@@ -229,7 +233,12 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         bucket_cap_mb: float | None = None,
         broadcast_buffers: bool | None = None,
         process_group_backend: str | None = None,
+        ddp_comm_state: object | None = None,
+        ddp_comm_hook: Callable[..., Any] | None = None,
+        ddp_comm_wrapper: Callable[..., Any] | None = None,
+        model_averaging_period: int | None = None,
     ) -> None:
+        of_ddp = follow_options({"broadcast_buffers": broadcast_buffers, "ddp_comm_hook": ddp_comm_hook})
         settings = Settings(
             topology=topology,
             rounds=rounds,
@@ -238,7 +247,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             compression=compression,
             gossip_every=gossip_every,
             outer=outer,
-            buffers=buffers,
+            buffers=of_ddp.get("buffers", buffers) if buffers == "broadcast" else buffers,
             seed=seed,
             timeout=timeout,
             on_failure=on_failure,
@@ -309,7 +318,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     def _configure_launcher(self) -> None:
         if self._layer_sync is not None:
             self._layer_sync = None
-            start.tell_of_local_batchnorm()
+            self.settings.needs_groups = True
         # This is the first point at which the number of workers is known, and the last before any process starts.
         assert self.cluster_environment is not None
         workers = start.count_workers(self.cluster_environment, self.num_nodes, self.num_processes)
@@ -383,6 +392,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         world.participants = Participants.ALL
         collectives.outlive_losses = self.is_open
         collectives.prepare = self.logs.reduce
+        world.on_rank_read = lambda: self.run.accesses.note_rank()  # each `fit` has another tracker
         self.peers.begin_session()
         self.set_world_ranks()
 
@@ -473,9 +483,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         world = self._peers.world
         if name == "pre_setup":
             self._until_setup.close()
-            self.run.hook_outside_module = "setup"
+            self.run.is_in_setup = True
         elif name == "post_setup":
-            self.run.hook_outside_module = ""
+            self.run.is_in_setup = False
             self.run.is_split_in_setup = world.asked == {"rank", "size"}
         elif name == "train_dataloader()":
             self.run.data_order.forget_loaders()
@@ -516,6 +526,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
         is_fit = run.stage is Stage.TRAINING  # and not a search of the Tuner
         if is_fit:  # The group decides who gossips with whom, so it is formed before the gossip is resumed.
+            if self.settings.needs_groups:
+                run.until_return.enter_context(sync_batchnorm.synchronized(self.module, engine))
             engine.form_group()
             engine.replicas.scaler = getattr(self.precision_plugin, "scaler", None)
         self._resume_gossip(engine, restored)
@@ -546,6 +558,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self._adapter.begin_training()  # A join loads the state that this begins to watch.
         if self.is_outside:
             steps.draws.note_late_join()
+        if self.settings.may_declare_pace and not self.run.traits.needs_every_step:
+            engine.policy = engine.policy._replace(may_skip=True)
         engine.begin(is_resumed=is_resumed)
         steps.begin_training()  # A join has set the epoch that this enters.
         self.scored_sites.begin_training()
@@ -572,6 +586,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         # With manual optimization, all optimizers have stepped by this point.
         if not self.module.automatic_optimization:
             self._gossip()
+            if self.steps:
+                self.steps.after_manual_step()
         return output
 
     @override
@@ -619,6 +635,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def on_validation_end(self) -> None:
+        self.logs.write_rows()
         self.evaluations.end()
 
     on_test_start = on_predict_start = on_validation_start
@@ -643,7 +660,6 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         checkpoint = self.checkpoints.loader.load(checkpoint_path, read, weights_only)
         if self.is_fitting and self.steps is None:  # a resume, and not a Tuner that undoes its search
             self.scored_sites.load(checkpoint)
-            self.evaluations.epoch_ends.load(checkpoint)
         if self.engine is not None:  # the model gets other weights, as it does after a learning rate search
             self.engine.consensus.forget()
             self.engine.gossiper.forget()
@@ -689,6 +705,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             run.accesses = AccessTracker()
             steps.close()
             engine.release()
+        self.logs.write_rows(is_last_call=True)
         self.evaluations.end()
         self.evaluations.end_predictions()
         run.is_training = False  # the hooks that follow may save more checkpoints

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -22,7 +23,13 @@ from lightning_decgan.utils.temporary import changed
 if TYPE_CHECKING:
     from lightning_decgan.compat.lightning_api import Trainer
 
-_NO_SCORES = (None, "step", "epoch")  # a ModelCheckpoint that monitors one of these keeps the latest checkpoints
+_NO_SCORES = (
+    None,
+    "step",
+    "epoch",
+)  # a ModelCheckpoint that monitors one of these keeps the latest checkpoints
+_SCORE_IN_NAME = re.compile(r"\{(?!(epoch|step)[:}])")
+
 REST_KEY = "gossip_rest_of_epoch"
 """The checkpoint key for the samples that are left in the checkpoint's epoch."""
 
@@ -41,11 +48,10 @@ def savers_by_score(trainer: Any) -> list[Any]:
     return [saver for saver in savers if getattr(saver, "monitor", None) not in _NO_SCORES]
 
 
-def saves_at_end_of_this_epoch(trainer: Any, saver: Any) -> bool:
-    """Whether a callback is a `ModelCheckpoint` that may save in `on_train_epoch_end` of the current epoch."""
-    every_n_epochs = getattr(saver, "_every_n_epochs", 0)
-    is_due = every_n_epochs > 0 and (trainer.current_epoch + 1) % every_n_epochs == 0
-    return is_due and saver._should_save_on_train_epoch_end(trainer)
+def files_by_score(trainer: Any) -> bool:
+    """Whether a checkpoint callback has been given a logged value to monitor, or to put into its file names."""
+    names = (getattr(saver, "filename", None) or "" for saver in trainer.checkpoint_callbacks)
+    return bool(savers_by_score(trainer)) or any(map(_SCORE_IN_NAME.search, names))
 
 
 def time_limit_of(callback: Any) -> str | None:
@@ -102,6 +108,11 @@ def set_counts(trainer: Any, batch: int, is_last: bool, counts: Any) -> None:
     ):
         _set_tracker(tracker, count)
     loop.batch_progress.is_last_batch = is_last
+
+
+def set_global_step(trainer: Any, steps: int) -> None:
+    """Set `trainer.global_step` of a module with manual optimization."""
+    _set_tracker(trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total, steps)
 
 
 def _set_tracker(tracker: Any, count: int) -> None:
@@ -274,11 +285,24 @@ def uncomputed_values(trainer: Trainer, only_at_end: bool) -> Iterator[tuple[str
     """
     if trainer._results is None:
         return
-    if only_at_end and trainer._logger_connector._first_loop_iter is not None:  # it is None after the last batch
+    if only_at_end and is_in_batch(trainer):
         return
     for key, metric in trainer._results.items():
         if metric.meta.on_epoch and not metric.has_reset and metric._computed is None:
             yield key, metric
+
+
+def is_in_batch(trainer: Trainer) -> bool:
+    """Whether what Lightning logs now are the values of a step, and not those of an epoch."""
+    return trainer._logger_connector._first_loop_iter is not None
+
+
+def values_of_step(trainer: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the metric of each number that is logged with `on_step`, and the name under which loggers get it."""
+    for metric in (trainer._results or {}).values():
+        if metric.is_tensor and metric.meta.on_step:
+            _, name = trainer._results._forked_name(metric, on_step=True)
+            yield name, metric
 
 
 def epochs_done(trainer: Trainer) -> float:

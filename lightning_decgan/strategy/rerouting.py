@@ -105,6 +105,10 @@ class FirstHooks(Callback):
         """Let the user's hooks see and change the script's seeds, also in a resumed run."""
         trainer.strategy.run.data_order.set_aside_for_hooks()
 
+    def on_train_epoch_start(self, trainer: Any, pl_module: LightningModule) -> None:
+        """Look for the seeds that the user's hooks set, and not at what new loaders have just drawn."""
+        trainer.strategy.steps.draws.watch_hooks()
+
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         """Report the batch as trained, before a ModelCheckpoint makes all workers meet.
 
@@ -152,7 +156,6 @@ class FirstHooks(Callback):
         if (rest := trainer.strategy.steps.rest_of_epoch()) is not None:
             checkpoint[REST_KEY] = rest
         trainer.strategy.scored_sites.save(checkpoint)
-        trainer.strategy.evaluations.epoch_ends.save(checkpoint)
 
     def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
         """Give the model the average of all workers, because users save their model in this hook."""
@@ -160,6 +163,7 @@ class FirstHooks(Callback):
 
     def on_exception(self, trainer: Any, pl_module: LightningModule, exception: BaseException) -> None:
         """Save this machine's model if it is leaving the run."""
+        trainer.strategy.logs.write_rows(is_last_call=True)
         trainer.strategy.steps.own_model.save_on_leaving(exception)
 
 

@@ -45,6 +45,10 @@ def _after_batch(strategy: Parts, _: Any) -> Callable[..., None] | None:
     return strategy.steps.after_batch if strategy.steps else None
 
 
+def _begin_epoch(strategy: Parts, _: Any) -> Callable[..., None] | None:
+    return strategy.steps.begin_epoch if strategy.steps else None
+
+
 def _end_epoch(strategy: Parts, _: Any) -> Callable[..., None] | None:
     return strategy.steps.end_epoch if strategy.steps else None
 
@@ -73,8 +77,17 @@ def _log(strategy: Parts, _: Any) -> Callable[..., None]:
     return strategy.logs.log
 
 
+def _log_metrics(strategy: Parts, _: Any) -> Callable[..., None]:
+    return strategy.logs.log_metrics
+
+
 def _make_loaders(strategy: Parts, _: Any) -> Callable[..., Any]:
     return strategy.run.make_loaders
+
+
+def _profile(strategy: Parts, _: Any) -> Callable[..., Any] | None:
+    run = strategy.run
+    return None if run.settings.mode.has_rounds else partial(run.accesses.profile, run.trainer)
 
 
 def install(trainer: Any) -> None:
@@ -82,10 +95,13 @@ def install(trainer: Any) -> None:
     fit_loop, epoch_loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
     _replace(epoch_loop, "advance", trainer, _advance)
     _replace(epoch_loop, "on_advance_end", trainer, _after_batch)
+    _replace(fit_loop, "on_advance_start", trainer, _begin_epoch)
     _replace(fit_loop, "on_advance_end", trainer, _end_epoch)
     _replace(trainer, "save_checkpoint", trainer, _save)
     _replace(trainer._checkpoint_connector, "resume_start", trainer, _resume)
     _replace(trainer.precision_plugin, "clip_gradients", trainer, _clip_gradients)
+    _replace(trainer.profiler, "profile", trainer, _profile)
+    _replace(trainer._logger_connector, "log_metrics", trainer, _log_metrics)
     for loop in (epoch_loop, epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
         _replace(loop._results, "log", trainer, _log)
     for loop in (fit_loop, epoch_loop.val_loop):

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from lightning_decgan.gossip.sharing.policy import token_for
-from lightning_decgan.strategy.introspection.program import find_hook
+from lightning_decgan.strategy.introspection.hooks import STEP_HOOKS, has_hook
 
 
 class Traits(NamedTuple):
@@ -19,25 +19,26 @@ class Traits(NamedTuple):
 
     Attributes:
         has_epoch_end_hook: whether the user has written `on_train_epoch_end`.
-        saves_at_epoch_end: whether that hook has been seen to save a checkpoint, also before a resume.
+        needs_every_step: false only if the module declares that steps may be skipped, and no hook runs in them.
         monitored: the tokens of the logged values that a callback or a scheduler monitors.
     """
 
     has_epoch_end_hook: bool = False
-    saves_at_epoch_end: bool = False
+    needs_every_step: bool = True
     monitored: Sequence[str] = ()
 
 
-def own_traits(trainer: Any, saves_at_epoch_end: bool) -> Traits:
+def own_traits(trainer: Any) -> Traits:
     """Return the traits of this worker's program."""
+    may_skip = getattr(trainer.lightning_module, "may_skip_steps", False) and not has_hook(trainer, *STEP_HOOKS)
     tokens = sorted(map(token_for, monitored_names(trainer)))
-    return Traits(bool(find_hook(trainer, "on_train_epoch_end")), saves_at_epoch_end, tokens)
+    return Traits(has_hook(trainer, "on_train_epoch_end"), not may_skip, tokens)
 
 
 def combined(of_workers: Iterable[Sequence[Any]]) -> Traits:
     """Return the traits that any of the workers has."""
-    have_hook, do_save, monitored = zip(*of_workers, strict=True)
-    return Traits(any(have_hook), any(do_save), sorted(set().union(*monitored)))
+    have_hook, need_steps, monitored = zip(*of_workers, strict=True)
+    return Traits(any(have_hook), any(need_steps), sorted(set().union(*monitored)))
 
 
 def monitored_names(trainer: Any) -> set[str]:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 _CPU = torch.device("cpu")
 
@@ -30,7 +31,7 @@ class RandomState(NamedTuple):
             device = torch.device("cuda") if torch.cuda.is_available() and torch.cuda.is_initialized() else _CPU
         has_generator = device.type not in ("cpu", "meta")
         of_device = torch.get_device_module(device).get_rng_state(device) if has_generator else None
-        return cls(random.getstate(), np.random.get_state(), torch.get_rng_state(), device, of_device)
+        return cls(random.getstate(), np.random.get_state(legacy=False), torch.get_rng_state(), device, of_device)
 
     def restore(self) -> None:
         """Put the states back."""
@@ -43,11 +44,10 @@ class RandomState(NamedTuple):
     def for_checkpoint(self) -> dict[str, Any]:
         """Return the states as plain values and tensors."""
         version, words, gauss = self.python
-        algorithm, keys, *rest = self.numpy
         return {
             # A tensor, because pickling single numbers is slow.
             "python": [version, torch.from_numpy(np.array(words, np.int64)), gauss],
-            "numpy": [str(algorithm), torch.from_numpy(np.asarray(keys).astype(np.int64)), *map(float, rest)],
+            "numpy": _plain_numpy(self.numpy),
             "torch": self.cpu,
             "cuda": self.of_device if self.device.type == "cuda" else None,
         }
@@ -56,11 +56,25 @@ class RandomState(NamedTuple):
     def from_checkpoint(cls, saved: dict[str, Any]) -> RandomState:
         """Read the result of `for_checkpoint`. A GPU's state is left out on a machine without one."""
         version, words, gauss = saved["python"]
-        algorithm, keys, position, has_gauss, cached = saved["numpy"]
         of_python = version, tuple(words.tolist()), gauss
-        of_numpy = algorithm, keys.numpy().astype(np.uint32), int(position), int(has_gauss), cached
+        of_numpy = _numpy_state(saved["numpy"])
         of_gpu = saved["cuda"] if torch.cuda.is_available() else None
         return cls(of_python, of_numpy, saved["torch"], torch.device("cuda"), of_gpu)
+
+
+def _plain_numpy(state: Any) -> Any:
+    """Return NumPy's state as plain values. That of its default algorithm is a list, as in NumPy's first form."""
+    if state["bit_generator"] != "MT19937":
+        return tree_map_only(np.ndarray, np.ndarray.tolist, state)
+    words = torch.from_numpy(state["state"]["key"].astype(np.int64))
+    return ["MT19937", words, float(state["state"]["pos"]), float(state["has_gauss"]), float(state["gauss"])]
+
+
+def _numpy_state(saved: Any) -> Any:
+    if isinstance(saved, dict):
+        return saved
+    algorithm, words, position, has_gauss, cached = saved
+    return algorithm, words.numpy().astype(np.uint32), int(position), int(has_gauss), cached
 
 
 @contextmanager

@@ -110,7 +110,7 @@ def main(folder: str, steps: int, width: int, least: int) -> None:
     if seldom:
         from lightning_decgan import DecentralizedGossipStrategy  # only here: the name must work without an import
 
-        strategy = DecentralizedGossipStrategy(timeout=timedelta(seconds=6))
+        strategy = DecentralizedGossipStrategy(timeout=timedelta(seconds=6), pace="own", evaluate="fast")
         # Workers meet if a pace changes, so only STEP_SECONDS may make one slower, and not a busy machine.
         mock.patch("lightning_decgan.gossip.run.weighting._LEAST_DIFFERENCE_SECONDS", 0.1).start()
     trainer = Trainer(

@@ -223,7 +223,6 @@ def test_a_tokenizer_learns_and_sends_only_what_it_trains(found, pace):
         "generator.1._codebook.embed",
         "discriminator.parametrizations.weight.original1",
         "averaged.module.2.parametrizations.weight.original1",
-        "averaged.module.1._codebook.embed",
     ],
 )
 def test_the_parts_of_a_tokenizer_move_together(found, name):

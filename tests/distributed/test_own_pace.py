@@ -291,7 +291,7 @@ def test_both_players_of_a_gan_train_at_every_pace(found, rule, share):
 
 def test_collectives_in_a_step_keep_all_at_one_pace_and_the_log_says_why(found):
     assert [[step for *_, step, _ in its["seen"]] for its in found["contrastive"]] == [[*range(12)]] * 3
-    assert any("all_gather" in detail for kind, detail in found["contrastive"][0]["events"] if kind == "pace")
+    assert any("all_gather" in detail for kind, detail in found["contrastive"][0]["events"] if kind == "lockstep")
 
 
 def test_a_worker_says_once_that_it_skips_steps(found):

@@ -24,6 +24,7 @@ DIES_AT = 30
 def records(folder, launcher, slow, seeds, dies_at=0):
     """By seed, run and place."""
     run = ["-m", "lightning_decgan.cli.main", "run", "--address", "127.0.0.1", "--port", str(free_port())]
+    run += ["--pace", "own"] * (slow == "in turn")
     start = [*run, "--workers", "2", "--restarts", str(int(bool(dies_at)))] if launcher == "decgan run" else []
     command = [sys.executable, *start, SCRIPT, str(folder), "ddp", slow, str(dies_at), *map(str, seeds)]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=800)

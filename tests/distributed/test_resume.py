@@ -347,7 +347,9 @@ def save_in_two_homes(folder: str) -> list[str]:
     home = Path(folder, f"home-{os.environ['RANK']}")
     trainer = make_trainer("decentralized_gossip", 2, default_root_dir=home, max_steps=2, limit_val_batches=0,
                            enable_checkpointing=True)  # fmt: skip
-    trainer.fit(users.Regression())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(trainer), "node_rank", int(os.environ["RANK"]))
+        trainer.fit(users.Regression())
     return sorted(path.name.partition(".")[0] for path in home.rglob("*") if path.is_file())
 
 
@@ -372,6 +374,7 @@ def keep_by_own_metric(folder: str) -> list[str]:
                            enable_checkpointing=True, callbacks=[saver])  # fmt: skip
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Run, "is_first_of_machine", True)
+        patch.setattr(type(trainer), "node_rank", int(os.environ["RANK"]))
         trainer.fit(JudgesAlone())
     return sorted(path.parent.name for path in home.rglob("worker-*"))
 

@@ -256,7 +256,7 @@ def test_logged_values_are_paired_by_their_names(found):
 
 @pytest.mark.parametrize(
     ("case", "tensor", "cure"),
-    [("PullsApart", "net.2.weight", "lower lr_scale"), ("LearnsWithoutOptimizer", "memory", "buffers='average'")],
+    [("PullsApart", "net.2.weight", "lower lr_scale"), ("LearnsWithoutOptimizer", "memory", "make it a buffer")],
 )
 def test_the_log_says_once_that_workers_stay_apart_and_again_at_the_end(found, case, tensor, cure):
     first, last = found[case][0]["warnings"]

@@ -73,5 +73,5 @@ def first_worker_is_asked_for_in_every_step(folder):
             if self.trainer.is_global_zero and self.global_step % 10 == 0:
                 (folder / str(self.global_step)).touch()
 
-    is_said = "read the rank (skipping.py, line" in Model().fit(max_steps=40).said
+    is_said = "read the rank in on_train_batch_end" in Model().fit(max_steps=40).said
     expect((len([*folder.iterdir()]), is_said), (4, Pull.slow >= 0))

@@ -1,5 +1,6 @@
 """Programs whose weights show how much training they hold: each step of the run raises every weight by 1."""
 
+import os
 import time
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -13,6 +14,9 @@ from tests.distributed.models import make_trainer
 from tests.simulation.lab import Lab
 
 START = 1000.0  # the initial weights, which like real ones are much larger than a step
+
+PACE = os.environ.get("PACE", "own")
+"""The pace of climbers that name none. `PACE=equal` runs a storm at the other."""
 
 
 class Batch(NamedTuple):
@@ -54,12 +58,14 @@ class Climber:
     def train(self):
         module = Slope(self)
         if self.epoch_samples:
-            trainer = make_trainer(DecentralizedGossipStrategy(**self.settings), 1, max_steps=self.steps)
+            trainer = make_trainer(
+                DecentralizedGossipStrategy(**{"pace": PACE} | self.settings), 1, max_steps=self.steps
+            )
             trainer.fit(module, DataLoader(torch.zeros(self.epoch_samples)))
             return
         optimizer = module.configure_optimizers()
         module.weight.grad = torch.full_like(module.weight, -self.slope)
-        with Node(module, [optimizer], **self.settings) as node:
+        with Node(module, [optimizer], **{"pace": PACE} | self.settings) as node:
             while node.progress < self.steps:
                 self.compute(node)
                 optimizer.step()

@@ -33,7 +33,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from lightning_decgan.ddp import worker as ddp_worker
 from lightning_decgan.gossip.model import consistency
-from lightning_decgan.gossip.run import clock, twisters
+from lightning_decgan.gossip.run import clock
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.launch import invitation
 from lightning_decgan.peers import backend
@@ -113,9 +113,6 @@ class Lab:
 
     def separate_random_numbers(self):
         """Give each process its own generators of Python and NumPy too. That slows each switch between processes."""
-        for name in ("_of_python", "_of_numpy"):  # first, because they note the states that are read and written
-            self.kernel.variables.append((partial(getattr, twisters, name), partial(setattr, twisters, name)))
-            self.initial_values.append(twisters._SeedMark)
         for read, write in ((random.getstate, random.setstate), (np.random.get_state, np.random.set_state)):
             self.kernel.variables.append((read, write))
             self.initial_values.append(read)
@@ -217,6 +214,7 @@ class Lab:
         elastic.ElasticLauncher.of_this_process = lambda: run_of(system.process)
         local.call_back_after_backward()
         threads = SimpleNamespace(**vars(threading) | {"Thread": kernel.Thread, "Condition": kernel.Condition})
+        threads.current_thread = kernel.getcurrent
         imported = {
             id(threading): threads,
             id(futures.ThreadPoolExecutor): kernel.Executor,

@@ -42,7 +42,7 @@ class TrainsGAN(Climber):
     def train(self):
         gan = DecentralizedGANModule(nn.Linear(2, 2), nn.Linear(2, 1), latent_dim=2, keep_memory=False)
         gan.generator.register_forward_hook(lambda *_: self.batches.append(time.sleep(self.seconds)))
-        trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_steps=2 * self.steps)
+        trainer = make_trainer(DecentralizedGossipStrategy(pace="own"), 1, max_steps=2 * self.steps)
         trainer.fit(gan, DataLoader(-torch.ones(1000, 2), 2))
 
 

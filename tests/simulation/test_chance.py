@@ -53,7 +53,7 @@ def run(lab):
 
         seed_everything(0, verbose=False)
         gan = Tossing(nn.Linear(2, 2), nn.Linear(2, 1), latent_dim=2)
-        trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_epochs=EPOCHS)
+        trainer = make_trainer(DecentralizedGossipStrategy(pace="own"), 1, max_epochs=EPOCHS)
         trainer.fit(gan, DataLoader(torch.rand(80, 2), 2), DataLoader(torch.rand(6, 2), 2))
         return [event.kind for event in trainer.strategy.events]
 

@@ -58,9 +58,9 @@ class Tuner(LightningModule):
 
     def fit(self, has_trainer, settings):
         if has_trainer:
-            trainer = make_trainer(DecentralizedGossipStrategy(**settings), 1, max_steps=1000)
+            trainer = make_trainer(DecentralizedGossipStrategy(pace="own", **settings), 1, max_steps=1000)
             trainer.fit(self, DataLoader(torch.zeros(5000)))
-        node = self.notes()["node"] = Node(self, [self.optimizer], **settings)
+        node = self.notes()["node"] = Node(self, [self.optimizer], pace="own", data="shared", **settings)
         while node.progress < 1000:
             self.optimizer.zero_grad()
             self.training_step().backward()

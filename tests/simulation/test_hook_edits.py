@@ -25,8 +25,8 @@ def orders_by_epoch(slow):
 
     used, model = [], Shuffles()
     model.register_buffer("order", torch.arange(9))
-    trainer = make_trainer(DecentralizedGossipStrategy(pace="own"), 2, max_steps=42, limit_train_batches=10)
-    trainer.fit(model, DataLoader(torch.ones(99, 4)))
+    trainer = make_trainer(DecentralizedGossipStrategy(pace="own"), 2, max_steps=100, limit_train_batches=20)
+    trainer.fit(model, DataLoader(torch.ones(199, 4)))
     return sorted({*used})
 
 

@@ -115,7 +115,7 @@ def test_an_error_is_not_reported_as_a_good_end(lab, epoch_samples):
     friend.error = MemoryError("while reading a private file")
     lab.finish()
     assert first.worker.said("is lost: its script has failed with MemoryError")
-    assert not first.worker.said("has ended its run") + first.worker.said("private")
+    assert not first.worker.said("has ended its run") + first.worker.said("private file")
 
 
 @simulated

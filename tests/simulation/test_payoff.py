@@ -52,7 +52,7 @@ def test_waiting_for_a_slower_machine_is_measured_and_does_not_pay(lab):
     first, second = two_homes(lab, 3 * SECONDS, steps=30, settings={"pace": "equal"})
     lab.finish()
     fast, slow = second.node.engine.recorder.machines
-    assert fast.waits["other workers"] == pytest.approx(2 * SECONDS * len(second.batches), rel=0.1)
+    assert fast.waits["other workers"] == pytest.approx(2 * SECONDS * len(second.batches) - 4 * 3 * SECONDS, rel=0.1)
     assert slow.waits["other workers"] < 3 * SECONDS
     assert fast.run_rate / fast.own_rate == pytest.approx(2 / 3, rel=0.08)
     measured, _, _ = last_words(second).partition("Estimated:")

@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader
 from lightning_decgan import DecentralizedGossipStrategy
 from tests.distributed import workers
 from tests.distributed.models import make_trainer
-from tests.simulation import climbers
 from tests.simulation.runners import simulated
 
 
@@ -74,22 +73,6 @@ def count_graphs():
 @pytest.mark.processes
 def test_reading_a_rank_neither_breaks_a_graph_nor_compiles_it_again():
     assert workers.run_workers(2, count_graphs) == [1, 1]
-
-
-@pytest.mark.parametrize("name", ["calls", "Slope.calls"])
-@simulated
-def test_a_counter_outside_the_module_forbids_skipping_and_is_named(lab, name):
-    owner = climbers if name == "calls" else climbers.Slope
-
-    def count(*_):
-        owner.calls += 1
-
-    owner.calls, climbers.Slope.on_train_batch_end = 0, count
-    fast, slow = climbers.together(lab, 0.25, 0.75, steps=50, epoch_samples=1000)
-    lab.finish()
-    assert [batch.step for batch in slow.batches] == [*range(slow.batches[0].step, 50)]
-    assert fast.worker.said(f"they change {name}")
-    assert slow.worker.said(f"the training has changed {name}")
 
 
 class Scores(Decays):

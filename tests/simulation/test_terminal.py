@@ -5,7 +5,6 @@ import time
 import torch
 
 from lightning_decgan import Node
-from lightning_decgan.strategy.introspection.state_transfer import _names
 from tests.simulation.runners import simulated
 
 GROUPED = {"DECGAN_OPTIONS": '{"group_devices": true}'}
@@ -40,8 +39,3 @@ def test_a_join_and_a_loss_take_one_line_each_and_programs_see_every_worker(lab)
     assert (len(lines(second, "joined")), lines(second, "worker_joined")) == (1, [])
     for worker in first:
         assert worker.result.count("worker_joined") == worker.result.count("worker_lost") == 2
-
-
-def test_the_private_attributes_of_a_library_do_not_fill_the_terminal():
-    assert _names({"self._phase", *(f"self.metric._state{number}" for number in range(50))}) == "_phase, metric"
-    assert _names({f"self.counter{number}" for number in range(10, 60)}).endswith("counter18 and 41 more")

@@ -64,14 +64,6 @@ class Counts(Plain):
         self.numbers, self.anchors = itertools.count(), [self.layer.weight.detach().clone()]
 
 
-def test_the_log_names_what_cannot_be_watched_and_claims_no_change(tmp_path):
-    (_, said), (trained, _) = run_workers(2, fit, Counts, 1, tmp_path)
-    assert len(trained) == STEPS
-    assert "numbers is large or an iterator" in said
-    assert "anchors looks like a copy of weights" in said
-    assert "they change" not in said
-
-
 class UsesLogger(Plain):
     def on_train_batch_end(self, *_):
         assert self.logger.experiment is not None

@@ -239,7 +239,7 @@ def test_the_first_machine_learns_why_a_late_fabric_loop_is_refused(lab):
 
 @pytest.mark.parametrize("factor", [1, 2])
 @simulated
-def test_only_a_worker_that_stays_slower_says_that_the_others_wait_for_it(lab, factor):
+def test_each_machine_names_one_that_stays_slower(lab, factor):
     def script(_):
         module = Counter()
         with Node(module, [module.configure_optimizers()], pace="equal") as node:
@@ -248,7 +248,8 @@ def test_only_a_worker_that_stays_slower_says_that_the_others_wait_for_it(lab, f
                 node.step()
 
     on_two_machines(lab, script)
-    assert [bool(worker.said("this slower one")) for worker in lab.workers] == [False, factor > 1]
+    told = [len(worker.said("(worker 1) is slow: its step takes 2.4 s")) for worker in lab.workers]
+    assert told == [factor > 1] * 2
 
 
 @simulated

@@ -186,7 +186,7 @@ def train_on_one_thread(settings):
 
     torch.save = save_and_count
     skipping.count_newcomer_as_slower()
-    with Node(layer, [optimizer], min_workers=2, **settings) as node:
+    with Node(layer, [optimizer], min_workers=2, pace="own", **settings) as node:
         for _ in skipping.steps(node, 60):
             optimizer.zero_grad()
             layer.weight.square().sum().backward()

@@ -168,7 +168,7 @@ def join(devices):
     worker, layer = harness.own_number(), nn.Linear(80, 80)
     optimizer = torch.optim.Adam(layer.to(devices[worker]).parameters(), lr=0.01)
     skipping.count_newcomer_as_slower()
-    with Node(layer, [optimizer], min_workers=2, max_mbit=1) as node:
+    with Node(layer, [optimizer], min_workers=2, max_mbit=1, pace="own") as node:
         for _ in skipping.steps(node, 130):
             optimizer.zero_grad()
             (layer.weight - 0.1).square().sum().backward()

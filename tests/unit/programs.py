@@ -1,16 +1,20 @@
 """A Trainer whose module and callback keep state of several kinds."""
 
+import copy
 from collections import defaultdict
 from types import SimpleNamespace
 
+import numpy as np
 import torch
 from lightning.pytorch import Callback, LightningModule
 from torch import nn
 from torch.nn.utils.parametrizations import spectral_norm
 from torchmetrics import MeanMetric
 
+from lightning_decgan.gossip.sharing.declarations import Declarations
+from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.peers.protocols.objects import pack, unpack
-from lightning_decgan.strategy.introspection.program import ProgramState
+from lightning_decgan.strategy.introspection.attributes import Attributes
 from lightning_decgan.strategy.introspection.state_transfer import StateTransfer
 
 
@@ -53,8 +57,21 @@ def make_trainer(**declarations):
     )  # fmt: skip
 
 
-def joined(state, room_bytes=10_000, **declarations):
-    trainer = make_trainer(**declarations)
-    state_transfer = StateTransfer(ProgramState(trainer))
-    state_transfer.take_over(unpack(pack(StateTransfer(state).describe(room_bytes))))
-    return trainer.lightning_module, state_transfer, trainer
+def attributes_of(trainer, is_private=False):
+    declarations = Declarations(trainer.lightning_module, {"Counts": trainer.callbacks[0]}, {})
+    return Attributes(trainer, SharingPolicy(declarations, lambda: is_private, set()))
+
+
+def joined(code, room_bytes=10_000, is_private=False, **declarations):
+    """Run `code` as the training of one worker, and return the Trainer and the transfer of another that joins."""
+    source, trainer = make_trainer(**declarations), make_trainer(**declarations)
+    sender, receiver = (StateTransfer(attributes_of(each, is_private)) for each in (source, trainer))
+    run(code, source)
+    receiver.take_over(unpack(pack(sender.describe(room_bytes))), is_copy=True)
+    receiver.check_before_first_step()
+    return trainer, receiver
+
+
+def run(code, trainer, step=0):
+    libraries = {"nn": nn, "np": np, "torch": torch, "copy": copy}
+    exec(code, libraries | {"self": trainer.lightning_module, "trainer": trainer, "step": step})

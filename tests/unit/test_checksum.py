@@ -36,4 +36,4 @@ def test_two_entries_of_a_buffer_that_change_places_are_noticed(size):
     inventory.watch()
     module.order[[1, 2]] = module.order[[2, 1]]
     edits.close()
-    assert [*edits.make_notice(SharingPolicy.without_sites(module))["edited"]] == [*inventory.updated()] == ["order"]
+    assert [*edits.make_notice(SharingPolicy.without_sites(module))] == [*inventory.updated()] == ["order"]

@@ -58,13 +58,13 @@ def make_trainer(strategy: Any, devices: int = 4, **arguments: Any) -> Trainer:
         ({"max_delay": -1}, "max_delay must be an integer >= 0, found -1"),
         ({"max_delay": 2, "overlap": False}, "max_delay must be 0 with overlap=False, found 2"),
         ({"overlap": "yes"}, "overlap must be one of True, False, found 'yes'"),
-        ({"buffers": "x"}, "buffers must be one of local, average, found 'x'"),
+        ({"buffers": "x"}, "buffers must be one of broadcast, local, average, found 'x'"),
         ({"evaluate": None}, "evaluate must be one of consensus, local, fast, found None"),
         ({"on_failure": "stop"}, "on_failure must be one of continue, raise, found 'stop'"),
         ({"start_method": "thread"}, "start_method must be one of popen, spawn, fork, forkserver, found"),
         ({"timeout": 3}, "timeout must be a positive datetime.timedelta such as timedelta(seconds=30), found 3"),
         ({"world_timeout": timedelta(0)}, "world_timeout must be a positive datetime.timedelta"),
-        ({"buffers": "average", "compression": "int8"}, "buffers must be 'local' with Int8(block=256), whose errors"),
+        ({"buffers": "average", "compression": "int8"}, "buffers must not be 'average' with Int8(block=256), whose"),
         ({"outer": 0.7}, "outer must be None or OuterNesterov(lr, momentum), found 0.7"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, dict) else "",
@@ -100,12 +100,6 @@ def test_a_topology_that_four_workers_cannot_use_is_refused_when_the_trainer_is_
     with pytest.raises(ValueError) as caught:  # noqa: PT011
         make_trainer(DecentralizedGossipStrategy(topology))
     assert message in str(caught.value)
-
-
-def test_synchronized_batchnorm_is_accepted_with_one_warning() -> None:
-    with pytest.warns(UserWarning, match="Each worker normalizes its own batch") as warned:
-        make_trainer("decentralized_gossip", sync_batchnorm=True)
-    assert sum("sync_batchnorm" in str(warning.message) for warning in warned) == 1
 
 
 def test_the_topology_is_of_all_workers_of_all_machines() -> None:

@@ -87,10 +87,12 @@ def test_all_workers_are_killed_also_if_ctrl_c_is_pressed_twice() -> None:
     assert all(worker.kill.called for worker in workers)
 
 
-def test_several_machines_need_a_key(monkeypatch) -> None:
+def test_several_machines_need_a_key(monkeypatch, tmp_path) -> None:
+    (tmp_path / ".lightning_decgan").mkdir(0o755)  # others could read a key in it
+    monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("DECGAN_KEY", raising=False)
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
-    with pytest.raises(RuntimeError, match="DECGAN_KEY must be set for a run on several machines"):
+    with pytest.raises(RuntimeError, match="set DECGAN_KEY"):
         start.find_place(LightningEnvironment(), machines=2, run="")
 
 

@@ -1,36 +1,27 @@
 """What is noticed of a program's own state, and what another worker makes of it."""
 
-import copy
-from types import SimpleNamespace
-
-import numpy as np
 import pytest
 import torch
-from torch import nn
 
-from lightning_decgan.peers.protocols.objects import pack, unpack
-from lightning_decgan.strategy.introspection.attributes import Attributes
-from lightning_decgan.strategy.introspection.program import ProgramState
 from lightning_decgan.strategy.introspection.snapshots import from_json
-from lightning_decgan.strategy.introspection.state_transfer import StateTransfer
+from lightning_decgan.strategy.introspection.state_transfer import StateLacking
 from lightning_decgan.strategy.introspection.step_changes import StepChanges
-from tests.unit.programs import joined, make_trainer
+from tests.unit.programs import attributes_of, joined, make_trainer, run
 
 
-def after_steps(code, **declarations):
-    """Return the state of a program that runs `code` in each of three steps, and the changes of the last."""
+def changes_of_third_step(code, **declarations):
     trainer = make_trainer(**declarations)
-    changes = StepChanges(state := ProgramState(trainer))
-    names = {"self": trainer.lightning_module, "trainer": trainer}
+    changes = StepChanges(attributes_of(trainer))
+    changes.begin()
     for step in range(3):
         trainer.lightning_module.step()
-        exec(code, {"nn": nn, "np": np, "torch": torch, "copy": copy, "step": step} | names)
-        last = changes.look(reads_device=False)
-    return state, last
+        run(code, trainer, step)
+        last = changes.look(is_within_step=False)
+    return last
 
 
 def test_a_step_that_only_collects_outputs_and_keeps_its_pictures_may_be_skipped():
-    assert after_steps("")[1] == ([], "", [])
+    assert changes_of_third_step("") == ([], "")
 
 
 FORBIDDING = {
@@ -39,16 +30,18 @@ FORBIDDING = {
     "self.total": "self.total = np.float32(step)",
     "self.turns": "self.turns[step % 2] += 1",
     "self.by_class": "self.by_class[7] += 1",
-    "self.weights.kl": "self.weights = {'kl': step / 4}",
-    "self.pool.filled": "self.pool.add(self.pictures)",
+    "self.weights": "self.weights = {'kl': step / 4}",
+    "self.pool": "self.pool.add(self.pictures)",
     "self.first": "if step == 2: self.first = self.pictures",
+    "self.shadow": "self.shadow = self.net[0].weight.detach() * 0.5",
     "self.net.0.weight": "self.net[0].weight.requires_grad_(step % 2 == 1)",
     "self.net.1.p": "self.net[1].p = step / 10",
     "self.net.1.training": "self.net[1].train(step < 2)",
     "self.net.2.momentum": "self.net[2].momentum = step / 10",
-    "self.loss": "self.loss = nn.L1Loss()",
+    "self.loss": "if step == 2: self.loss = nn.L1Loss()",
     "Counts.count": "trainer.callbacks[0].count += 1",
-    "Counts.average": "if step == 0: trainer.callbacks[0].average = copy.deepcopy(self.net)",
+    "Counts.average": "c = trainer.callbacks[0]; c.average = vars(c).get('average') or nn.Linear(2, 2); "
+    "c.average.weight.data.add_(1)",
     "trainer.accumulate_grad_batches": "trainer.accumulate_grad_batches += 1",
     "trainer.datamodule.filled": "trainer.datamodule.filled += 1",
 }
@@ -56,127 +49,74 @@ FORBIDDING = {
 
 @pytest.mark.parametrize("path", FORBIDDING)
 def test_any_other_change_forbids_skipping(path):
-    is_seen = path != "Counts.average"
-    assert after_steps(FORBIDDING[path])[1] == (([path], "", []) if is_seen else ([], "", [path]))
-
-
-@pytest.mark.parametrize("path", sorted(FORBIDDING.keys() - {"Counts.average"}))
-def test_a_change_is_noticed_after_many_steps_without_one(path):
-    trainer = make_trainer()
-    state = ProgramState(trainer)
-    for _ in range(40):
-        trainer.lightning_module.step()
-        state.find_changes()
-    names = {"self": trainer.lightning_module, "trainer": trainer, "nn": nn, "np": np, "torch": torch, "step": 2}
-    exec(FORBIDDING[path], names)
-    assert path in state.find_changes()
-
-
-@pytest.mark.parametrize(
-    ("code", "path"),
-    [
-        ("layer.mask.add_(1)", "layer.mask"),
-        ("layer.sizes[0] = 5", "layer.sizes"),
-        ("layer.sizes.append(5)", "layer.sizes"),
-        ("layer.frozen[0].requires_grad_(False)", "layer.frozen"),
-        ("layer.options['new'] = 1", "layer.options.new"),
-        ("layer.options['rate'] = 2", "layer.options.rate"),
-        ("layer.other = layer.limit; del layer.limit", "layer.limit"),
-        ("layer.options = {}; shared['rate'] = 2", "layer.same"),
-    ],
-)
-def test_every_change_of_a_still_layer_is_noticed(code, path):
-    class Layer(nn.Module):
-        pass
-
-    layer, attributes, shared = Layer(), Attributes(), {"rate": 1}
-    layer.register_buffer("mask", torch.zeros(3))
-    vars(layer).update(sizes=[1, 2], frozen=[nn.Parameter(torch.ones(1))], options=shared, same=shared, limit=3)
-    attributes.watch("layer", layer)
-    for _ in range(40):
-        attributes.changes()
-    assert not attributes._restless, "one pass checks them all"
-    exec(code, {"layer": layer, "shared": shared})
-    assert path in attributes.changes()
-
-
-def test_a_dictionary_stays_watched_when_it_loses_the_path_of_another_attribute():
-    counter, attributes, shared = SimpleNamespace(calls=0), Attributes(), {"total": 0}
-    counter.options = shared
-    attributes.watch("counter", counter)
-    attributes.changes()
-    attributes.watch("holder", {"same": shared})
-    for step in range(80):
-        counter.calls += 1
-        if step == 40:
-            counter.options = {}
-        shared["total"] += 1
-        changes = attributes.changes()
-        assert step == 40 or changes.keys() - {"counter.calls"}, step
+    assert changes_of_third_step(FORBIDDING[path]) == ([path], "")
 
 
 def test_a_worker_that_skips_copies_what_is_shared_and_keeps_what_is_its_own():
-    declarations = {"shared_attributes": ["calls", "seen", "turns", "weights"], "own_attributes": ["pool"]}
-    lines = [FORBIDDING[f"self.{name}"] for name in ("calls", "seen", "turns", "weights.kl", "pool.filled")]
-    lines.append("trainer.optimizers[0].param_groups[0]['momentum'] = step / 4")
-    _, (forbidding, values, _) = after_steps("\n".join(lines), **declarations)
-    state = ProgramState(trainer := make_trainer(**declarations))
-    state.assign(state.restore(from_json(values)))
-    module = trainer.lightning_module
-    assert (forbidding, module.pool.filled, module.outputs) == ([], 0, [])
-    assert (module.calls, module.seen, module.turns, module.weights) == (3, 12, [2, 1], {"kl": 0.5})
-    assert trainer.optimizers[0].param_groups[0]["momentum"] == 0.5
+    declarations = {"shared_attributes": ["calls", "seen", "weights"], "own_attributes": ["total"]}
+    code = "self.calls += 1; self.seen += 2; self.weights['kl'] = step; self.total += 1"
+    changes = changes_of_third_step(code, **declarations)
+    module = (trainer := make_trainer(**declarations)).lightning_module
+    assert changes.forbidding == attributes_of(trainer).assign(from_json(changes.values)) == []
+    assert (module.calls, module.seen, module.weights, module.total) == (3, 6, {"kl": 2}, 0)
 
 
-def test_a_shared_value_that_is_too_large_for_a_record_forbids_skipping():
-    assert after_steps("self.table = torch.rand(9999)", shared_attributes=["table"])[1].forbidding == ["self.table"]
-
-
-def test_a_newcomer_gets_all_that_has_changed_and_is_told_what_it_could_not_get():
-    state, _ = after_steps("\n".join(code for path, code in FORBIDDING.items() if path != "Counts.count"))
-    module, state_transfer, trainer = joined(state)
-    assert (module.calls, module.seen, module.net[1].p, module.net[1].training) == (3, 12, 0.2, False)
-    assert (module.by_class[7], module.by_class[8], module.pool.filled, len(module.pool.pictures)) == (3, 0, 3, 3)
-    assert torch.equal(module.first, state.value("self.first"))
-    assert trainer.accumulate_grad_batches == 4
-    said = []
-    state_transfer.report(lambda _, text: said.append(text))
-    state_transfer.warn_of_other_objects(lambda _, text: said.append(text))
-    assert "did not get Counts.average, trainer.datamodule.filled," in said[1]
-    assert "set self.loss to L1Loss" in said[2]
-
-
-@pytest.mark.parametrize(
-    ("picture", "own"), [("torch.rand(9999)", []), ("object()", []), ("1", ["pool.pictures", "outputs"])]
-)
-def test_a_newcomer_never_gets_a_counter_without_what_it_counts(picture, own):
-    code = f"self.pool.add({picture}); self.outputs.append({picture}); self.calls += 1; self.total += 1"
-    module, state_transfer, _ = joined(after_steps(code, own_attributes=own)[0], own_attributes=own)
-    assert (module.pool.filled, module.pool.pictures, module.calls, module.outputs, module.total) == (0, [], 0, [], 3)
-    assert state_transfer.missing >= {"self.pool", "self.calls"}
-
-
-def test_a_newcomers_attributes_refer_to_what_they_referred_to():
-    def prepare():
-        module = (trainer := make_trainer()).lightning_module
-        module.source, module.chosen = module.net.state_dict(), module.turns
-        return module, StateTransfer(ProgramState(trainer))
-
-    (old, sender), (new, receiver) = prepare(), prepare()
-    old.source["0.weight"].add_(1)
-    old.chosen = [1, 1]
-    del old.outputs
-    receiver.take_over(unpack(pack(sender.describe(10_000))))
-    assert new.source["0.weight"].data_ptr() == new.net[0].weight.data_ptr()
-    assert (new.chosen, new.turns, hasattr(new, "outputs")) == ([1, 1], [0, 0], False)
-
-
-@pytest.mark.parametrize("code", ["if step == 2: del self.turns", "self.turns = torch.Size([step])"])
+@pytest.mark.parametrize("code", ["self.turns = torch.rand(2000)", "self.turns = [object(), step]"])
 def test_a_shared_change_that_cannot_be_copied_forbids_skipping(code):
-    assert after_steps(code, shared_attributes=["turns"])[1].forbidding == ["self.turns"]
+    assert changes_of_third_step(code, shared_attributes=["turns"]).forbidding == ["self.turns"]
 
 
-def test_a_shared_object_that_cannot_be_sent_whole_is_not_sent_in_part():
-    state, _ = after_steps("self.pool.add(object())", shared_attributes=["pool"])
-    module, state_transfer, _ = joined(state, shared_attributes=["pool"])
-    assert (module.pool.filled, state_transfer.missing) == (0, {"self.pool"})
+def test_a_newcomer_gets_all_that_has_changed():
+    code = """
+self.step(); self.calls = 3; self.seen += 2; self.weights["kl"] = 0.5; self.by_class[7] += 1; self.net[1].p = 0.1
+self.pool.add(torch.ones(2)); self.phase = "late"; trainer.callbacks[0].count = 4
+"""
+    trainer, transfer = joined(code)
+    transfer.check_after_first_step()
+    module = trainer.lightning_module
+    assert (module.calls, module.seen, module.weights, module.by_class) == (3, 2, {"kl": 0.5}, {7: 1})
+    assert (module.net[1].p, module.phase, module.outputs, trainer.callbacks[0].count) == (0.1, "late", [0.5], 4)
+    assert (module.pool.filled, module.pool.pictures[0].tolist(), module.pictures.shape) == (1, [1, 1], (5, 1))
+
+
+@pytest.mark.parametrize("picture", ["torch.ones(9999)", "object()"])
+def test_a_join_that_would_lack_an_attribute_is_refused_with_the_flags(picture):
+    with pytest.raises(StateLacking, match=r"pool has more than.*--shared-attribute pool.*--own-attribute pool"):
+        joined(f"self.pool.add({picture})")
+    module = joined(f"self.pool.add({picture})", own_attributes=["pool"])[0].lightning_module
+    assert (module.pool.filled, module.pool.pictures) == (0, [])
+
+
+def test_a_shared_attribute_is_sent_whatever_its_size_and_site():
+    trainer, _ = joined("self.pool.add(torch.ones(9999))", is_private=True, shared_attributes=["pool"])
+    assert len(trainer.lightning_module.pool.pictures[0]) == 9999
+
+
+@pytest.mark.parametrize("code", ["self.turns[0] = 5", "self.weights['kl'] = 1.0"])
+def test_a_join_from_another_site_is_refused_if_state_that_stays_there_has_changed(code):
+    with pytest.raises(StateLacking, match=r"may hold samples.*--data shared"):
+        joined(code, is_private=True)
+
+
+def test_another_site_collects_its_own_samples_in_its_first_step_or_is_refused():
+    code = "self.pool.add(torch.ones(2)); self.calls = 3"
+    trainer, transfer = joined(code, is_private=True)
+    module = trainer.lightning_module
+    assert (module.pool.filled, module.pool.pictures, module.calls) == (0, [], 3)
+    run(code, trainer)
+    transfer.check_after_first_step()
+    with pytest.raises(StateLacking, match="pool may hold samples"):
+        joined(code, is_private=True)[1].check_after_first_step()
+
+
+def test_a_number_that_may_count_samples_which_stay_is_not_guessed_at():
+    with pytest.raises(StateLacking, match="calls may count the items of outputs"):
+        joined("self.outputs.append(torch.ones(2)); self.calls += 1", is_private=True)
+
+
+def test_a_newcomer_whose_first_step_leaves_it_with_another_layer_is_refused():
+    trainer, transfer = joined("self.loss = nn.L1Loss()")
+    trainer.lightning_module.loss = torch.nn.L1Loss()
+    transfer.check_after_first_step()
+    with pytest.raises(StateLacking, match="have set loss to L1Loss"):
+        joined("self.loss = nn.L1Loss()")[1].check_after_first_step()

@@ -89,7 +89,7 @@ def _make_parser() -> Parser:
         help="how often to start workers again that died, within a day (default: 3)",
     )
     parser.add_argument(
-        "--pace", choices=["own", "equal"], help="own: a slower worker skips batches; equal: all train every step"
+        "--pace", choices=["own", "equal"], help="equal (default): all run every step; own: slower workers skip"
     )
     parser.add_argument(
         "--evaluate",

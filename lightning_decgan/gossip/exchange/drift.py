@@ -16,7 +16,7 @@ _FIRST_STEPS = 50  # steps without a warning: weights that start at zero are far
 _ADVICE_FOR_WEIGHTS = (
     "The steps part them faster than gossip joins them: lower lr_scale (--lr-scale) or the learning rate"
 )
-_ADVICE_FOR_UNTRAINED = "No optimizer trains the first of these: make it a buffer, and set buffers='average'"
+_ADVICE_FOR_UNTRAINED = "No optimizer trains the first of these: make it a buffer"
 _ADVICE_FOR_SITES = (
     "With different data at each site, most models recover from this, and unless lr_scale is a number the learning"
     " rates fall if it gets worse. If a GAN declines all the same, start again with lr_scale=0.5 (--lr-scale 0.5)"

@@ -11,12 +11,17 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
-from lightning_decgan.gossip.run.twisters import numpy_seed_mark, python_seed_mark
 from lightning_decgan.utils.random_state import RandomState, restored_random_state
 
 
 class Generator(Protocol):
-    """One global generator."""
+    """One global generator.
+
+    Attributes:
+        knows_seed: whether it tells its seed. Python's and NumPy's do not, so their states stand for it.
+    """
+
+    knows_seed: bool
 
     def seed(self, value: int) -> None:
         """Seed it with a number of 32 bits."""
@@ -26,9 +31,6 @@ class Generator(Protocol):
 
     def hash_state(self) -> int:
         """Return a hash of its state."""
-
-    def seed_mark(self) -> int:
-        """Return a number that changes when it is seeded, and not when it draws."""
 
 
 def global_generators(device: torch.device) -> dict[str, Generator]:
@@ -40,6 +42,8 @@ def global_generators(device: torch.device) -> dict[str, Generator]:
 
 
 class _Torch:
+    knows_seed = True
+
     def __init__(self, device: torch.device) -> None:
         self._module: Any = torch if device.type == "cpu" else torch.get_device_module(device)
 
@@ -54,32 +58,28 @@ class _Torch:
         state = getattr(self._module, "get_rng_state", torch.get_rng_state)()
         return short_hash(state.numpy().tobytes())
 
-    seed_mark = read_seed
-
 
 class _Python:
+    knows_seed = False
+
     def seed(self, value: int) -> None:
         random.seed(value)
 
     def hash_state(self) -> int:
         return short_hash(random.getstate())
 
-    def seed_mark(self) -> int:
-        return python_seed_mark()
-
     read_seed = hash_state
 
 
 class _NumPy:
+    knows_seed = False
+
     def seed(self, value: int) -> None:
         np.random.seed(value)
 
     def hash_state(self) -> int:
-        _, words, position, *_ = np.random.get_state(legacy=True)
-        return short_hash(np.asarray(words).tobytes(), position)
-
-    def seed_mark(self) -> int:
-        return numpy_seed_mark()
+        parts = np.random.get_state(legacy=False)["state"].values()
+        return short_hash(*(part.tobytes() if isinstance(part, np.ndarray) else part for part in parts))
 
     read_seed = hash_state
 

@@ -108,6 +108,8 @@ class Grouping:
         settings = self._settings
         if settings.group_devices is not None:
             return "" if settings.group_devices else "group_devices is False"
+        if settings.needs_groups and not settings.site_per_worker and isinstance(settings.topology, str):
+            return ""
         objections = {
             "the topology is named": not (isinstance(settings.topology, str) and settings.topology == DEFAULT_TOPOLOGY),
             "overlap is False": not settings.overlap,
@@ -152,7 +154,8 @@ class Grouping:
     def _agree(self, own: GroupOffer) -> dict[int, GroupOffer]:
         """Wait until it is known which workers form this one's group, and return their offers by their names."""
         mesh, name, deadline = self._mesh, self._mesh.members.own.name, time.perf_counter() + _JOINING_SECONDS
-        needs_nodes = self._settings.group_devices is None and not self._settings.mode.is_open
+        settings = self._settings
+        needs_nodes = settings.group_devices is None and not (settings.mode.is_open or settings.needs_groups)
 
         def missing() -> list[int]:
             """Return the workers that begin with this one, and whose offers it needs."""

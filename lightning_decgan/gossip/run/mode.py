@@ -36,22 +36,18 @@ class PacePolicy(NamedTuple):
     """How the workers of one training keep in step.
 
     Attributes:
-        has_barrier: whether all workers meet before each batch. Runs with rounds keep in step without that.
-        weights_by_speed: whether a worker's speed decides how much it counts.
+        may_skip: whether a slower worker may skip steps. Otherwise the others wait for it.
         pairs_by_moment: whether workers can miss batches, by skipping them or by joining late. Their collectives are
             then paired by their position in the program, and otherwise by their order.
         outlives_losses: whether the training goes on without a worker that is lost.
         only_root_waits: whether the other ranks go on at once after a `reduce`.
     """
 
-    has_barrier: bool
-    weights_by_speed: bool
+    may_skip: bool
     pairs_by_moment: bool
     outlives_losses: bool
     only_root_waits: bool = False
 
 
-TORCHRUN_POLICY = PacePolicy(
-    has_barrier=False, weights_by_speed=True, pairs_by_moment=False, outlives_losses=False, only_root_waits=True
-)
+TORCHRUN_POLICY = PacePolicy(may_skip=False, pairs_by_moment=False, outlives_losses=False, only_root_waits=True)
 """The policy of a script for torchrun, which reads its rank once and counts its own steps."""

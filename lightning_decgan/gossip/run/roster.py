@@ -131,6 +131,12 @@ class Roster:
         return self._mesh.worker in self.skipping
 
     @property
+    def has_slower(self) -> bool:
+        """Whether any worker skips steps, or is slow enough that it might."""
+        slowest = max((work.seconds for work in self.works.values()), default=0.0)
+        return bool(self.skipping) or is_clearly_slower(slowest, self.step_seconds, was_slower=True)
+
+    @property
     def stays_slower(self) -> bool:
         """Whether this worker has been slower for a while. When all slow down, each notices that of itself first."""
         return self._reports_as_slower >= _LASTING_REPORTS
@@ -189,6 +195,11 @@ class Roster:
         lost = report_changes(self._events, self._mesh.members.own, before, view, step)
         self.lost = tuple(sorted({*self.lost, *lost} - {*view.workers}))
         return True
+
+    def publish_speed(self) -> None:
+        """Publish this worker's speed in a run with rounds, where it changes no weight."""
+        self._last_report_time = time.perf_counter()
+        self._mesh.note(speed=self.stopwatch.work)
 
     def report(self, step: int) -> None:
         """Publish this worker's speed, and recompute the averaging weights of all workers."""

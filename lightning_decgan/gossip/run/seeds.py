@@ -4,8 +4,9 @@
 differently.** So under DDP all workers take the same branch of `if random.random() < 0.5`, but they also draw the same
 latents. Only the user knows which of the two a draw is for. Three things would break the rule here:
 
-- A worker may skip batches, join late or run out of data. In such a run each batch, and each hook between epochs, gets
-  a seed that is derived from the script's latest seed and from its place in the training.
+- A worker may skip batches, join late or run out of data. From then on each batch, and each hook between epochs, gets
+  a seed that is derived from the script's latest seed and from its place in the training. Python's and NumPy's
+  generators do not tell their seeds, so for them the state counts that the hooks between epochs have left.
 - The rank of a worker that joins late is provisional, and another worker may have seeded with the same. So where the
   workers' seeds differ, such a worker mixes its ID into its own.
 - A checkpoint brings back the states from before. If they are alike, and the script now seeds the workers differently,
@@ -24,6 +25,7 @@ import numpy as np
 import torch
 
 from lightning_decgan.gossip.run.generators import global_generators, short_hash
+from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.utils.random_state import RandomState
 
@@ -79,13 +81,16 @@ class RandomNumbers:
         self._generators = global_generators(device)
         self._seeds: dict[str, _Seed] = {}
         self._first_checksums: dict[str, int] = {}
+        self._first_values: dict[str, int] = {}
         self._has_joined_late = False
+        self._are_hooks_running = self._is_comparison_due = True
         self._published: dict[str, Any] = {}
         self.are_own = False
         self.cure = ""
         self.saved_state: RandomState | None = None
         self._steps = 0
-        self._numpy_has_drawn = False
+        self._numpy_state = 0  # before the first step
+        self._marks: dict[str, int] = {}
         self._mark()
 
     def begin(self) -> None:
@@ -95,15 +100,38 @@ class RandomNumbers:
             for name, generator in self._generators.items()
         }
         self._first_checksums = {name: seed.checksum for name, seed in self._seeds.items()}
+        self._first_values = {name: seed.value for name, seed in self._seeds.items()}
+        self._are_hooks_running = False
         self._mark()  # earlier draws do not count: a split of the data, say, is rightly drawn alike
 
     # ---- seeds for batches and hooks ----
 
     def seed(self, *moment: object) -> None:
-        """Seed the generators for a moment of the training."""
+        """Seed the generators for a batch or a validation."""
         self._update()
         for name, generator in self._generators.items():
             generator.seed(short_hash(self._seeds[name].value, moment))
+        self._mark()
+
+    def before_hooks(self, *moment: object, reseeds: bool) -> None:
+        """Begin to look for seeds that the hooks between epochs set. With `reseeds`, seed the generators first."""
+        self._update()
+        for name, generator in self._generators.items() if reseeds else ():
+            seed = self._seeds[name]
+            # A draw in an earlier hook counts as a seed, and a worker that has joined since does not know of it.
+            is_known = generator.knows_seed or seed.differs
+            generator.seed(short_hash(seed.value if is_known else self._first_values[name], moment))
+        self.watch_hooks()
+
+    def watch_hooks(self) -> None:
+        """Count any change of a generator's state from now on as a seed."""
+        self._are_hooks_running = True
+        self._mark()
+
+    def after_hooks(self, epoch: int | None) -> None:
+        """Take over the seeds that hooks have set, at the start of `epoch` or, with None, at another time."""
+        self._update(epoch)
+        self._are_hooks_running, self._is_comparison_due = False, True
         self._mark()
 
     def save(self) -> None:
@@ -123,33 +151,25 @@ class RandomNumbers:
 
     def _update(self, epoch: int | None = None) -> None:
         """Take over the seeds that the script has set since the last look."""
-        seeded = [name for name in self._seeds if self._was_seeded(name)]
-        for name in seeded:
-            self._seeds[name] = _Seed.of(self._generators[name].read_seed(), epoch, is_from_hook=True)
+        for name in [*filter(self._was_seeded, self._marks.keys() & self._seeds.keys())]:
+            self._marks[name] = self._generators[name].read_seed()
+            self._seeds[name] = _Seed.of(self._marks[name], epoch, is_from_hook=True)
             self.are_own &= name != "cpu"
-        if self._watches_numpy and self._numpy_state is not None and "numpy" not in seeded:
-            self._numpy_has_drawn = self._generators["numpy"].hash_state() != self._numpy_state
-        if seeded:
-            self._mark()
 
     def _was_seeded(self, name: str) -> bool:
-        return self._generators[name].seed_mark() != self._marks[name]
+        return self._generators[name].read_seed() != self._marks[name]
 
     def _mark(self) -> None:
         """Note the present seeds, so that only later ones count as the script's."""
-        self._marks = {name: generator.seed_mark() for name, generator in self._generators.items()}
-        self._numpy_state = self._generators["numpy"].hash_state() if self._watches_numpy else None
-
-    @property
-    def _watches_numpy(self) -> bool:
-        """Whether to look if the script draws from NumPy, for `_notice_same_noise`: in steps 1, 2, 4 and so on."""
-        return not self._numpy_has_drawn and self._steps.bit_count() <= 1
+        watched = (name for name, each in self._generators.items() if each.knows_seed or self._are_hooks_running)
+        self._marks = {name: self._generators[name].read_seed() for name in watched}
 
     def _mix(self, name: str, *key: object) -> None:
         """Make a generator's numbers depend on `key` from now on."""
         seed, generator = self._seeds[name], self._generators[name]
         seed.value = short_hash(seed.value, key)
         seed.checksum = _checksum(seed.value)
+        self._first_values[name] = seed.value
         generator.seed(short_hash(generator.hash_state(), key))
         self._mark()
 
@@ -159,15 +179,16 @@ class RandomNumbers:
         """Record that this worker joins a training that has begun without it."""
         self._has_joined_late = True
 
-    def compare(self, epoch: int, leader: int) -> None:
-        """Compare this worker's seeds with the others', before each step.
-
-        Args:
-            epoch: the epoch at whose start the script may have seeded since the last step, as in `_Seed`.
-            leader: the leader of this worker's group.
-        """
-        self._update(epoch)
+    def before_step(self, group: Group) -> None:
+        """Compare this worker's seeds with the others' after hooks, and now and then."""
         self._steps += 1
+        if self._is_comparison_due or self._steps.bit_count() == 1:
+            self._is_comparison_due = False
+            self._update()
+            self._numpy_state = self._numpy_state or self._generators["numpy"].hash_state()
+            self._compare(leader=group.workers[0])
+
+    def _compare(self, leader: int) -> None:
         mesh = self._mesh
         statuses = mesh.statuses(mesh.view.workers)
         others = {worker: status.get("seeds", {}) for worker, status in statuses.items() if worker != mesh.worker}
@@ -197,10 +218,10 @@ class RandomNumbers:
     def _notice_same_noise(self, alike: dict[str, set[int]]) -> None:
         """Say once what it costs if workers draw alike from torch or NumPy. Python's generator is left for coins."""
         by_library = {"torch": alike["cpu"] & alike.get("device", alike["cpu"])}
-        if self._numpy_has_drawn:
+        if self._generators["numpy"].hash_state() != self._numpy_state:
             by_library["NumPy"] = alike["numpy"]
         for library, workers in by_library.items():
-            if sorted(workers)[1:2] == [self._mesh.worker]:  # one worker speaks for all
+            if len(workers) > 1 and min(workers) == self._mesh.worker:  # the first speaks for all
                 _log.info(
                     "the workers have the same seed, so they draw the same random numbers from %s, as under DDP. If"
                     " these are latents or data, more workers add less than they could. Unless chance decides what a"

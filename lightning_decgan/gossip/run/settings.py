@@ -24,7 +24,7 @@ DEFAULT_TOPOLOGY = "one_peer_exponential"
 _CHOICES: dict[str, tuple[Any, ...]] = {
     "data": (None, "own", "shared"),
     "overlap": (True, False),
-    "buffers": ("local", "average"),
+    "buffers": ("broadcast", "local", "average"),
     "on_failure": ("continue", "raise"),
     "pace": (None, "own", "equal"),
     "site_correction": (None, True, False),
@@ -45,7 +45,7 @@ class Settings:
     compression: Any = None
     gossip_every: int = 1
     outer: OuterNesterov | None = None
-    buffers: Literal["local", "average"] = "local"
+    buffers: Literal["broadcast", "local", "average"] = "broadcast"
     seed: int = 0
     timeout: timedelta | None = None
     on_failure: Literal["continue", "raise"] = "continue"
@@ -88,6 +88,7 @@ class Settings:
                 f" {type(self.topology).__name__}"
             )
         self.is_partitioned = False  # whether a sampler gives each worker another kind of data
+        self.needs_groups = False  # whether the devices of a machine must train as one, for sync_batchnorm
         self.resumes_sites = False  # whether a checkpoint of sites is loaded, and the data has yet to be compared
         self._is_open = is_open_run()
         self.override(options)
@@ -144,9 +145,9 @@ class Settings:
         """Refuse settings that are valid one by one, but do not go together."""
         codec = self.compression
         if self.buffers == "average" and codec not in (None, Exact(), BFloat16()) and not isinstance(codec, Auto):
-            raise ValueError(f"buffers must be 'local' with {codec}, whose errors could make variances negative")
+            raise ValueError(f"buffers must not be 'average' with {codec}, whose errors could make variances negative")
         if self.outer is not None and self.buffers == "average":
-            raise ValueError("buffers must be 'local' with an outer step, whose momentum could make variances negative")
+            raise ValueError("buffers must not be 'average' with outer, whose momentum could make variances negative")
         if self.max_delay != 0 and not self.overlap:
             raise ValueError(f"max_delay must be 0 with overlap=False, found {self.max_delay}")
         if self.pace == "own" and not self.overlap:
@@ -159,9 +160,6 @@ class Settings:
             self.lr_scale = 1.0
         if self.site_correction is None and not self.overlap:
             self.site_correction = False
-        if self.pace is None:
-            machines_may_differ = self.mode.is_open or self.data == "own"
-            self.pace = "own" if machines_may_differ and self.overlap else "equal"
         if self.mode.is_open and self.may_compress:  # a worker that joins later may have a slow network
             self.compression = Auto()
 
@@ -182,18 +180,22 @@ class Settings:
         """The mode of the run, which follows from the launcher, `pace` and `data`."""
         if self._is_open:
             return Mode.OPEN
-        return Mode.ROUNDS if self.pace == "equal" and self.data != "own" else Mode.ASYNCHRONOUS
+        return Mode.ROUNDS if self.pace != "own" and self.data != "own" else Mode.ASYNCHRONOUS
 
     @property
     def policy(self) -> PacePolicy:
         """How the workers keep in step with these settings."""
         mode = self.mode
         return PacePolicy(
-            has_barrier=self.pace == "equal" and not mode.has_rounds,
-            weights_by_speed=self.pace == "own",
+            may_skip=self.pace == "own",
             pairs_by_moment=not mode.has_rounds,
             outlives_losses=self.on_failure == "continue" or mode.is_open,
         )
+
+    @property
+    def may_declare_pace(self) -> bool:
+        """Whether the user has left the pace open in a run that has no common rounds to lose."""
+        return self.pace is None and self.overlap and not self.mode.has_rounds
 
     @property
     def waits(self) -> tuple[float, float]:
@@ -227,8 +229,9 @@ class Settings:
         if self.mode.is_open:  # each machine publishes this with the description of its data
             may_differ += "|data"
         names = [field.name for field in fields(self) if not re.search(may_differ, field.name)]
+        values = vars(self) | {"pace": self.pace or "equal"}
         # The repr of a user's object may contain its memory address.
-        return [re.sub(r" at 0x\w+", "", f"{name}: {getattr(self, name)}") for name in names]
+        return [re.sub(r" at 0x\w+", "", f"{name}: {values[name]}") for name in names]
 
 
 def _check_duration(name: str, value: Any) -> None:

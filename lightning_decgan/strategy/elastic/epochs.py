@@ -204,9 +204,15 @@ class Epochs:
         is_bound = plan.is_exact and (batches >= self._before_last_step or self._promises.is_made(plan.id))
         return is_bound and self._has_rest
 
+    @property
+    def has_unequal_shares(self) -> bool:
+        """Whether some workers will run out of samples before others."""
+        return len({*self.plan.last_batches.values()}) > 1
+
     def workers_with_samples(self, batches: int) -> list[int]:
         """If this worker's group has used up its shares, return the workers that have samples for the next batch."""
-        if not self.plan.is_exact or self._mesh.worker not in self.plan.shares or self._has_rest:
+        has_share = self.plan.is_exact and self._mesh.worker in self.plan.shares
+        if not has_share or self._has_rest or not self._engine.policy.may_skip:
             return []
         return [worker for worker in self._world.present() if self.plan.last_batches.get(worker, 0) > batches]
 
@@ -239,7 +245,7 @@ class Epochs:
         report = _Report(
             present=present,
             reason=self.plan.reason or self._own_reason(),
-            length=self._trainer.fit_loop.max_batches if self._run.accesses.length_read_at else loaders.length,
+            length=self._trainer.fit_loop.max_batches if self._run.accesses.length_read_in else loaders.length,
             size=len(loaders.samplers[0].dataset) if loaders.samplers else 0,
             batch_size=loaders.batch_size,
             pace=self._group.decide("the start of a meeting", lambda: roster.pace_of(this_worker)),
@@ -262,8 +268,8 @@ class Epochs:
     def _own_reason(self) -> str:
         """Return why, as far as this worker knows, the epoch must have a fixed length; or ""."""
         trainer, loaders = self._trainer, self._loaders
-        if self._run.accesses.length_read_at:
-            return f"the program may count on it ({self._run.accesses.length_read_at})"
+        if self._run.accesses.length_read_in:
+            return f"the program has read it in {self._run.accesses.length_read_in}"
         if trainer.max_steps == -1 and any(config.interval == "step" for config in trainer.lr_scheduler_configs):
             return "a schedule goes by steps"
         if loaders.is_limited:
@@ -490,7 +496,7 @@ class Epochs:
             reason = plan.reason or "the program splits the data itself"
             advice = ""
             if passes < _TOO_FEW_PASSES:
-                advice = ". Train for more epochs, or let all workers keep one pace: --pace equal"
+                advice = ". Train for more epochs"
             detail = (
                 f"with the present workers and their speeds, an epoch makes {passes:.2f} passes through the data."
                 f" The epoch stays at {plan.length} batches because {reason}{advice}"

@@ -50,18 +50,19 @@ class JoinStates:
         """Whether this worker has joined, and has yet to `wait` for its join state."""
         return self._mesh.members.own.since != self._since
 
-    def send_to_newcomers(self) -> None:
-        """Send a join state to each worker that takes part from the current batch on."""
+    def send_to_newcomers(self) -> bool:
+        """Send a join state to each worker that takes part from the current batch on; return whether there is one."""
         members = self._members()
         newcomers = [worker for worker, since in members.items() if self._known.get(worker) != since]
         self._known = members
         self._sent = {worker: join_state for worker, join_state in self._sent.items() if worker in members}
         if self._world.is_outside or not self._engine.group.is_leader:
-            return
+            return bool(newcomers)
         for worker in {*newcomers} & {*self._engine.roster.leaders.values()}:
             if worker != self._mesh.worker and members[worker] > self._since:
                 self._sent[worker] = [*members[worker]], pack(self._describe())
                 self._mesh.send(worker, "join state", *self._sent[worker])
+        return bool(newcomers)
 
     def wait(self) -> dict[str, Any] | None:
         """Wait for this worker's join state and return it; None if no worker is left to send one.

@@ -1,9 +1,11 @@
-"""The training loop for workers that each have their own pace.
+"""The training loop for workers without common rounds, which may come and go.
 
-Every worker runs every hook of every epoch and validation. Only a worker that is clearly slower skips anything
-(`gossip/run/pacing.py`), and it skips only training batches. To skip, it moves its counters forward to another worker's
-batch record, which holds the counters after a batch (`gossip/run/clock.py`). It also adopts the shared values that
-have changed in those batches (`introspection/step_changes.py`), and then trains the next batch.
+Every worker runs every hook of every epoch and validation. By default it runs every batch too. Under `pace="own"` a
+clearly slower one skips training batches (`gossip/run/pacing.py`).
+
+To skip, it moves its counters forward to another worker's batch record, which holds the counters after a batch
+(`gossip/run/clock.py`). It also adopts the shared values that have changed in those batches
+(`introspection/step_changes.py`), and then trains the next batch.
 
 The members of a group must train the same batches. So wherever the next step depends on what has been heard of other
 workers, their leader decides (`peers/group.py`).
@@ -30,10 +32,9 @@ from lightning_decgan.strategy.elastic.skipping import Skipping
 from lightning_decgan.strategy.evaluation.shares import Validations
 from lightning_decgan.strategy.fit_state import Stage
 from lightning_decgan.strategy.introspection import snapshots
-from lightning_decgan.strategy.introspection.state_transfer import JOIN_STATE_BYTES
+from lightning_decgan.strategy.introspection.state_transfer import JOIN_STATE_BYTES, summarize
 from lightning_decgan.strategy.loop.steps import NotTrained, Steps
 from lightning_decgan.strategy.traits import Traits
-from lightning_decgan.utils.temporary import changed
 
 
 class OwnSteps(Steps):
@@ -43,13 +44,20 @@ class OwnSteps(Steps):
         super().__init__(*arguments)
         self._loaders = Loaders(self._run, self._engine)
         self._epochs = Epochs(self._run, self._engine, self._loaders)
-        self._skipping = Skipping(self._run, self._engine, self._adapter, self._epochs, self._evaluations.means)
+        self._skipping = Skipping(self._run, self._engine, self._adapter, self._epochs)
         self._join_states = JoinStates(self._engine, self._describe)
         self._join_state: dict[str, Any] | None = None  # kept until this joining worker reaches the epoch that it names
         self._until_first_batch = ExitStack()  # holds what is undone before a joining worker's first batch
         self._stream_has_ended = False  # whether this worker's stream has ended in this epoch
+        self._has_had_late_worker = self._world.is_outside
+        self._is_first_step = False  # whether this worker has joined, and has yet to finish a step
         self._rates = RunsRates(self._engine)
         self._validations = Validations(self._run, self._engine, self._evaluations, self._logs)
+
+    @property
+    @override
+    def _seeds_each_batch(self) -> bool:
+        return self._has_had_late_worker or self._engine.policy.may_skip
 
     @override
     def close(self) -> None:
@@ -81,15 +89,13 @@ class OwnSteps(Steps):
     def _advance(self, train: Callable[[], None]) -> None:
         trainer = self._trainer
         batches_before = self._batches.total.ready
-        accesses = self._run.accesses
         try:
-            with changed(self._world, watched=accesses.watch_rank), changed(accesses, is_in_batch=True):
-                train()
+            train()
         except NotTrained:
             self.follow_stop()
             return
         finally:
-            self._run.tell_rank()
+            self._run.accesses.watches_ranks = False
         # If no batch was counted, Lightning has only returned to a validation that it is resuming.
         if self._batches.total.ready > batches_before:
             self._epochs.batches_trained += 1
@@ -98,15 +104,14 @@ class OwnSteps(Steps):
             record = self._rates.after_batch(self._skipping.end_batch())
             self._engine.end_batch(self._loaders.samples, record, is_urgent)
             self._engine.roster.may_skip &= self._skipping.is_possible
-            if not record.is_within_step:
-                self._adapter.state_transfer.warn_of_other_objects(self._say)
+            if self._is_first_step and not record.is_within_step:
+                self._is_first_step = False
+                with self._adapter.refusing_lack():
+                    self._adapter.state_transfer.check_after_first_step()
 
     @override
     def before_optimizer_step(self) -> None:
         self._rates.apply()
-
-    def _say(self, kind: str, detail: str) -> None:
-        self._engine.events.add(kind, self._engine.steps, None, detail)
 
     @override
     def _before_batch(self) -> None:
@@ -121,7 +126,7 @@ class OwnSteps(Steps):
             if self._world.moment != before_next_batch:
                 self._world.enter(before_next_batch)
                 self._run.update_members()
-                self._join_states.send_to_newcomers()
+                self._welcome_newcomers()
             self._leave_if_epoch_has_ended()
             if self._group.ask("a comparison of epochs", self._has_other_epochs):
                 self._mesh.join_again("it has trained apart from the others, in epochs of another length")
@@ -132,6 +137,9 @@ class OwnSteps(Steps):
                 self._skip(records)
                 raise NotTrained
             if not self._wait_for_others(was_furthest) and not self._join_states.is_due:
+                if self._is_first_step and not self._skipping.is_within_step:
+                    with self._adapter.refusing_lack():
+                        self._adapter.state_transfer.check_before_first_step()
                 self._rates.follow_leader()
                 self._skipping.begin_batch()
                 return
@@ -238,14 +246,14 @@ class OwnSteps(Steps):
 
     def _skip(self, records: list[BatchRecord]) -> None:
         """Count the batches of these records as done, and adopt the shared values that have changed in them."""
-        program, last = self._adapter.program, records[-1]
+        last = records[-1]
         values: dict[str, Any] = {}
         for record in records:
             for path, value in snapshots.from_json(record.values).items():
                 values.pop(path, None)  # the order matters, as a dictionary and its entries may both be set
                 values[path] = value
         if values:
-            program.assign(program.restore(values))
+            self._adapter.attributes.assign(values)
         self._adapter.move_to(last)
         moment = (*last.position, 0)
         if self._world.moment != moment:
@@ -267,21 +275,24 @@ class OwnSteps(Steps):
         self._skipping.note_hooks()
         super()._enter_epoch()
         self._run.update_members()
-        self._join_states.send_to_newcomers()
+        self._welcome_newcomers()
         with self.edits.reseeding():
-            self.draws.seed("start of epoch", self._trainer.current_epoch)
+            self.draws.before_hooks("start of epoch", self._trainer.current_epoch, reseeds=self._seeds_each_batch)
 
     @override
     def end_epoch(self, original: Callable[[], None]) -> None:
         if self._join_state is None:
             self._loaders.end_epoch(self._epochs.batches_trained)
-            self.draws.seed("end of epoch", self._trainer.current_epoch)
+            self.draws.before_hooks("end of epoch", self._trainer.current_epoch, reseeds=self._seeds_each_batch)
             super().end_epoch(original)
         else:  # This worker has just joined, and the run has already left this epoch.
             internals.forget_logged_values(self._trainer)
             self._enter_epoch()
 
     # ---- newcomers ----
+
+    def _welcome_newcomers(self) -> None:
+        self._has_had_late_worker |= self._join_states.send_to_newcomers()
 
     def _describe(self) -> dict[str, Any]:
         """Return what a joining worker needs at its first batch: counters, the epoch's plan and the user's attributes.
@@ -296,6 +307,7 @@ class OwnSteps(Steps):
             "loaded_in": internals.loaded_in(self._trainer),
             "next_check": self._time_limits.next_check,
             "epochs": self._epochs.describe(),
+            "asked_in": self._step_counts and self._step_counts.asked_in,
             "traits": [*self._run.traits],
             "program": self._adapter.describe_program(JOIN_STATE_BYTES),
         }
@@ -349,9 +361,15 @@ class OwnSteps(Steps):
         self._adapter.move_to(record)
         self._epochs.take_over(join_state["epochs"], record.batch)
         self._skipping.begin_as_newcomer()
-        self._adapter.state_transfer.report(self._say)
-        self._rates.has_joined = True
-        self._run.traits = Traits(*join_state["traits"])
+        self._is_first_step = True
+        if copied := {name for name in self._adapter.state_transfer.copied if not name.endswith("training")}:
+            detail = f"this worker has copied {summarize(copied)}. To keep its own instead, say --own-attribute NAME"
+            self._engine.events.add_once("copied", self._engine.steps, None, detail)
+        self._rates.has_joined = self._has_had_late_worker = True
+        needs_every_step = self._run.traits.needs_every_step  # this machine's script may have another callback
+        self._run.traits = Traits(*join_state["traits"])._replace(needs_every_step=needs_every_step)
+        if self._step_counts is not None:
+            self._step_counts.asked_in = join_state["asked_in"]
         self._time_limits.next_check = join_state["next_check"]
         self._time_limits.begin_timing()
 

@@ -41,7 +41,7 @@ class Waiting:
         """Count a step that this worker has trained."""
         self._steps.append(reasons)
         self._trained_steps += 1
-        if self._trained_steps % _LOOK_STEPS == 0 and self._engine.settings.pace == "own":
+        if self._trained_steps % _LOOK_STEPS == 0:
             self._say_cost()
 
     @property

@@ -1,1 +1,1 @@
-"""Observes the state that the user's code keeps, to tell which steps may be skipped and what a joiner needs."""
+"""Looks at the user's hooks and attributes, to forbid a skip and to tell what a joining worker needs."""

@@ -1,106 +1,97 @@
-"""Detects when the user's code, as opposed to Lightning itself, reads the epoch length or a rank.
+"""Notices when one of the user's hooks reads the length of an epoch, or a rank.
 
-Code that reads the length of an epoch may depend on it. Code that reads a rank may do something on one worker that the
-other workers cannot see.
+Code that reads the length may depend on it. Code that reads a rank may do something on one worker alone. Lightning
+reads both too, so a read counts only while a hook runs, and not if that hook is a library's.
 """
 
 from __future__ import annotations
 
-import os
-import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import lru_cache
 from operator import eq, ge, gt, le, lt, ne, truth
-from types import FrameType
 from typing import Any
 
-import torch
-
-_LIBRARIES = ("lightning", "pytorch_lightning", "lightning_fabric", "lightning_utilities", "lightning_decgan")
-# Frames of these packages are passed over in the search for the user's code, like those of the libraries above.
-_PLUMBING = ("torch", "builtins", "contextlib", "functools", "typing", "torchmetrics")
-_COMPILED = "in compiled code"
-_MOST_FRAMES = 8  # how far up the call stack the user's code is looked for
-# These functions of the libraries only pass a rank on to their caller.
-_RANK_GETTERS = ("rank", "get_rank", "global_rank", "local_rank", "node_rank", "is_global_zero", "__getattr__")
-
-
-def is_library(module: str) -> bool:
-    """Whether a Python module belongs to Lightning or to this package."""
-    return module.partition(".")[0] in _LIBRARIES
-
-
-def find_caller() -> str:
-    """Return the file and line of the user's code that led to this call; "" if the call is Lightning's own."""
-    frame: FrameType | None = sys._getframe(1)
-    for _ in range(_MOST_FRAMES):
-        if frame is None:
-            break
-        module = frame.f_globals.get("__name__", "")
-        if is_library(module) and module.endswith(("trainer.call", "_loop")):
-            break  # here Lightning calls a hook, or runs a loop
-        code = frame.f_code
-        if is_library(module) and code.co_name in ("_run", "_run_stage"):
-            break  # further up is the user's call of `fit`
-        if code.co_name == "wrapped_fn":  # This is `rank_zero_only`, which may wrap one of the user's hooks.
-            function = frame.f_locals.get("fn")
-            module, code = getattr(function, "__module__", module), getattr(function, "__code__", code)
-        if _is_users(module):
-            line = frame.f_lineno if code is frame.f_code else code.co_firstlineno
-            return f"{os.path.basename(code.co_filename)}, line {line}"
-        frame = frame.f_back
-    return ""
-
-
-def _find_rank_reader() -> str:
-    """Return the file and line of the user's code that gets the rank itself; "" if only a library gets it."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        module = frame.f_globals.get("__name__", "")
-        if _is_users(module):
-            return f"{os.path.basename(frame.f_code.co_filename)}, line {frame.f_lineno}"
-        frame = frame.f_back if module == __name__ or frame.f_code.co_name in _RANK_GETTERS else None
-    return ""
-
-
-def _is_users(module: str) -> bool:
-    return not is_library(module) and module.partition(".")[0] not in _PLUMBING
+from lightning_decgan.compat.lightning_api import ProgressBar
+from lightning_decgan.strategy.introspection.hooks import is_library
+from lightning_decgan.utils.temporary import changed
 
 
 class AccessTracker:
-    """Records the file and line at which the user's code first asked each question.
-
-    Each attribute is "" until then, and a reader may clear it.
+    """Records the hook in which the user's code first asked each question.
 
     Attributes:
-        length_read_at: where the code read the length of an epoch, or the number of training steps.
-        rank_read_at: where the code read a global, local or engine rank, whatever it then did with it.
-        first_only_at: where it called something that Lightning runs only on rank 0, such as `logger.experiment`.
-        is_in_batch: whether reads of a rank are recorded now.
+        hook: the name of the user's hook that runs now, or "".
+        length_read_in: the hook that has read the length of an epoch, or the number of training steps; or "".
+        rank_read_in: the hook that has read a global, local or node rank. A reader may clear it.
+        first_only_in: the hook that has called something that Lightning runs only on rank 0. A reader may clear it.
+        watches_ranks: whether reads of a rank are recorded now.
     """
 
     def __init__(self) -> None:
-        self.length_read_at = self.rank_read_at = self.first_only_at = ""
-        self.is_in_batch = False
+        self.hook = self.length_read_in = self.rank_read_in = self.first_only_in = ""
+        self.watches_ranks = False
+
+    def profile(
+        self, trainer: Any, original: Callable[[str], AbstractContextManager[Any]], action: str
+    ) -> AbstractContextManager[Any]:
+        """Replace the profiler's `profile`, by which Lightning announces each hook, as in `[Callback]Name.hook`."""
+        kind, owner, hook = _parse(action)
+        if not kind:
+            return original(action)
+        if kind == "Callback":
+            is_users = owner == "LambdaCallback" or any(
+                each.state_key == owner for each in trainer.callbacks if _may_have_users_hooks(each)
+            )
+        elif kind == "LightningDataModule":
+            is_users = not is_library(type(trainer.datamodule).__module__)
+        else:  # the strategy's `training_step` and `backward` call the module's
+            is_users = kind != "Strategy" or not hook.startswith("on_")
+        return self._running(hook if is_users else "", original(action))
+
+    @contextmanager
+    def _running(self, hook: str, profiled: AbstractContextManager[Any]) -> Iterator[Any]:
+        before, self.hook = self.hook, hook
+        try:
+            with profiled as action:
+                yield action
+        finally:
+            self.hook = before
+
+    def ignored(self) -> AbstractContextManager[None]:
+        """Return a context for the strategy's own work within a hook, whose reads do not count."""
+        return changed(self, hook="")
 
     def note_length(self) -> None:
-        """Record that a length was read, if the user's code read it."""
-        self.length_read_at = self.length_read_at or find_caller()
+        """Record that a length was read."""
+        self.length_read_in = self.length_read_in or self.hook
 
     def note_rank(self) -> None:
-        """Record that a rank was read, if the user's code read it."""
-        if torch.compiler.is_compiling():  # looking at the call stack would break the graph
-            self.rank_read_at = _COMPILED
-        elif self.is_in_batch:
-            self.rank_read_at = self.rank_read_at or _find_rank_reader()
+        """Record that a rank was read."""
+        if self.watches_ranks:
+            self.rank_read_in = self.rank_read_in or self.hook
 
-    def watch_rank(self, rank: int) -> int:
-        """Record a read of the global rank, and return a rank that also records when Lightning tests it."""
-        self.note_rank()
-        return rank if torch.compiler.is_compiling() else WatchedRank(rank, self._note_test)
+    def watched_rank(self, rank: int) -> int:
+        """Return the rank for `rank_zero_only` and `logger.experiment`, which store it and test it later."""
+        return WatchedRank(rank, self._note_test) if self.watches_ranks else rank
 
-    def _note_test(self) -> None:
-        self.note_rank()
-        self.first_only_at = self.first_only_at or find_caller()
+    def _note_test(self, other: object = 0) -> None:
+        if other != 0:
+            self.note_rank()
+        self.first_only_in = self.first_only_in or self.hook
+
+
+def _may_have_users_hooks(callback: Any) -> bool:
+    """Whether a callback's class is the user's. A progress bar does not count, as it only shows what it reads."""
+    return not is_library(type(callback).__module__) and not isinstance(callback, ProgressBar)
+
+
+@lru_cache(1024)
+def _parse(action: str) -> tuple[str, str, str]:
+    """Return the kind of a hook's owner, its name, and the hook's name. The kind is "" for any other action."""
+    kind, _, rest = action.removeprefix("[").partition("]")
+    owner, _, hook = rest.rpartition(".")
+    return kind if kind in ("Callback", "LightningModule", "LightningDataModule", "Strategy") else "", owner, hook
 
 
 _TESTS: tuple[Callable[..., bool], ...] = eq, ne, lt, le, gt, ge, truth
@@ -108,18 +99,18 @@ _TESTS: tuple[Callable[..., bool], ...] = eq, ne, lt, le, gt, ge, truth
 
 def _reporting(test: Callable[..., bool]) -> Any:
     def report_and_test(rank: WatchedRank, *other: Any) -> bool:
-        rank._report()
+        rank._report(*other)
         return test(int(rank), *other)
 
     return report_and_test
 
 
 class WatchedRank(int):
-    """A rank that reports when it is tested. `rank_zero_only` and `logger.experiment` test a stored rank."""
+    """A rank that reports when it is tested, and against which number."""
 
-    _report: Callable[[], None]
+    _report: Callable[..., None]
 
-    def __new__(cls, rank: int, report: Callable[[], None]) -> WatchedRank:
+    def __new__(cls, rank: int, report: Callable[..., None]) -> WatchedRank:
         """Create a rank that calls `report` whenever it is tested."""
         watched = super().__new__(cls, rank)
         watched._report = report

@@ -1,50 +1,74 @@
-"""Finds which attributes of some objects have changed since the last check, quickly enough to run in each step.
+"""Lists the attributes of the user's module, callbacks and data, and finds those that have changed.
 
-Most dictionaries of attributes belong to layers, and stay as they are. `stillness.py` confirms that for all of them in
-one pass, so that only the others are read one by one.
+An attribute is named by its path, such as `self.encoder.dropout.p` or `Pool.images`. Global variables, class attributes
+and closures are not looked at.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import cache
-from operator import is_
+import io
+import itertools
+from collections import deque
+from collections.abc import Collection
+from enum import Enum
+from functools import cache, lru_cache
+from types import ModuleType
 from typing import Any, NamedTuple
 
-from torch.nn import Module
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import Module, Parameter
 from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.parameter import is_lazy
 from torch.nn.utils.parametrizations import _SpectralNorm
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import Dataset
+from torchmetrics import Metric, MetricCollection
 
-from lightning_decgan.compat.lightning_api import LightningModule
+from lightning_decgan.compat.lightning_api import LightningModule, ProgressBar
+from lightning_decgan.gossip.optimizers.damping import DAMPING_KEY
+from lightning_decgan.gossip.optimizers.lr_scale import GROUP_KEY
+from lightning_decgan.gossip.sharing.declarations import Declared
+from lightning_decgan.gossip.sharing.policy import SharingPolicy, is_single_number
+from lightning_decgan.gossip.tensors.views import sample
 from lightning_decgan.peers.protocols.checksum import checksum
-from lightning_decgan.strategy.introspection.stillness import Stillness, can_follow
-from lightning_decgan.strategy.introspection.versions import (
-    MOST_ENTRIES,
-    PLAIN,
-    CannotWatch,
-    Version,
-    has_slots,
-    has_state,
-    is_constant,
-    is_small_tensor,
-    stored_items,
-    version_of,
-    walk,
-)
+from lightning_decgan.strategy.introspection import snapshots
+from lightning_decgan.strategy.introspection.hooks import is_library, named_callbacks
+from lightning_decgan.strategy.introspection.snapshots import PLAIN
+from lightning_decgan.utils.casting import as_bytes
 
-_DEPTH = 3  # what lies deeper has no path of its own, and is watched as a part of the attribute that holds it
-_STILL_CHECKS = 16  # a dictionary counts as still if it has not changed in so many checks
-_KINDS = ("_buffers", "_parameters", "_modules")  # the dictionaries that a layer has in addition to `__dict__`
+DATA_PATHS = ("trainer.datamodule", "trainer.train_dataloader.dataset")
+"""The paths of the data, whose attributes are sent only if they are declared shared."""
+
+CONTAINERS = (list, tuple, set, deque, dict)
+
+_OF_THE_TRAINER = ("accumulate_grad_batches", "gradient_clip_val", "check_val_every_n_epoch", "limit_val_batches")
+# Users derive from Lightning's `WeightAveraging`, whose state the strategy keeps up to date.
+_OF_WEIGHT_AVERAGING = ("_average_model", "_latest_update_step", "_latest_update_epoch")
+# Objects from these libraries hold none of the user's state.
+_OF_LIBRARIES = ("torch", "logging", "threading", "pathlib", "omegaconf", "tqdm", "rich", "wandb", "pandas", "typing")
+_DEPTH = 3  # what lies deeper in an attribute has no path of its own
+_FEW = 64  # the entries of a dictionary that get paths, and the items or numbers that a quick look reads
 
 
 class Attribute(NamedTuple):
-    """The place of an attribute, which need not exist yet: the object that has it, a dictionary, and the key there."""
+    """An attribute, and what it held when it was read.
+
+    Attributes:
+        holder: the object that has it.
+        entries, key: the dictionary in which it is kept, and its key there.
+        whole: the attribute of the module, a layer or a callback that it is, or is a part of.
+        content: a summary that stays equal as long as the value does.
+        length: its number of items, if it is a container.
+    """
 
     holder: Any
     entries: dict[str, Any]
     key: str
+    whole: str
+    content: Any = None
+    length: int = 0
 
     @property
     def value(self) -> Any:
@@ -52,256 +76,216 @@ class Attribute(NamedTuple):
         return dict.get(self.entries, self.key)
 
     @property
-    def exists(self) -> bool:
-        """Whether it has a value."""
-        return self.key in self.entries
-
-    @property
     def is_buffer(self) -> bool:
         """Whether it is a layer's buffer."""
-        return isinstance(self.holder, Module) and self.key in self.holder._buffers
-
-    @property
-    def is_saved(self) -> bool:
-        """Whether it is a buffer that its layer's state dict has."""
-        return self.is_buffer and self.key not in self.holder._non_persistent_buffers_set
-
-    @property
-    def is_registered(self) -> bool:
-        """Whether it is a layer's parameter, buffer or sublayer, or a weight that a hook such as a norm computes."""
-        if not isinstance(self.holder, Module):
-            return False
-        is_computed = any(f"{self.key}_{suffix}" in self.holder._parameters for suffix in ("orig", "g"))
-        return is_computed or self.entries is not vars(self.holder)
-
-    @property
-    def is_of_torch(self) -> bool:
-        """Whether it belongs to one of torch's own layers."""
-        return _is_of_torch(self.holder)
+        return isinstance(self.holder, Module) and self.entries is self.holder._buffers
 
 
-@dataclass
-class _Owner:
-    """A watched dictionary of attributes, and what it held at the last check.
+Reading = dict[str, Attribute]
+"""All attributes by their paths."""
 
-    `depth` is how many more levels below it are watched. `only` and `skipped` select the keys that are watched.
-    """
 
-    path: str
-    holder: Any
-    entries: dict[str, Any]
-    depth: int
-    only: Collection[str] | None = None
-    skipped: Collection[str] = ()
-    known: dict[str, Any] | None = None  # the objects themselves, so that no other object can get one of their ids
-    versions: dict[str, Version] = field(default_factory=dict)
-    mutable: list[str] = field(default_factory=list)  # attributes that can change and stay the same object
-    changed_at: int = 0  # the number of the last check that has found a change
-
-    def followed_keys(self) -> list[str]:
-        """Return the keys that `only` and `skipped` select."""
-        return [key for key in self.only or [*self.entries] if key in self.entries and key not in self.skipped]
-
-    def watched_keys(self) -> list[str]:
-        """Return the keys to watch. Of torch's own layers these are the settings, such as a dropout's `p`."""
-        entries, keys = self.entries, self.followed_keys()
-        if isinstance(self.holder, Module) and _is_of_torch(self.holder) and entries is vars(self.holder):
-            return [key for key in keys if key in self.versions or (key[0] != "_" and isinstance(entries[key], PLAIN))]
-        return keys
+def differences(before: Reading, now: Reading) -> list[str]:
+    """Return the paths that have changed, appeared or gone."""
+    changed = [path for path, each in now.items() if path not in before or before[path].content != each.content]
+    return changed + [path for path in before if path not in now]
 
 
 class Attributes:
-    """Watches objects, their layers, and all that they hold.
+    """Reads and sets the attributes of one Trainer's program. `sharing` decides which of them may be sent."""
 
-    An attribute is named by its path, such as `self.encoder.dropout.p`.
+    def __init__(self, trainer: Any, sharing: SharingPolicy) -> None:
+        self._trainer, self.sharing = trainer, sharing
+        self._places: dict[str, tuple[Any, dict[str, Any]]] = {}
+        self.declared = lru_cache(4096)(self._declared)
+
+    def read(self, is_thorough: bool) -> Reading:
+        """Read all attributes. Unless `is_thorough`, read only a part of large ones, and nothing on a GPU."""
+        trainer, module = self._trainer, self._trainer.lightning_module
+        reader = _Reader(module, is_thorough)
+        reader.add_layer("self", module)
+        for name, callback in named_callbacks(trainer).items():
+            if not is_library(type(callback).__module__) and not isinstance(callback, ProgressBar):
+                reader.add_entries(name, callback, vars(callback), _internal_names(callback))
+        reader.add_entries("trainer", trainer, vars(trainer), vars(trainer).keys() - {*_OF_THE_TRAINER})
+        for number, optimizer in enumerate(trainer.optimizers):
+            path = f"optimizer {number}"
+            reader.found[path] = Attribute(trainer, {"": optimizer}, "", path, type(optimizer))
+            for index, group in enumerate(optimizer.param_groups):
+                # The learning rates are sent with the counters after each batch, and the parameters by their names.
+                reader.add_entries(f"{path}, group {index}", group, group, ("lr", "params", GROUP_KEY, DAMPING_KEY))
+        reader.is_thorough = False  # the large collections of the data are its samples
+        sources = trainer.datamodule, getattr(trainer.train_dataloader, "dataset", None)
+        for path, data in zip(DATA_PATHS, sources, strict=True):
+            if hasattr(data, "__dict__") and not is_library(type(data).__module__):
+                reader.add_entries(path, data, vars(data))
+        self._places = reader.places
+        return reader.found
+
+    def _declared(self, path: str) -> Declared | None:
+        """Return what is declared for a path. An optimizer's settings are shared, as schedulers change them."""
+        return Declared.SHARED if _is_of_group(path) else self.sharing.declarations.of(path.removeprefix("self."))
+
+    def may_cross(self, path: str, value: Any) -> bool:
+        """Whether an attribute with this value may be sent to other workers, or be taken from them."""
+        owner, _, key = path.partition(".")
+        if _is_of_group(path):
+            is_setting = any(key in getattr(optimizer, "defaults", ()) for optimizer in self._trainer.optimizers)
+            return is_setting or is_single_number(value) or not self.sharing.is_private()
+        if owner == "trainer":
+            return key in _OF_THE_TRAINER or self.declared(path) is Declared.SHARED
+        return self.sharing.allows(path.removeprefix("self."), value)
+
+    def public_path(self, path: str) -> str:
+        """Return a path as other workers may be told it: without a part that may come from data, such as a key."""
+        if not path.startswith("self.") or not self.sharing.is_private():
+            return path
+        return f"self.{self.sharing.known_part(path.removeprefix('self.'))}"
+
+    def assign(self, received: dict[str, Any]) -> list[str]:
+        """Set attributes from another worker's snapshots, and return the paths that could not be set."""
+        failed, reading = [], self.read(is_thorough=False)
+        for path, snapshot in received.items():
+            parent, _, key = path.rpartition(".")
+            try:
+                attribute = reading.get(path) or Attribute(*self._places[parent], key, path)
+                value = snapshots.restore(snapshot, attribute.value, self._trainer.lightning_module.device)
+                if not self.may_cross(path, value):
+                    raise snapshots.NotCopied
+                attribute.entries[key] = snapshots.overwrite(attribute.value, value, attribute.is_buffer)
+            except (KeyError, snapshots.NotCopied):
+                failed.append(path)
+        return failed
+
+
+class _Reader:
+    """Makes one reading.
 
     Attributes:
-        unwatched: the paths of the attributes that may change without `changes` reporting it.
+        places: by its path, each object whose attributes have been read, and the dictionary that holds those.
     """
 
-    def __init__(self) -> None:
-        self._owners: dict[tuple[str, str], _Owner] = {}  # keyed by path and kind, as a layer has several dictionaries
-        self.unwatched: set[str] = set()
-        self._roots: set[str] = set()
-        self._watched: set[int] = set()  # the ids of the watched dictionaries
-        self._unread: list[_Owner] = []  # what `changes` has yet to read; reading one may add others
-        self._checks = 0
-        self._stillness = Stillness()  # of the owners that are not among the restless
-        self._restless: dict[tuple[str, str], _Owner] = {}
-        # Whether a dictionary that `_stillness` follows has lost its path. Another attribute may still refer to it.
-        self._has_replaced_still = False
+    def __init__(self, module: Module, is_thorough: bool) -> None:
+        self.is_thorough = is_thorough
+        self.found: Reading = {}
+        self.places: dict[str, tuple[Any, dict[str, Any]]] = {}
+        self._weights = {weight.data_ptr() for weight in module.parameters() if weight.layout == torch.strided}
+        self._seen = {*map(id, module.modules())}
 
-    def watch(self, path: str, thing: Any, only: Collection[str] | None = None, skipped: Collection[str] = ()) -> None:
-        """Watch an object or a dictionary under `path`. It may already be watched, or replace another at that path."""
-        self._roots.add(path)
-        self._watch(path, thing, _DEPTH, only, skipped)
+    def add_layer(self, path: str, layer: Module) -> None:
+        """Read a layer and its sublayers. A metric is left out, as it counts this worker's own batches."""
+        if isinstance(layer, Metric | MetricCollection):
+            return
+        # A hook such as a norm computes `weight` anew from `weight_orig` or `weight_g`.
+        computed = {name.rpartition("_")[0] for name in layer._parameters if name.endswith(("_orig", "_g"))}
+        self.add_entries(path, layer, vars(layer), _internal_names(layer) | computed)
+        for name, weight in layer._parameters.items():
+            is_trained = weight is not None and weight.requires_grad
+            self.found[f"{path}.{name}"] = Attribute(layer, layer._parameters, name, f"{path}.{name}", is_trained)
+        if not isinstance(layer, _NormBase | _SpectralNorm):
+            for name, buffer in layer._buffers.items():
+                if name.rpartition("_")[0] not in computed:
+                    self._add(f"{path}.{name}", layer, layer._buffers, name, buffer, "", depth=0)
+        for name, child in layer._modules.items():
+            self.found[f"{path}.{name}"] = Attribute(layer, layer._modules, name, f"{path}.{name}", type(child))
+            if child is not None:
+                self.add_layer(f"{path}.{name}", child)
 
-    def changes(self) -> dict[str, Version | None]:
-        """Return the paths that have changed, appeared or gone since the last call, each with its version before."""
-        self._checks += 1
-        is_still, self._has_replaced_still = not self._has_replaced_still and self._stillness.holds(), False
-        self._unread = [*(self._restless if is_still else self._owners).values()]
-        changed: dict[str, Version | None] = {}
-        while self._unread:
-            owner = self._unread.pop()
-            if found := dict(self._read(owner)):
-                owner.changed_at = self._checks
-                changed |= found
-        if not is_still or (self._checks % _STILL_CHECKS == 0 and any(map(self._may_rest, self._restless.values()))):
-            self._sort_owners()
-        return changed
-
-    def _sort_owners(self) -> None:
-        """Divide the owners into those that one pass can check, and the restless. Call this when all are up to date."""
-        self._stillness, self._restless = Stillness(), {}
-        for key, owner in self._owners.items():
-            if self._may_rest(owner):
-                self._stillness.add(owner.entries, owner.followed_keys(), self._watched_in_place(owner))
-            else:
-                self._restless[key] = owner
-
-    def _may_rest(self, owner: _Owner) -> bool:
-        """Whether an owner has not changed lately, and `Stillness` would notice every change of it."""
-        has_grown = owner.holder is owner.entries and not has_state(owner.entries)
-        may_create_values = _has_own_lookup(type(owner.entries))
-        if has_grown or may_create_values or self._checks - owner.changed_at < _STILL_CHECKS - 1:
-            return False
-        are_buffers = isinstance(owner.holder, Module) and owner.entries is owner.holder._buffers
-        return all(can_follow(value, are_buffers, self._has_path) for value in self._watched_in_place(owner))
-
-    def _watched_in_place(self, owner: _Owner) -> list[Any]:
-        return [dict.get(owner.entries, key) for key in owner.mutable]
-
-    def paths(self) -> list[str]:
-        """Return the paths of the attributes that are watched, without buffers, parameters and layers."""
-        return [f"{path}.{key}" for (path, kind), owner in self._owners.items() if not kind for key in owner.versions]
-
-    def find(self, path: str) -> Attribute | None:
-        """Return the place of an attribute; None if the object that would have it is unknown."""
-        parent, _, key = path.rpartition(".")
-        owners = [self._owners[parent, kind] for kind in ("", *_KINDS) if (parent, kind) in self._owners]
-        if not owners:
-            return None
-        owner = next((owner for owner in owners if key in owner.entries), owners[0])
-        return Attribute(owner.holder, owner.entries, key)
-
-    def version(self, path: str) -> Version:
-        """Return the version that an attribute had at the last check."""
-        parent, _, key = path.rpartition(".")
-        owners = filter(None, (self._owners.get((parent, kind)) for kind in ("", *_KINDS)))
-        return next((owner.versions[key] for owner in owners if key in owner.versions), Version())
-
-    def objects_in(self, value: Any) -> Iterator[Any]:
-        """Yield a value and the objects inside it, down to those whose attributes have paths of their own."""
-        with suppress(CannotWatch):
-            yield from (item for item, _ in walk(value, self._has_path))
-
-    def whole_of(self, path: str) -> str:
-        """Return the attribute of a watched object or of a layer that `path` is, or is a part of."""
-        parent, _, _ = path.rpartition(".")
-        is_in_layer = (parent, "") in self._owners and isinstance(self._owners[parent, ""].holder, Module)
-        return path if not parent or parent in self._roots or is_in_layer else self.whole_of(parent)
-
-    def _watch(
-        self, path: str, thing: Any, depth: int, only: Collection[str] | None = None, skipped: Collection[str] = ()
+    def add_entries(
+        self,
+        path: str,
+        holder: Any,
+        entries: dict[str, Any],
+        skipped: Collection[str] = (),
+        whole: str = "",
+        depth: int = _DEPTH,
     ) -> None:
-        entries = thing if isinstance(thing, dict) else vars(thing)
-        if id(entries) in self._watched:
-            return
-        if not isinstance(thing, Module):
-            self._add("", _Owner(path, thing, entries, depth, only, skipped))
-            return
-        is_torch_layer = _is_of_torch(thing)
-        self._add("", _Owner(path, thing, entries, depth, None, _internal_attributes().union(skipped)))
-        for kind in _KINDS:
-            # Each worker has its own statistics of a batch norm, and its own vectors of a spectral norm.
-            is_per_worker = kind == "_buffers" and isinstance(thing, _NormBase | _SpectralNorm)
-            if isinstance(entries[kind], dict) and (entries[kind] or not is_torch_layer) and not is_per_worker:
-                self._add(kind, _Owner(path, thing, entries[kind], depth + 1))
+        """Read the attributes of an object, or the entries of a dictionary."""
+        self._seen.add(id(holder))
+        self.places[path] = holder, entries
+        for key, value in [*dict.items(entries)]:  # another thread may add one
+            if key not in skipped:
+                self._add(f"{path}.{key}", holder, entries, key, value, whole, depth)
 
-    def _add(self, kind: str, owner: _Owner) -> None:
-        if (before := self._owners.get((owner.path, kind))) is not None:
-            self._watched.discard(id(before.entries))
-            owner.versions = before.versions
-            self._has_replaced_still |= self._stillness.follows(before.entries)
-        owner.changed_at = self._checks
-        self._owners[owner.path, kind] = self._restless[owner.path, kind] = owner
-        self._watched.add(id(owner.entries))
-        self._unread.append(owner)
-
-    def _read(self, owner: _Owner) -> Iterator[tuple[str, Version | None]]:
-        """Yield an owner's changed attributes, and start watching the new objects among them."""
-        entries, before = owner.entries, owner.known
-        if owner.holder is entries and not has_state(entries):  # it has grown, and is now watched as a whole
-            return
-        if before is not None and _holds_the_same(entries, before):
-            keys = owner.mutable  # nothing was assigned, so only changes in place are possible
+    def _add(self, path: str, holder: Any, entries: Any, key: str, value: Any, whole: str, depth: int) -> None:
+        whole = whole or path
+        if type(value) in PLAIN:
+            self.found[path] = Attribute(holder, entries, key, whole, repr(value))
+        elif depth and id(value) not in self._seen and (inner := _named_parts(value)):
+            self.found[path] = Attribute(holder, entries, key, whole, type(value))
+            self.add_entries(path, value, inner, (), whole, depth - 1)
         else:
-            for key in owner.versions.keys() - entries.keys():
-                self.unwatched.discard(f"{owner.path}.{key}")
-                yield f"{owner.path}.{key}", owner.versions.pop(key)
-            keys = self._follow_assignments(owner)
-        for key in keys:
-            value, old = dict.get(entries, key), owner.versions.get(key)
-            # A checksum also shows a change through `.data`. Buffers get none, as gossip may change them that way.
-            if is_small_tensor(value) and not Attribute(owner.holder, entries, key).is_buffer:
-                version = Version(id(value), checksum(value))
-            else:
-                version = version_of(value, old, self._has_path)
-            if version != old:
-                owner.versions[key], path = version, f"{owner.path}.{key}"
-                (self.unwatched.discard if version.is_complete else self.unwatched.add)(path)
-                yield path, old
+            length = len(value) if isinstance(value, CONTAINERS) else 0
+            self.found[path] = Attribute(holder, entries, key, whole, self._summary(value, _DEPTH), length)
 
-    def _follow_assignments(self, owner: _Owner) -> list[str]:
-        """Start watching the objects that were assigned, and return the keys whose versions may have changed."""
-        now = dict(dict.items(owner.entries))
-        before, owner.known = owner.known or {}, now
-        assigned = {key for key, value in now.items() if key not in before or before[key] is not value}
-        if now.keys() != before.keys() or not assigned.isdisjoint(owner.followed_keys()):
-            owner.changed_at = self._checks
-        watched = owner.watched_keys()
-        # If an object is replaced, another key may still refer to it, so all keys are read. A number affects no other.
-        if all(is_constant(now[key]) and is_constant(before.get(key)) for key in assigned.intersection(watched)):
-            watched = [key for key in watched if key in assigned]
-        for key in watched:
-            if owner.depth and owner.versions.get(key, Version()).identity != id(now[key]):
-                self._enter(f"{owner.path}.{key}", now[key], owner.depth - 1)
-        still_mutable = [key for key in owner.mutable if key in now and key not in assigned and key not in watched]
-        owner.mutable = still_mutable + [key for key in watched if self._is_mutable(now[key])]
-        return watched + still_mutable
+    def _summary(self, value: Any, depth: int) -> Any:
+        if isinstance(value, (*PLAIN, np.generic, itertools.count)):
+            return repr(value)  # NaN must equal NaN
+        if isinstance(value, Tensor):
+            return self._summary_of_tensor(value)
+        if isinstance(value, np.ndarray):
+            step = 1 if self.is_thorough else value.size // _FEW + 1
+            return value.shape, hash(value.flat[::step].tobytes())
+        if isinstance(value, CONTAINERS) and depth:
+            items = dict.values(value) if isinstance(value, dict) else value
+            read = itertools.islice(items, None if self.is_thorough else _FEW)
+            return len(value), [self._summary(item, depth - 1) for item in [*read]]
+        if id(value) in self._seen or not depth:
+            return type(value)
+        if isinstance(value, Module) and not isinstance(value, Metric | MetricCollection):
+            return [*map(self._summary_of_tensor, itertools.chain(value.parameters(), value.buffers()))]
+        if _holds_state(value) and hasattr(value, "__dict__") and not callable(value):
+            return self._summary(vars(value), depth)
+        return value if isinstance(value, Enum) else getattr(value, "__code__", type(value))
 
-    def _has_path(self, value: Any) -> bool:
-        """Whether all attributes or entries of a value are watched under paths of their own."""
-        is_whole = has_state(value) and not has_slots(value)
-        return is_whole and id(value if isinstance(value, dict) else vars(value)) in self._watched
-
-    def _is_mutable(self, value: Any) -> bool:
-        return isinstance(value, dict) or not (is_constant(value) or self._has_path(value))
-
-    def _enter(self, path: str, value: Any, depth: int) -> None:
-        """Watch what is inside a new value."""
-        if has_state(value):
-            self._watch(path, value, depth)
-        elif isinstance(value, list | tuple) and len(value) <= MOST_ENTRIES:
-            for index, item in enumerate(value):
-                if has_state(item):
-                    self._watch(f"{path}.{index}", item, depth)
+    def _summary_of_tensor(self, tensor: Tensor) -> Any:
+        if is_lazy(tensor) or type(tensor) not in (Tensor, Parameter) or tensor.layout != torch.strided:
+            return type(tensor)
+        if tensor.is_meta or tensor.is_quantized or tensor.is_nested or tensor.data_ptr() in self._weights:
+            return Parameter  # gossip changes the module's own weights in every step
+        if self.is_thorough:
+            return checksum(tensor)
+        if tensor.is_cpu and tensor.numel():  # this also shows most changes through `.data`
+            return as_bytes(sample(tensor, _FEW)).numpy().tobytes()
+        return id(tensor), not tensor.is_inference() and tensor._version
 
 
-def _holds_the_same(entries: dict[str, Any], before: dict[str, Any]) -> bool:
-    return [*dict.keys(entries)] == [*before] and all(map(is_, stored_items(entries), before.values()))
+def _named_parts(value: Any) -> dict[str, Any]:
+    """Return the attributes of one of the user's objects, or a small dictionary of names; nothing for other values."""
+    if isinstance(value, dict):
+        has_names = len(value) <= _FEW and all(isinstance(key, str) and "." not in key for key in dict.keys(value))
+        return value if has_names else {}
+    entries = getattr(value, "__dict__", {}) if _holds_state(value) else {}
+    return entries if isinstance(entries, dict) and "param_groups" not in entries else {}
 
 
-def _has_own_lookup(cls: Any) -> bool:
-    return hasattr(cls, "__missing__") or cls.__getitem__ is not dict.__getitem__
-
-
-def _is_of_torch(thing: Any) -> bool:
-    return type(thing).__module__.startswith("torch.")
+def _holds_state(value: Any) -> bool:
+    cls: type = type(value)
+    return _may_hold_state(cls)
 
 
 @cache
-def _internal_attributes() -> frozenset[str]:
-    """Return the names of the attributes that torch and Lightning keep in every module for their own use."""
-    return frozenset(vars(LightningModule()).keys() - {"training", "_automatic_optimization"} | {"_hparams_initial"})
+def _may_hold_state(cls: Any) -> bool:
+    """Whether the attributes of a class's objects may be the user's state. The run's `Clock` follows schedulers."""
+    package = str(cls.__module__).partition(".")[0]
+    others = Module, LRScheduler, Dataset, Tensor, Enum, ModuleType, type, io.IOBase, np.ndarray, *CONTAINERS
+    is_tokenizer = any(str(base.__module__).startswith("transformers.tokenization") for base in cls.__mro__)
+    is_foreign = is_library(package) or package in (*_OF_LIBRARIES, "builtins", "functools") or is_tokenizer
+    return not (is_foreign or issubclass(cls, others) or hasattr(cls, "param_groups"))
+
+
+def _internal_names(owner: Any) -> frozenset[str]:
+    cls: type = type(owner)
+    return _kept_by_libraries(cls)
+
+
+@cache
+def _kept_by_libraries(cls: type) -> frozenset[str]:
+    """Return the attributes that torch, Lightning and this package keep in a module or a callback for their own use."""
+    internal = vars(LightningModule()).keys() - {"training", "_automatic_optimization"}
+    declared = (vars(base).get("own_attributes", ()) for base in cls.__mro__ if is_library(base.__module__))
+    return frozenset(internal).union(_OF_WEIGHT_AVERAGING, ["_hparams_initial", "_gossip_patches"], *declared)
+
+
+def _is_of_group(path: str) -> bool:
+    return path.startswith("optimizer ") and "." in path

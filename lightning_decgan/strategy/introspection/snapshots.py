@@ -9,10 +9,11 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn import Module, Parameter
+from torch.nn import Module
 
-from lightning_decgan.strategy.introspection.versions import PLAIN
 from lightning_decgan.utils.casting import as_bytes
+
+PLAIN = (bool, int, float, str, type(None))
 
 _CONTAINERS: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "deque": deque, "dict": dict}
 _ITEM_BYTES = 16  # what each value costs in addition to its content
@@ -90,35 +91,21 @@ def restore(snapshot: Any, own: Any, device: torch.device) -> Any:
     return deque(items, detail) if kind == "deque" else _CONTAINERS[kind](items)
 
 
-def overwrite(own: Any, value: Any, keeps_container: bool, keeps_tensors: bool) -> Any:
-    """Return `value`, or `own` with the content of `value`, because other objects may refer to `own` or its tensors."""
+def overwrite(own: Any, value: Any, is_buffer: bool) -> Any:
+    """Return `value`, or `own` with the content of `value`, because other objects may refer to `own`."""
     if isinstance(own, Module) and isinstance(value, dict):
         own.load_state_dict(value)
-    elif keeps_tensors and _can_all_hold(own, value):
-        for target, source in zip(_leaves(own), _leaves(value), strict=True):
-            target.detach().copy_(source)
-    elif isinstance(own, dict) and isinstance(value, dict) and (keeps_container or type(own) is not dict):
+    elif is_buffer and isinstance(own, Tensor) and isinstance(value, Tensor) and own.shape == value.shape:
+        own.data.copy_(value)
+    elif isinstance(own, dict) and isinstance(value, dict):
         own.clear()
-        for key, item in value.items():
+        for key, item in value.items():  # a `Counter` would count the pairs of an `update`
             own[key] = item
-    elif isinstance(own, list) and isinstance(value, list) and keeps_container:
+    elif isinstance(own, list) and isinstance(value, list):
         own[:] = value
     else:
         return value
     return own
-
-
-def _leaves(value: Any) -> list[Any]:
-    return [*value.values()] if isinstance(value, dict) else [*value] if isinstance(value, list | tuple) else [value]
-
-
-def _can_all_hold(own: Any, value: Any) -> bool:
-    return len(_leaves(own)) == len(_leaves(value)) and all(map(_can_hold, _leaves(own), _leaves(value)))
-
-
-def _can_hold(own: Any, value: Any) -> bool:
-    are_tensors = isinstance(own, Tensor) and isinstance(value, Tensor) and not isinstance(own, Parameter)
-    return are_tensors and (own.shape, own.dtype) == (value.shape, value.dtype) and not own.is_inference()
 
 
 def to_json(snapshots: dict[str, Any]) -> str:

@@ -1,209 +1,199 @@
-"""Gives a joining worker the attributes that the training has changed, each whole or not at all.
+"""Gives a joining worker the attributes that the training has changed, or refuses a join that would lack one.
 
-An object such as a pool of pictures arrives with all that has changed in it, or stays as the script has made it. The
-module, its layers and the callbacks hold many unrelated things, so their attributes arrive one by one. But if one of
-their collections is missing, their integers are left out too, because any of them may count its items.
+What cannot be sent is not lacking if the worker has it from elsewhere: from the checkpoint, from the hooks that it has
+missed, or, if it was empty when the training began, from its own first step.
 """
 
 from __future__ import annotations
 
 import math
-import re
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import Any
 
-import numpy as np
 from torch import Tensor
-from torch.nn import Parameter
+from torch.nn import Module, Parameter
 
 from lightning_decgan.gossip.sharing.declarations import Declared
-from lightning_decgan.strategy.introspection.attributes import Attribute
-from lightning_decgan.strategy.introspection.program import DATA_PATHS, ProgramState
+from lightning_decgan.gossip.sharing.policy import is_single_number
+from lightning_decgan.strategy.introspection.attributes import (
+    CONTAINERS,
+    DATA_PATHS,
+    Attribute,
+    Attributes,
+    Reading,
+    differences,
+)
 from lightning_decgan.strategy.introspection.snapshots import NotCopied, Snapshots
-from lightning_decgan.strategy.introspection.variables import is_variable, name_of
-from lightning_decgan.strategy.introspection.versions import has_state, is_number
-from lightning_decgan.utils.terminal import fitting, log_detail
 
 # The room for undeclared attributes: in the copy of the training, and in the message at the first batch.
 COPY_BYTES, JOIN_STATE_BYTES = 32_000_000, 2_000_000
+
+_MOST_NAMES = 6  # in one message
+_TOO_LARGE = f"has more than {COPY_BYTES // 10**6} MB, or holds objects"
+_PRIVATE, _OF_THE_DATA = "may hold samples", "belongs to the data"
+
+
+class StateLacking(Exception):
+    """A joining worker would train without a part of the run's state. The message says which flag sends it."""
 
 
 class StateTransfer:
     """Describes this worker's attributes for a joining worker, and takes over those of another worker.
 
+    Create it when the training begins, after the start hooks.
+
     Attributes:
         copied: the undeclared attributes that this worker has taken over.
-        missing: those that it lacks, or whose numbers are not up to date.
     """
 
-    def __init__(self, program: ProgramState) -> None:
-        self._program = program
+    def __init__(self, attributes: Attributes) -> None:
+        self._attributes = attributes
+        self._at_start = attributes.read(is_thorough=True)
+        self._were_empty = {path for path, each in self._at_start.items() if _is_empty(each.value)}
+        self._sent: set[str] = set()  # one that has changed back must be sent again
+        self._unchecked: Mapping[str, Any] | None = None
         self.copied: set[str] = set()
-        self.missing: set[str] = set()
-        self._variables: list[str] = []
-        self._unwatched: list[str] = []
-        self._unchecked_kinds: Mapping[str, str] = {}
 
     def describe(self, room_bytes: int) -> dict[str, Any]:
         """Return what has changed or is shared, as plain values and tensors.
 
-        `values` has the snapshots. `missing` names what is not sent, and says whether each is a collection. `kinds`
-        names layers, functions and other objects, so that the joining worker can compare its own with them.
-        `unwatched` names what may have changed unseen. That is not sent, as it may as well list this machine's files.
+        `values` has the snapshots, and `unsent` says of the other attributes why they are missing. `kinds` names
+        layers, functions and other objects, so that the joining worker can compare its own with them.
         """
-        program = self._program
-        program.find_changes()
-        limited, unlimited = Snapshots(room_bytes), Snapshots(math.inf)
+        attributes, limited, unlimited = self._attributes, Snapshots(room_bytes), Snapshots(math.inf)
+        now = attributes.read(is_thorough=True)
+        wanted = {*differences(self._at_start, now), *self._sent}
+        wanted -= {path for path in now.keys() - self._at_start.keys() if _is_empty(now[path].value)}
         values: dict[str, Any] = {}
         kinds: dict[str, str] = {}
-        missing: dict[str, bool] = {}
-        deleted: list[str] = []
-        unwatched = program.unwatched()
-        changed = program.changed | (program.weight_copies & unwatched)
-        for path in sorted({*changed, *program.shared_paths()}):
-            attribute = program.attribute(path)
-            if attribute is None or is_variable(path) or _is_in_checkpoint(attribute) or _is_below(path, values):
+        unsent: dict[str, str] = {}
+        for path, attribute in now.items():
+            value, declared = attribute.value, attributes.declared(path)
+            is_wanted = declared is Declared.SHARED or (declared is None and path in wanted)
+            if (
+                not is_wanted
+                or _is_below(path, values)
+                or _is_in_checkpoint(attribute, attributes.may_cross(path, value))
+            ):
                 continue
-            value = attribute.value
-            if program.refers_to_model(value):
-                continue
-            if not attribute.exists:
-                deleted += [path] if program.may_cross(path, None) else []
-                continue
-            if (kind := _kind(value)) and path not in program.weight_copies:
-                kinds |= {path: kind} if path in program.changed and program.may_cross(path, None) else {}
-                continue
-            try:
-                if not program.may_cross(path, value):
-                    raise NotCopied
-                is_free = is_number(value) or program.declared(path) is Declared.SHARED
-                values[path] = (unlimited if is_free else limited).take(value)
-            except NotCopied:
-                has_entries = isinstance(value, dict) and has_state(value)  # they are tried one by one
-                if not has_entries and path in changed:
-                    missing[path] = _is_container(value) or (path in program.changed_in_place and not is_number(value))
-        program.name_staying(path for path in missing if not path.startswith(DATA_PATHS))
-        unsent = {path for path in unwatched - values.keys() - missing.keys() if not _is_below(path, values)}
-        unsent_names = [name_of(program.public_path(path)) for path in sorted(unsent) if not is_variable(path)]
-        return {
-            "values": values,
-            "in_place": [path for path in values if path in program.changed_in_place],
-            "deleted": deleted,
-            "kinds": kinds,
-            "variables": program.name_variables(program.changed),
-            "unwatched": unsent_names + program.name_variables(unsent - program.changed),
-            "missing": [[program.public_path(path), is_collection] for path, is_collection in missing.items()],
-        }
+            if kind := _kind(attribute):
+                kinds |= {path: kind} if path in wanted and attributes.may_cross(path, None) else {}
+            elif not attributes.may_cross(path, value):
+                unsent[path] = _OF_THE_DATA if path.startswith(DATA_PATHS) else _PRIVATE
+            else:
+                try:
+                    values[path] = (unlimited if declared or is_single_number(value) else limited).take(value)
+                except NotCopied:
+                    is_tried_in_parts = any(_parent(other) == path for other in now)
+                    unsent |= {} if is_tried_in_parts or path not in wanted else {path: _TOO_LARGE}
+        for path in [*unsent]:
+            self._leave_out_with(path, now, values, unsent)
+        self._sent.update(values)
+        public = {attributes.public_path(now[path].whole): why for path, why in unsent.items()}
+        return {"values": values, "kinds": kinds, "unsent": public}
 
-    def take_over(self, description: Mapping[str, Any]) -> None:
+    def _leave_out_with(self, path: str, now: Reading, values: dict[str, Any], unsent: dict[str, str]) -> None:
+        """Leave out what is of no use without `path`: the rest of its object, and a number that counts its items."""
+        missing = now[path]
+        for other in [each for each in values if self._attributes.declared(each) is None]:
+            is_count = (
+                _parent(other) == _parent(path) and type(values[other]) is int and values[other] == missing.length > 0
+            )
+            if now[other].whole == missing.whole:
+                del values[other]
+            elif is_count:
+                del values[other]
+                unsent[other] = f"may count the items of {_name(path)}"
+
+    def take_over(self, description: Mapping[str, Any], is_copy: bool) -> None:
         """Set the attributes from another worker's `describe`."""
-        program, snapshots = self._program, description["values"]
-        values = program.restore(snapshots)
-        missing = dict(description["missing"])
-        missing |= {path: isinstance(snapshots[path], list) for path in snapshots.keys() - values.keys()}
-        broken = {program.whole_of(path) for path in missing}
-        lacking = {_parent(path) for path, is_collection in missing.items() if is_collection}
-        lacking |= {_parent(path) for path in lacking if isinstance(program.value(path), dict)}
-        undeclared = {path for path in (*values, *missing) if program.declared(path) is None}
-        parts = {path for path in undeclared if program.whole_of(path) in broken}
-        lost_shared = {program.whole_of(path) for path in missing if program.declared(path) is Declared.SHARED}
-        parts |= {path for path in (*values, *missing) if program.whole_of(path) in lost_shared}
-        counters = {path for path in undeclared if _parent(path) in lacking and _is_integer(values.get(path))}
-        program.changed_in_place.update(description["in_place"])
-        for path in description["deleted"]:
-            if (attribute := program.attribute(path)) and program.may_cross(path, attribute.value):
-                attribute.entries.pop(attribute.key, None)
-        program.assign({path: value for path, value in values.items() if path not in parts | counters})
-        self.copied |= {*map(program.whole_of, undeclared - parts - counters)}
-        self.missing = ({*map(program.whole_of, parts)} - self.copied) | (counters - parts)
-        self._unchecked_kinds = description["kinds"]
-        self._variables, self._unwatched = description["variables"], description["unwatched"]
+        attributes, values = self._attributes, description["values"]
+        failed = attributes.assign(values)
+        self.copied |= {_name(path) for path in values.keys() - {*failed} if attributes.declared(path) is None}
+        if not is_copy:  # what the smaller message lacks, this worker has from the copy
+            self._unchecked = {"unsent": {}, **(self._unchecked or {}), "kinds": description["kinds"]}
+            return
+        unsent = description["unsent"] | dict.fromkeys(failed, "cannot be built on this machine")
+        self._unchecked = {"unsent": unsent, "kinds": description["kinds"]}
 
-    def report(self, say: Callable[[str, str], None]) -> None:
-        """Tell the user what this worker has got and what it lacks. `say` takes the kind of an event and its text."""
-        copied = {path for path in self.copied - self.missing if not path.endswith(".training")}
-        if copied:
-            advice = "That is usually right. To keep this worker's own value instead, say --own-attribute NAME"
-            say("copied", f"on joining, this worker has copied {_names(copied)} from another. {advice}")
-        if self.missing:
-            detail = (
-                f"this worker did not get {_names(self.missing)}, except as a checkpoint has them. They are too large,"
-                " stay at their site, hold objects, or may count something that is missing. Say --shared-attribute NAME"
-                " if it needs one, and --own-attribute NAME if not"
-            )
-            say("differs", detail)
-        if self._variables:
-            detail = (
-                f"the training has changed {', '.join(self._variables)}, but global variables and those of classes and"
-                " closures are not copied. If this worker needs the run's value, make it an attribute of the module;"
-                " if not, say --own-attribute NAME"
-            )
-            say("differs", detail)
-        if self._unwatched:
-            detail = (
-                f"this worker keeps its own {_names({*self._unwatched})}. The strategy cannot see whether the training"
-                " changes them. If it does, keep them in the module and say --shared-attribute NAME; if not, say"
-                " --own-attribute NAME"
-            )
-            say("differs", detail)
-        self.copied, self.missing = set(), set()
+    def check_before_first_step(self) -> None:
+        """Raise `StateLacking` if this worker has joined, and lacks an attribute that its own steps cannot build."""
+        unsent = self._unchecked["unsent"] if self._unchecked else {}
+        self._check({path: why for path, why in unsent.items() if not self._may_come_later(path, why)})
 
-    def warn_of_other_objects(self, say: Callable[[str, str], None]) -> None:
-        """Warn once of objects that differ from the run's. Call this after a step, which may have replaced them."""
-        kinds, self._unchecked_kinds = self._unchecked_kinds, {}
-        for path in self.differing(kinds) if kinds else ():
-            detail = (
-                f"the other workers set {path} to {kinds[path]} before this worker joined. Such an object cannot be"
-                " sent, so this worker has a different one. Set it in on_train_epoch_start, or under a condition such"
-                " as `global_step >= N` instead of `== N`"
+    def _may_come_later(self, path: str, why: str) -> bool:
+        """Whether this worker's first step may build an attribute, from its own data."""
+        parts = [each for each, attribute in self._at_start.items() if attribute.whole == path]
+        return why == _OF_THE_DATA or (why != _TOO_LARGE and (not parts or not self._were_empty.isdisjoint(parts)))
+
+    def check_after_first_step(self) -> None:
+        """Raise `StateLacking` if this worker has joined, and its first step has not built what could not be sent."""
+        unchecked, self._unchecked = self._unchecked, None
+        if unchecked is None:
+            return
+        self._check(unchecked["unsent"])
+        for path in self.differing(unchecked["kinds"]):
+            raise StateLacking(
+                f"the other workers have set {_name(path)} to {unchecked['kinds'][path]}, and such an object cannot be"
+                " sent. Set it in on_train_epoch_start, or under a condition such as `global_step >= N` instead of"
+                f" `== N`. If this worker may keep its own, say --own-attribute {_name(path)}"
             )
-            say("differs", detail)
+
+    def _check(self, unsent: Mapping[str, str]) -> None:
+        """Raise `StateLacking` unless all of these attributes have changed on this worker too."""
+        now = self._attributes.read(is_thorough=True) if unsent else {}
+        changed = {
+            self._attributes.public_path(now[path].whole) for path in differences(self._at_start, now) if path in now
+        }
+        if lacking := [path for path in unsent if path not in changed]:
+            reasons = "; ".join(f"{_name(path)} {unsent[path]}" for path in lacking[:_MOST_NAMES])
+            advice = " If the machines' data is the same or not confidential, --data shared sends all."
+            raise StateLacking(
+                f"the training has changed attributes that a joining worker does not get: {reasons}. Start all machines"
+                f" with --shared-attribute {_name(lacking[0])} to send one, or with --own-attribute {_name(lacking[0])}"
+                f" if each worker may begin afresh.{advice * (_PRIVATE in reasons)}"
+            )
 
     def differing(self, kinds: Mapping[str, str]) -> list[str]:
         """Return the paths at which this worker has a different kind of object than another worker has described."""
-        self._program.find_changes()
-        return [path for path, kind in kinds.items() if _kind(self._program.value(path)) != kind]
+        now = self._attributes.read(is_thorough=False) if kinds else {}
+        return [path for path, kind in kinds.items() if path not in now or _kind(now[path]) != kind]
 
 
-def _names(paths: set[str]) -> str:
-    """List paths for the terminal, in about a line. The log file gets all of them.
-
-    The same attribute of numbered layers has one entry, and an inner object stands for its private attributes.
-    """
-    full = sorted({re.sub(r"\.\d+\.", ".*.", path.removeprefix("self.")) for path in paths})
-    names = sorted({name.partition("._")[0] for name in full})
-    shown = fitting(names) or names[:1]
-    if shown != full:
-        log_detail(f"the next message is about {', '.join(full)}")
-    text = ", ".join(shown)
-    if len(shown) < len(names):
-        text += f" and {len(names) - len(shown)} more"
-    return text
+def summarize(names: Iterable[str]) -> str:
+    """List some names in about a line."""
+    listed = sorted(names)
+    return ", ".join(listed[:_MOST_NAMES]) + f" and {len(listed) - _MOST_NAMES} more" * (len(listed) > _MOST_NAMES)
 
 
-def _kind(value: Any) -> str:
+def _kind(attribute: Attribute) -> str:
     """Return the name of a layer, function, optimizer, enum member or user-defined object; "" for anything else."""
+    value = attribute.value
     if isinstance(value, Enum):
         return str(value)
-    is_object = callable(value) or hasattr(value, "param_groups") or (has_state(value) and not _is_container(value))
+    if isinstance(value, Module) and isinstance(attribute.content, list):  # it is outside the model, as an average is
+        return ""
+    is_object = callable(value) or (
+        isinstance(attribute.content, type) and not isinstance(value, (Tensor, *CONTAINERS))
+    )
     return getattr(value, "__qualname__", type(value).__name__) if is_object else ""
 
 
-def _is_in_checkpoint(attribute: Attribute) -> bool:
+def _is_in_checkpoint(attribute: Attribute, may_cross: bool) -> bool:
     """Whether the copy of the weights brings this. A counter in a buffer is sent again, as the copy is older."""
-    return isinstance(attribute.value, Parameter) or (attribute.is_saved and not is_number(attribute.value))
+    if isinstance(attribute.value, Parameter) or attribute.content is Parameter:
+        return True
+    is_saved = attribute.is_buffer and attribute.key not in attribute.holder._non_persistent_buffers_set
+    return is_saved and may_cross and not is_single_number(attribute.value)
 
 
-def _is_container(value: Any) -> bool:
-    return isinstance(value, list | set | deque | dict)
+def _is_empty(value: Any) -> bool:
+    return value is None or (isinstance(value, CONTAINERS) and not value)
 
 
-def _is_integer(value: Any) -> bool:
-    if isinstance(value, Tensor):
-        return is_number(value) and not value.is_floating_point()
-    return isinstance(value, int | np.integer) and not isinstance(value, bool)
+def _name(path: str) -> str:
+    return path.removeprefix("self.")
 
 
 def _parent(path: str) -> str:

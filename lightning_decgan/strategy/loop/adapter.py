@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -19,13 +18,13 @@ from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules, set_rates
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, token_for, without_rest_of_storage
 from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.elastic import refuse, report_refusal
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_filter, site_paths
 from lightning_decgan.strategy.checkpoints.format import with_plain_settings
 from lightning_decgan.strategy.fit_state import Run
-from lightning_decgan.strategy.introspection.program import ProgramState
-from lightning_decgan.strategy.introspection.state_transfer import COPY_BYTES, StateTransfer
-from lightning_decgan.strategy.introspection.step_changes import StepChanges
+from lightning_decgan.strategy.introspection.attributes import Attributes
+from lightning_decgan.strategy.introspection.state_transfer import COPY_BYTES, StateLacking, StateTransfer
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.strategy.traits import monitored_names
 
@@ -45,13 +44,12 @@ class TrainerAdapter:
         evaluate: the strategy's argument of that name, which must be the same on all workers.
 
     Attributes:
-        program, changes, state_transfer: watch the attributes of the user's module and callbacks, for workers that skip
-            batches or join late. They exist only in asynchronous runs (`gossip/run/mode.py`).
+        attributes: reads and sets the attributes of the user's module and callbacks.
+        state_transfer: gives them to a joining worker. It exists only under `decgan run`.
         first_missed_epoch: for a worker that joins, the first epoch whose hooks it has not run.
     """
 
-    program: ProgramState
-    changes: StepChanges
+    attributes: Attributes
     state_transfer: StateTransfer
 
     def __init__(self, run: Run, files: Files, evaluate: str) -> None:
@@ -60,10 +58,19 @@ class TrainerAdapter:
         self.first_missed_epoch = 0
 
     def begin_training(self) -> None:
-        """Start watching the user's state. Call this after the start hooks, before the engine begins or joins."""
-        if not self._run.settings.mode.has_rounds:
-            self.program = ProgramState(self._trainer, self._run.sharing)
-            self.changes, self.state_transfer = StepChanges(self.program), StateTransfer(self.program)
+        """Note the user's state. Call this after the start hooks, before the engine begins or joins."""
+        self.attributes = Attributes(self._trainer, self._run.sharing)
+        if self._run.settings.mode.is_open:
+            self.state_transfer = StateTransfer(self.attributes)
+
+    @contextmanager
+    def refusing_lack(self) -> Iterator[None]:
+        """End this worker, and tell the run why, if the block finds that it lacks a part of the run's state."""
+        try:
+            yield
+        except StateLacking as error:
+            report_refusal(self._run.peers.mesh, str(error))
+            refuse(f"this worker cannot join: {error}")
 
     def modules(self) -> list[Module]:
         """Return the LightningModule, followed by the averaged copies that `WeightAveraging` callbacks keep of it."""
@@ -153,7 +160,7 @@ class TrainerAdapter:
         # This comes first, because a ModelCheckpoint ignores state that was saved for another folder.
         self._load_savers(program["savers"])
         internals.load_checkpoint(trainer, site_filter.from_other(copy, self._run), prepare_optimizers)
-        self.take_over_program(program)
+        self.take_over_program(program, is_first_copy=is_new)
         self._files.join(joining["files"])
         # Drop the queued messages about changes that hooks made to the first worker's model: the copy includes them.
         self._run.peers.mesh.inbox["edits"].clear()
@@ -192,22 +199,20 @@ class TrainerAdapter:
         return with_plain_settings(program) | {"state": self.state_transfer.describe(room_bytes)}
 
     def _logged_values(self, sharing: SharingPolicy) -> dict[str, Any]:
-        """Return the last logged values that may be sent. A name that a callback monitors is the program's own."""
+        """Return the last logged values that may be sent. Between sites these are the monitored ones."""
         trainer = self._trainer
         if not sharing.is_private():
             return dict(trainer.callback_metrics)
-        monitors = monitored_names(trainer)
-        return {
-            name: without_rest_of_storage(value)
-            for name, value in trainer.callback_metrics.items()
-            if sharing.allows("" if name in monitors else re.sub(r"_(step|epoch)$", "", name), value)
-        }
+        monitors = monitored_names(trainer) & trainer.callback_metrics.keys()
+        return {name: without_rest_of_storage(trainer.callback_metrics[name]) for name in monitors}
 
-    def take_over_program(self, program: dict[str, Any], missed_epochs: Iterable[int] = ()) -> None:
+    def take_over_program(
+        self, program: dict[str, Any], missed_epochs: Iterable[int] = (), is_first_copy: bool = False
+    ) -> None:
         """Load the result of `describe_program`; `missed_epochs` are those whose hooks this worker has not run."""
         self._run_missed_hooks(program, missed_epochs)
         self._follow_optimizers(program)
-        self.state_transfer.take_over(program["state"])
+        self.state_transfer.take_over(program["state"], is_first_copy)
         metrics, states = move_data_to_device([program["metrics"], program["callbacks"]], self._run.module.device)
         self._trainer.callback_metrics.update(metrics)
         self._load_savers(program["savers"])

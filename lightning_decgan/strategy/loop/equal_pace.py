@@ -47,6 +47,12 @@ class EqualSteps(Steps):
         super()._enter_epoch()
 
     @override
+    def end_epoch(self, original: Callable[[], None]) -> None:
+        self.draws.before_hooks(reseeds=False)
+        super().end_epoch(original)
+        self.draws.after_hooks(None)
+
+    @override
     def _advance(self, train: Callable[[], None]) -> None:
         if self._fetcher is not internals.fetcher(self._trainer):  # there are new loaders
             self._compare_lengths()

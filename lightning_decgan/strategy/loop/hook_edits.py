@@ -11,7 +11,7 @@ from lightning_decgan.gossip.averaging.edits import Edits
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import Lane
-from lightning_decgan.strategy.introspection.program import find_hook
+from lightning_decgan.strategy.introspection.hooks import has_hook
 
 _BULK_BYTES = 1 << 16  # a larger notice is sent at low priority, so that it does not delay control messages
 _UNPROMISED_SECONDS = 10.0  # the longest wait for a notice that was not promised
@@ -39,7 +39,7 @@ class Notices:
     @property
     def is_due_each_epoch(self) -> bool:
         """Whether the model has buffers or the user has written epoch hooks, so that any epoch may bring changes."""
-        return self._edits.has_buffers or bool(find_hook(self._trainer, "on_train_epoch_start", "on_train_epoch_end"))
+        return self._edits.has_buffers or has_hook(self._trainer, "on_train_epoch_start", "on_train_epoch_end")
 
     def exchange(self) -> None:
         """Before each batch, send a notice if this is the first worker and one is due, and apply those received."""
@@ -51,7 +51,7 @@ class Notices:
         if is_due and self._world.is_first and len(mesh.view.rows) > 1:
             notice = self._edits.make_notice(self._sharing)
             promises_next = self._may_wait and self.is_due_each_epoch
-            if any(notice.values()) or self.is_due_each_epoch or self._promised_by == mesh.worker:
+            if notice or self.is_due_each_epoch or self._promised_by == mesh.worker:
                 body = pack(notice)
                 lane = Lane.BULK if len(body) > _BULK_BYTES else Lane.CONTROL
                 mesh.send_all("edits", [this_epoch, promises_next], body, lane)

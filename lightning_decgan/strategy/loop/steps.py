@@ -26,9 +26,10 @@ from lightning_decgan.strategy.checkpoints.own_model import OwnModel
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
-from lightning_decgan.strategy.introspection.program import find_hook
+from lightning_decgan.strategy.introspection.hooks import has_hook, is_users_hook
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
 from lightning_decgan.strategy.loop.hook_edits import Notices
+from lightning_decgan.strategy.loop.step_counts import StepCounts
 from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
 from lightning_decgan.strategy.loop.uneven_inputs import Ends
 from lightning_decgan.strategy.outputs.metric_sync import Logs
@@ -70,8 +71,10 @@ class Steps:
         self._stream_ends = Ends("fetched", engine.peers, engine.clock)
         # For epochs that `on_train_batch_start` ends by returning -1.
         self._early_ends = Ends("begun", engine.peers, engine.clock)
-        self._may_end_early = bool(find_hook(self._trainer, "on_train_batch_start"))
+        self._may_end_early = has_hook(self._trainer, "on_train_batch_start")
         self._group_may_end_early: bool | None = None  # a script may give a callback to one rank alone
+        self._step_counts: StepCounts | None = None  # only a step of the user's can leave out an optimizer's
+        self._global_step_before = 0
         self.own_model = OwnModel(run, checkpoints)
         assert run.draws is not None
         self.draws = run.draws
@@ -96,10 +99,13 @@ class Steps:
     @property
     def _seeds_each_batch(self) -> bool:
         """Whether each batch gets its own seed, because some workers may train a batch that others leave out."""
-        return True
+        raise NotImplementedError
 
     def begin_training(self) -> None:
         """Start the timers and enter the first epoch. Call this after `Engine.begin` has started or joined the run."""
+        module = self._run.module
+        if not module.automatic_optimization and is_users_hook(module, "training_step"):
+            self._step_counts = StepCounts(self._trainer, self._engine)
         self._time_limits.begin_timing()
         self._evaluations.begin_training()
         if not getattr(self._run.module, "_draws_own_latents", False):
@@ -188,7 +194,7 @@ class Steps:
         if self._group_may_end_early is None:
             self._group_may_end_early = self._group.any("a comparison of hooks", self._may_end_early)
         self._has_met_group = False
-        self.draws.compare(self._trainer.current_epoch, leader=self._group.workers[0])
+        self.draws.before_step(self._group)
         fetched = self._fetch()
         if self._seeds_each_batch:
             self.draws.save()
@@ -205,6 +211,8 @@ class Steps:
         batch = self._batches.current.ready
         self._early_ends.note(self._trainer.current_epoch, batch - 1, is_last=response == -1)
         if response == -1 and self._early_ends.goes_on(batch - 1, self._workers_with_data):
+            if self._step_counts is not None:
+                self._step_counts.note((self._trainer.current_epoch, batch), 0)
             self._follow_others(batch)
             raise NotTrained
 
@@ -218,9 +226,18 @@ class Steps:
             self.edits.close()
             self._notices.exchange()
             self.own_model.has_trained = True
+            self._global_step_before = self._trainer.global_step
             # An optimizer such as L-BFGS calls `training_step` several times.
             if self._may_only_follow and not self._has_met_group:
-                self._does_group_step(not internals.only_accumulates(self._trainer))
+                with self._run.accesses.ignored():
+                    self._does_group_step(not internals.only_accumulates(self._trainer))
+
+    def after_manual_step(self) -> None:
+        """Agree with the other workers on the number of optimizer steps that `training_step` has taken."""
+        if self._step_counts is not None:
+            position = self._trainer.current_epoch, self._batches.current.ready
+            steps = self._trainer.global_step - self._global_step_before
+            self._step_counts.after_training_step(position, steps, self._workers_with_data)
 
     @property
     def _may_only_follow(self) -> bool:
@@ -272,9 +289,15 @@ class Steps:
             self.draws.restore(keeps_new_seed=False)  # in case that this worker has left the validation out
         else:
             original(fetcher)
+        self._logs.write_rows()
         self.follow_stop()
 
     # ---- epochs, and the end ----
+
+    def begin_epoch(self, original: Callable[[], None]) -> None:
+        """Run the hooks at the start of an epoch, and take over the seeds that they set."""
+        original()
+        self.draws.after_hooks(self._trainer.current_epoch)
 
     def end_epoch(self, original: Callable[[], None]) -> None:
         """Run the hooks at the end of an epoch."""
@@ -288,9 +311,13 @@ class Steps:
         self._run.update_members()
         if self._notices.is_due_each_epoch:
             self.edits.open()
-        with self._evaluations.ending_epoch(self._logs.names_before_epoch_end):
+        if self._engine.policy.may_skip:
+            self._engine.broadcasts.drop_older(self._engine.steps)
+        with self._evaluations.ending_epoch():
             self._logs.end_epoch()
             original()
+        if self._step_counts is not None and not 0 <= self._trainer.max_steps <= self._trainer.global_step:
+            self._step_counts.end_epoch()
         self._notices.is_due = True
         self.follow_stop()
         self._enter_epoch()
@@ -304,6 +331,7 @@ class Steps:
         with Activity("ending the training"):
             engine.end()
             self._checkpoints.wait_for_all()  # the training is not over while other workers still train
+            self._logs.write_rows(is_last_call=True)
             self._finish_training()
             self._evaluations.apply_mean()
             if not run.settings.mode.has_rounds:

@@ -63,20 +63,12 @@ def check_finite(module: LightningModule) -> None:
             raise ValueError(f"parameter '{name}' must be finite before training, found {count} values that are not")
 
 
-def tell_of_local_batchnorm() -> None:
-    """Say what becomes of `Trainer(sync_batchnorm=True)`."""
-    rank_zero_warn(
-        "sync_batchnorm=True would make all workers wait in every layer. Each worker normalizes its own batch instead,"
-        " and the running statistics are averaged whenever the models are: for validation, checkpoints and at the end"
-    )
-
-
 def warn_of_shared_statistics(module: LightningModule) -> None:
     """Warn of the cost of SyncBatchNorm layers."""
     if any(isinstance(layer, torch.nn.SyncBatchNorm) for layer in module.modules()):
         rank_zero_warn(
             "in each SyncBatchNorm layer all workers wait for each other, twice in every batch: use BatchNorm,"
-            " with DecentralizedGossipStrategy(buffers='average') if the statistics should agree"
+            " and Trainer(sync_batchnorm=True) to share its statistics within each machine"
         )
 
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from lightning_decgan.compat.ddp_options import OPTIONS_OF_DDP, follow_options
 from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse
 from lightning_decgan.peers.rendezvous.meeting import is_connected
 from lightning_decgan.strategy.startup.devices import choose_gpu
@@ -72,6 +73,8 @@ def take_over(arguments: dict[str, Any], make_strategy: Callable[..., Any]) -> N
         return
     timeout = getattr(strategy, "_timeout", None)
     options = {"world_timeout": timeout} if timeout else {}
+    of_ddp = {name: getattr(strategy, f"_{name}", None) for name in OPTIONS_OF_DDP}
+    options |= follow_options(of_ddp | getattr(strategy, "_ddp_kwargs", {}))
     arguments["strategy"] = gossip = make_strategy(**options)
     if is_for_one_device:
         # Only `make_strategy` has settled which of Lightning's two packages this import will use.
