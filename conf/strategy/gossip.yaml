@@ -1,6 +1,6 @@
 # Workers average with their neighbours while they compute the next gradients.
 # Messages follow the network by themselves. To fix them: strategy.compression=exact, sparse, bfloat16, int8, power_gossip.
-# strategy.pace=own: a slower worker skips batches, as with `decgan run`.
+# strategy.pace=own: a slower worker skips batches. `decgan run train` declares that itself.
 # Times are objects: 'strategy.timeout={_target_: datetime.timedelta, seconds: 60}'.
 defaults:
   - outer: null         # nesterov
