@@ -1,0 +1,142 @@
+"""A script for torchrun has the mean of all workers where it validates or saves, and only there."""
+
+import copy
+import time
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from lightning_decgan.ddp.wrapper import DistributedDataParallel
+from lightning_decgan.engine.core import Engine
+from tests.simulation.commands import results_of
+from tests.simulation.runners import simulated
+from tests.simulation.scripts import launch, start
+
+ONE = torch.ones(1, dtype=torch.float64)
+
+
+class Climb:
+    """A network of one weight, to which each step adds `rank + 1`. Under DDP it would add the mean of those."""
+
+    def __init__(self, rank):
+        self.layer = nn.Linear(1, 1, bias=False, dtype=torch.float64)
+        nn.init.zeros_(self.layer.weight)
+        self.network, self.rank = DistributedDataParallel(self.layer), rank
+        self.optimizer = torch.optim.SGD(self.network.parameters(), 1.0)
+
+    def train(self, steps, seconds=0.05):
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            self.network(-(self.rank + 1) * ONE).backward()
+            time.sleep(seconds)
+            self.optimizer.step()
+
+    def score(self):
+        with torch.no_grad():
+            return self.network(ONE).item()
+
+
+def in_groups(lab, script):
+    options, machines = {"min_workers": 4, "group_devices": True}, [lab.network.add(), lab.network.add()]
+    for machine, ranks in zip(machines, ((0, 1), (2, 3)), strict=True):
+        lab.run_several([partial(launch, script, rank, 4, options) for rank in ranks], machine, machines[0])
+    return lab.workers
+
+
+def alone(lab, script):
+    return start(lab, script, 4)
+
+
+both_layouts = pytest.mark.parametrize("layout", [alone, in_groups])
+
+
+@both_layouts
+@pytest.mark.parametrize("calls_eval", [True, False])
+@simulated
+def test_ranks_that_validate_get_the_same_score_and_so_stop_together(lab, layout, calls_eval):
+    def script(rank):
+        climb, scores = Climb(rank), [0.0]
+        while scores[-1] < 37:
+            climb.network.train()
+            climb.train(5)
+            climb.network.train(not calls_eval)
+            scores.append(climb.score())
+            dist.barrier()
+        return scores
+
+    first, *others = results_of(lab, layout(lab, script))
+    assert first == pytest.approx([0, 12.5, 25, 37.5], rel=1e-6)
+    assert others == [first] * 3
+
+
+SAVES = {
+    "state_dict": lambda climb: climb.layer.state_dict()["weight"],
+    "the wrapper's state_dict": lambda climb: climb.network.state_dict()["module.weight"],
+    "a copy": lambda climb: copy.deepcopy(climb.layer).weight,
+}
+
+
+@pytest.mark.parametrize(("layout", "way"), [*((alone, way) for way in SAVES), (in_groups, "state_dict")])
+@simulated
+def test_a_file_that_rank_0_saves_alone_holds_the_mean(lab, layout, way):
+    first_machine = (0, 1) if layout is in_groups else (0,)
+
+    def script(rank):
+        climb = Climb(rank)
+        for epoch in range(3):  # the others train on, wait in a barrier, and end
+            climb.train(6, 0.05 if rank in first_machine else 0.2)  # a worker that is ahead would add later steps
+            if rank == 0:
+                torch.save(SAVES[way](climb), f"{epoch}.pt")
+            if epoch == 1:
+                dist.barrier()
+
+    results_of(lab, layout(lab, script))
+    saved = [torch.load(f"{epoch}.pt").item() for epoch in range(3)]
+    assert saved == pytest.approx([15, 30, 45], rel=1e-6), saved
+
+
+@both_layouts
+@pytest.mark.parametrize("has_validated", [True, False])
+@simulated
+def test_a_script_that_loads_its_best_weights_keeps_them(lab, layout, has_validated):
+    def script(rank):
+        climb = Climb(rank)
+        climb.train(4)
+        best = copy.deepcopy(climb.layer.state_dict())
+        climb.train(8)
+        if has_validated:
+            climb.score()
+        climb.layer.load_state_dict(best)
+        climb.network.eval()
+        return climb.score(), climb.layer.state_dict()["weight"].item()
+
+    assert results_of(lab, layout(lab, script)) == [pytest.approx((10, 10), rel=1e-6)] * 4
+
+
+@simulated
+def test_a_moving_average_that_reads_the_state_dict_in_every_step_takes_no_mean(lab):
+    means, take_average = [], Engine.take_average
+    Engine.take_average = lambda engine: (means.append(engine.steps), take_average(engine))
+
+    def script(rank):
+        climb, average = Climb(rank), 0.0
+        for _ in range(20):
+            climb.train(1)
+            average += 0.1 * (climb.layer.state_dict()["weight"].item() - average)
+        return climb.layer.state_dict()["weight"].item()  # this second call in a step is a save
+
+    assert results_of(lab, start(lab, script)) == pytest.approx([30, 30], rel=1e-6)
+    assert [step for step in means if step > 1] == [20, 20]  # in the first step nobody can tell the two apart
+
+
+@simulated
+def test_with_evaluate_local_each_rank_scores_its_own_weights(lab):
+    def script(rank):
+        (climb := Climb(rank)).train(5)
+        return climb.score()
+
+    first, second = results_of(lab, start(lab, script, evaluate="local"))
+    assert first < 7.5 < second
