@@ -24,6 +24,7 @@ Rounding = Literal["exact", "difference", "zeros", "factors"]
 
 _LEAST_NUMBERS = 1024
 _SAMPLE_BATCHES = 32
+_IDLE_BATCHES = 256  # between two looks at a model that has had nothing to sample
 
 
 class Role(NamedTuple):
@@ -47,17 +48,20 @@ class Roles:
         self._training = training
         self._history = History()
         self._last_step, self._batches = -1, -1
+        self._has_untrained = True
 
     def follow(self, step: int) -> None:
         """Take a sample if one is due. Call this between two batches; it does not wait for a GPU."""
         if step == self._last_step:
             return
         self._last_step, self._batches = step, self._batches + 1
-        if self._batches.bit_count() == 1 or self._batches % _SAMPLE_BATCHES == 0:
+        period = _SAMPLE_BATCHES if self._has_untrained else _IDLE_BATCHES
+        if self._batches.bit_count() == 1 or self._batches % period == 0:
             held_tensors = held(self._training.optimizers())
             trained = {memory_of(each) for each in held_tensors if each.requires_grad and is_large(each)}
             named = parameters_of(self._training).items()
             untrained = {name: each for name, each in named if memory_of(each) not in trained}
+            self._has_untrained = bool(untrained)
             # The first samples are so close together that an average which moves every few steps may miss some.
             self._history.add(untrained, keeps_all=self._batches <= 2 * _SAMPLE_BATCHES)
 

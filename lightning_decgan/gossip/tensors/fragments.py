@@ -8,6 +8,7 @@ from __future__ import annotations
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import cast
 
 import numpy as np
@@ -113,6 +114,11 @@ class Blocks:
         """Copy a span to a (blocks, 256) tensor on the same device, with the tensors' offsets and `change` applied."""
         values = self.empty(span, tensors[0].device if tensors else CPU)
         plan = plan_for(self._table, span)
+        if not change and self._is_small_model(tensors, span, values):
+            rows, views = self._staging
+            copy_with_offsets(views, tensors, offsets or [None] * len(views))
+            plan.pad(torch.cat([rows[span.first :], rows[: span.first]], out=values))
+            return values
         # A change works on flat pieces, so it leaves no tensor to be copied in its own shape.
         whole, rest = ([], plan.pieces) if change else plan.divide(tensors, values.device)
         if whole:
@@ -129,6 +135,12 @@ class Blocks:
     @torch.no_grad()
     def add_(self, tensors: Sequence[Tensor | None], span: Span, values: Tensor) -> None:
         """Add a fragment to the tensors in place."""
+        if self._is_small_model(tensors, span, values):
+            rows, views = self._staging
+            wrap = self.count - span.first
+            torch.cat([values[wrap:], values[:wrap]], out=rows)
+            torch._foreach_add_(cast(list[Tensor], [*tensors]), views)
+            return
         whole, rest = plan_for(self._table, span).divide(tensors, values.device)
         if whole:
             targets = cast(list[Tensor], [tensors[piece.index] for piece in whole])
@@ -136,6 +148,20 @@ class Blocks:
         for piece in rest:
             if (tensor := tensors[piece.index]) is not None:
                 _add_elements(tensor, piece.elements, piece.numbers_in(values).to(tensor.device))
+
+    def _is_small_model(self, tensors: Sequence[Tensor | None], span: Span, values: Tensor) -> bool:
+        """Whether the span is a whole model in the CPU's cache. Copying it then costs less than making its views."""
+        is_whole = span.blocks == self.count and all(self._table.sizes)
+        if not is_whole or self.count > _CPU_BLOCKS or (values.device, values.dtype) != (CPU, self.dtype):
+            return False
+        shapes = [each is not None and each.is_cpu and each.shape for each in tensors]
+        return bool(shapes) and shapes == self._table.shapes
+
+    @cached_property
+    def _staging(self) -> tuple[Tensor, list[Tensor]]:
+        """Memory for the whole model, and its views in the shapes of the tensors."""
+        rows = empty_rows(self.count, BLOCK, self.dtype, CPU)
+        return rows, shaped_views(rows, plan_for(self._table, Span(0, self.count)).pieces)
 
     def elements_in(self, span: Span, index: int) -> list[slice]:
         """Return the elements of one tensor that lie in a span."""

@@ -47,7 +47,7 @@ class AccessTracker:
             is_users = not is_library(type(trainer.datamodule).__module__)
         else:  # the strategy's `training_step` and `backward` call the module's
             is_users = kind != "Strategy" or not hook.startswith("on_")
-        return self._running(hook if is_users else "", original(action))
+        return self._running(hook if is_users else "", original(action)) if is_users or self.hook else original(action)
 
     @contextmanager
     def _running(self, hook: str, profiled: AbstractContextManager[Any]) -> Iterator[Any]:

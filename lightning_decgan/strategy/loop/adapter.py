@@ -28,6 +28,7 @@ from lightning_decgan.strategy.introspection.state_transfer import COPY_BYTES, S
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.strategy.traits import monitored_names
 
+_MAY_BE_SCHEDULERS = LRScheduler, list, tuple
 _MOST_ITEMS = 16  # how many items of a list in the module's attributes are searched for schedulers
 # These settings of the Trainer must be the same on all workers.
 _LIMITS = ("max_epochs", "max_steps", "accumulate_grad_batches", "val_check_interval", "check_val_every_n_epoch")
@@ -85,7 +86,8 @@ class TrainerAdapter:
         returned = [config.scheduler for config in self._trainer.lr_scheduler_configs]
         candidates: list[Any] = []
         for value in vars(self._run.module).values():
-            candidates.extend(value[:_MOST_ITEMS] if isinstance(value, list | tuple) else [value])
+            if isinstance(value, _MAY_BE_SCHEDULERS):
+                candidates.extend([value] if isinstance(value, LRScheduler) else value[:_MOST_ITEMS])
         kept = [item for item in candidates if isinstance(item, LRScheduler) and item not in returned]
         return [*returned, *kept]
 
