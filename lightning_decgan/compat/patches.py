@@ -77,6 +77,7 @@ PATCHES = {
     "torch.nn:Module.train": "gives a script that validates the mean of all workers",
     "torch.nn:Module.state_dict": "gives a script that saves the mean of all workers",
     "torch.nn:Module.__getstate__": "does the same for a script that copies or pickles a network",
+    "torch.jit._script:call_prepare_scriptable_func": "does the same for torch.jit.script",
     "torch.distributed:init_process_group": "connects to the run",
     "torch.distributed:new_group": "uses the run's connections",
     "torch.distributed:monitored_barrier": "works without gloo",

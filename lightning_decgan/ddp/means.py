@@ -1,14 +1,19 @@
 """Gives one worker of a script for torchrun the mean of all, whatever the others do at that time.
 
-Often rank 0 alone validates or saves. It then calls the others to a mean, and names the number of its training passes.
-Each comes when it has done as many and begins the next, waits for anything, or wants the mean itself. So ranks that
-validate after the same step get the same model. Only the leaders of groups meet, and each passes the result on.
+Often rank 0 alone validates or saves. It then calls the others to a mean, and names its position in the script. Each
+comes when it has got as far and begins the next training pass, waits for anything, or wants the mean itself. So ranks
+that validate after the same step get the same model. If the script does none of that for a while, as when it waits for
+rank 0's file, a thread comes in its place. Only the leaders of groups meet, and each passes the result on.
 """
 
 from __future__ import annotations
 
+import logging
+import os
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 import numpy as np
@@ -16,6 +21,7 @@ from torch import Tensor
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.driver import hidden_from_autograd
+from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.utils.temporary import changed
@@ -23,13 +29,30 @@ from lightning_decgan.utils.temporary import changed
 _CALL, _MEAN = "call to a mean", "mean"
 
 
+_IDLE_SECONDS = 1.0  # after this time a thread answers a call
+
+_log = logging.getLogger("lightning_decgan")
+
+
+class _Position(NamedTuple):
+    """The script's collectives so far, the steps since the last one, and the training passes since either."""
+
+    collectives: int
+    steps: int = 0
+    passes: int = 0
+
+
 class _Call(NamedTuple):
-    """A call to the mean of this `number`, from a worker that has done so many training passes and collectives."""
+    """A call to the mean of this `number`."""
 
     session: int
     number: int
-    passes: int
-    collectives: int
+    position: _Position
+
+    @classmethod
+    def of(cls, message: Message) -> _Call:
+        session, number, position = message.head
+        return cls(session, number, _Position(*position))
 
 
 class ScriptMeans:
@@ -42,9 +65,10 @@ class ScriptMeans:
     def __init__(self, engine: Engine) -> None:
         self._engine, self._consensus = engine, engine.consensus
         self._mesh, self._collectives = engine.peers.mesh, engine.peers.collectives
-        self.has_ended = self._is_busy = False
-        self._thread = threading.current_thread()
-        self._passes = self._means = 0
+        self.has_ended = self._is_busy = self._is_closed = self._is_between_steps = False
+        self._thread, self._pid = threading.current_thread(), os.getpid()
+        self._has_turn: threading.Thread | None = None
+        self._counted, self._means = _Position(self._collectives.meetings), 0
         self._call: _Call | None = None  # another leader's
         self._followers: list[Message] = []  # the calls of this leader's followers
         self._latest: dict[str, Tensor] | None = None  # the mean, as long as no training has followed it
@@ -54,17 +78,48 @@ class ScriptMeans:
 
     def close(self) -> None:
         """Come to no more means."""
-        self._mesh.errand = lambda: None
+        with self._turn():
+            self._mesh.errand, self._is_closed = lambda: None, True
+
+    @contextmanager
+    def _turn(self) -> Iterator[None]:
+        """Wait until no other thread works on a mean, and keep them out within the block."""
+        news, thread = self._mesh.changed, threading.current_thread()
+        with news:
+            news.wait_for(lambda: self._has_turn in (None, thread))
+            before, self._has_turn = self._has_turn, thread
+        try:
+            yield
+        finally:
+            with news:
+                self._has_turn = before
+                news.notify_all()
 
     def before_training(self, is_new_pass: bool) -> None:
         """Give the networks their own weights back. Call this before a pass with gradients, and before a step."""
-        if is_new_pass and self._is_called(self._passes):
-            self._take()
-        if self._latest is not None:
-            self._unseen(self._consensus.restore)
-            self._consensus.forget()
-        self._latest, self._is_decided = None, False
-        self._passes += is_new_pass
+        with self._turn():
+            self._is_between_steps = False
+            if is_new_pass:
+                self._come_if_called()
+            if self._latest is not None:
+                self._unseen(self._consensus.restore)
+                self._consensus.forget()
+            self._latest, self._is_decided = None, False
+            position = self._position
+            self._counted = position._replace(passes=position.passes + is_new_pass)
+
+    def count_step(self) -> None:
+        """Note that all optimizers have stepped, and that the step's gossip has begun."""
+        position = self._position
+        self._counted = _Position(position.collectives, position.steps + 1)
+
+    def after_step(self) -> None:
+        """Note that the script goes on after a step."""
+        self._is_between_steps = True
+
+    @property
+    def _position(self) -> _Position:
+        return max(self._counted, _Position(self._collectives.meetings))
 
     def note_equal_weights(self) -> None:
         """Note that all workers have just been given their mean for good, and need none before they train again."""
@@ -72,17 +127,28 @@ class ScriptMeans:
 
     def apply(self) -> None:
         """Give the networks the mean of all workers, unless the script has just loaded weights of its own."""
-        if self._is_decided or self._is_busy or threading.current_thread() is not self._thread:
+        if not self._is_in_script:
             return
-        self._is_decided = True
-        if self._has_loaded_weights():
-            return
-        if not self._engine.group.is_leader:
-            self._fetch_from_leader()
-        elif self._latest is None:
-            self._take()
-        if self._latest:
-            self._unseen(self._consensus.apply)
+        with self._turn():
+            if self._is_decided or self._is_busy:
+                return
+            self._is_decided = True
+            if self._has_loaded_weights():
+                return
+            try:
+                if not self._engine.group.is_leader:
+                    self._fetch_from_leader()
+                elif self._latest is None:
+                    self._take()
+            except PeerError as error:  # a script that saves in `finally` must not lose its model too
+                _log.warning("there is no mean any more, so the script goes on with this worker's weights: %s", error)
+            if self._latest:
+                self._unseen(self._consensus.apply)
+
+    @property
+    def _is_in_script(self) -> bool:
+        """Whether this is the script's own thread, and not its copy in a forked process."""
+        return threading.current_thread() is self._thread and os.getpid() == self._pid
 
     def _has_loaded_weights(self) -> bool:
         with self._engine.gossiper.reloads.updating():
@@ -97,7 +163,7 @@ class ScriptMeans:
             change()
 
     def _own_call(self) -> _Call:
-        return _Call(self._mesh.session, self._means + 1, self._passes, self._collectives.meetings)
+        return _Call(self._mesh.session, self._means + 1, self._position)
 
     def _take(self) -> None:
         """Call the other leaders, and compute the mean with them."""
@@ -107,7 +173,7 @@ class ScriptMeans:
         for worker in {*leaders} - {self._mesh.worker}:
             self._mesh.send(worker, _CALL, min(calls, default=self._own_call())._replace(number=self._means + 1))
         self._unseen(self._consensus.restore)
-        with changed(self, _is_busy=True), changed(self._collectives, everybody=leaders):
+        with changed(self, _is_busy=True), self._collectives.only_among(leaders):
             self._unseen(engine.take_average)
         with self._mesh.changed:
             self._means += 1
@@ -128,7 +194,7 @@ class ScriptMeans:
     # ---- the calls of others ----
 
     def _hear(self, message: Message) -> None:
-        call = _Call(*message.head)
+        call = _Call.of(message)
         if call.session != self._mesh.session:
             return
         if message.worker in self._engine.group.workers:
@@ -136,31 +202,38 @@ class ScriptMeans:
             self._answer_followers()
         elif call.number > self._means:
             self._call = max(call, self._call or call)
+        threading.Thread(target=self._come_if_idle, name="mean", daemon=True).start()
 
     def _open_calls(self) -> list[_Call]:
         with self._mesh.changed:
-            return [*filter(None, [self._call]), *(_Call(*message.head) for message in self._followers)]
+            return [*filter(None, [self._call]), *map(_Call.of, self._followers)]
 
-    def _is_called(self, passes: int) -> bool:
-        return any(call.passes <= passes for call in self._open_calls())
+    def _is_called(self) -> bool:
+        return any(self.has_ended or call.position <= self._position for call in self._open_calls())
+
+    def _come_if_called(self) -> None:
+        with self._turn():
+            if self._is_called():
+                self._take()
 
     def _errand(self) -> Callable[[], None] | None:
-        """Return `_take` if this worker waits for something, and cannot get any nearer to a caller's position."""
-        if self._is_busy or threading.current_thread() is not self._thread:
-            return None
-        collectives = self._collectives
-        is_in_later_collective = collectives.count % 2 and any(
-            call.collectives <= collectives.meetings for call in self._open_calls()
-        )
-        is_due = self._is_called(self._passes - 1) or is_in_later_collective or (self.has_ended and self._open_calls())
-        return self._take if is_due else None
+        """Return what the script's thread must do while it waits for something else."""
+        return self._come_if_called if self._has_turn is None and self._is_in_script and self._is_called() else None
+
+    def _come_if_idle(self) -> None:
+        with suppress(PeerError):  # the script's thread will notice that too
+            while self._open_calls() and not self._is_closed:
+                time.sleep(_IDLE_SECONDS)
+                with self._turn():
+                    if self._is_between_steps and not self._is_closed:
+                        self._come_if_called()
 
     def _answer_followers(self) -> None:
         """Send the mean to the followers that ask for it, if this leader has it. Call this with the lock held."""
         if self._latest is None:
             return
         asking = [
-            message for message in self._followers if self.has_ended or _Call(*message.head).passes <= self._passes
+            message for message in self._followers if self.has_ended or _Call.of(message).position <= self._position
         ]
         self._followers = [message for message in self._followers if all(message is not each for each in asking)]
         if asking:  # packing a model takes too long for the thread that sends heartbeats

@@ -1,8 +1,8 @@
 """Notices that a script for torchrun is about to validate or save one of its networks.
 
 Such a script has no hooks. So a *use* is any of these between two training passes: `eval()`, a forward pass without
-gradients, `state_dict()`, and a copy or a pickle. What the script does that often in every step belongs to the step,
-as when it updates a moving average from `state_dict()`.
+gradients, `state_dict()`, a copy, a pickle, and `torch.jit.script`. What the script does that often in every step
+belongs to the step, as when it updates a moving average from `state_dict()`.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ class Uses:
         self._hooks, self._patches = ExitStack(), ExitStack()
         replacements = {name: self._watched(name) for name in ("train", "state_dict", "__getstate__")}
         self._patches.enter_context(patched(Module, **replacements))
+        self._patches.enter_context(patched(torch.jit._script, call_prepare_scriptable_func=self._watched_script()))
 
     def after_step(self) -> None:
         """Begin to count anew, and to watch forward passes."""
@@ -66,6 +67,18 @@ class Uses:
             return original(layer, *args, **kwargs)
 
         return method
+
+    def _watched_script(self) -> Callable[[Module], Module]:
+        """Return the replacement of what `torch.jit.script` calls first. It would compile the hooks too."""
+        original: Callable[[Module], Module] = torch.jit._script.call_prepare_scriptable_func
+
+        def prepare(module: Module) -> Module:
+            if not self._layers.isdisjoint(map(id, module.modules())):
+                self._see("torch.jit.script")
+                self._hooks.close()
+            return original(module)
+
+        return prepare
 
     @torch.compiler.disable
     def _before_forward(self, network: Module, _: Any) -> None:

@@ -62,7 +62,7 @@ _OTHER_CALLS = (
 )
 
 _FEWER_MEANS = (
-    "A network gets that mean when the script validates, copies or saves it. With --evaluate local, each rank keeps its"
+    "A network gets that mean when the script validates, copies or saves it. With --evaluate fast, each rank keeps its"
     " own weights there, which lack what the others have learned last"
 )
 
@@ -316,11 +316,13 @@ class _Training:
         engine = self.engine
         with hidden_from_autograd(engine.gossiper.vector.tensors):
             self._driver.end_step()
+        self.means.count_step()
         self._lag_limit.step()
         if engine.peers.world.is_outside:
             raise WorkerLost(f"the others have evicted this worker: {engine.peers.mesh.members.own.reason}")
         self._driver.begin_step()
         self._uses.after_step()
+        self.means.after_step()
 
     def end_loop(self) -> None:
         """Train no more, but still come to the means that other workers ask for."""

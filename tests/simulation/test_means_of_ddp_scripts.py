@@ -1,6 +1,7 @@
 """A script for torchrun has the mean of all workers where it validates or saves, and only there."""
 
 import copy
+import os
 import time
 from functools import partial
 
@@ -79,16 +80,18 @@ SAVES = {
 }
 
 
-@pytest.mark.parametrize(("layout", "way"), [*((alone, way) for way in SAVES), (in_groups, "state_dict")])
+@pytest.mark.parametrize(
+    ("layout", "saver", "way"), [*((alone, 0, way) for way in SAVES), *((in_groups, n, "state_dict") for n in (0, 3))]
+)
 @simulated
-def test_a_file_that_rank_0_saves_alone_holds_the_mean(lab, layout, way):
-    first_machine = (0, 1) if layout is in_groups else (0,)
+def test_a_file_that_one_rank_saves_alone_holds_the_mean(lab, layout, saver, way):
+    size = 2 if layout is in_groups else 1
 
     def script(rank):
         climb = Climb(rank)
         for epoch in range(3):  # the others train on, wait in a barrier, and end
-            climb.train(6, 0.05 if rank in first_machine else 0.2)  # a worker that is ahead would add later steps
-            if rank == 0:
+            climb.train(6, 0.05 if rank // size == saver // size else 0.2)  # one that is ahead would add later steps
+            if rank == saver:
                 torch.save(SAVES[way](climb), f"{epoch}.pt")
             if epoch == 1:
                 dist.barrier()
@@ -96,6 +99,51 @@ def test_a_file_that_rank_0_saves_alone_holds_the_mean(lab, layout, way):
     results_of(lab, layout(lab, script))
     saved = [torch.load(f"{epoch}.pt").item() for epoch in range(3)]
     assert saved == pytest.approx([15, 30, 45], rel=1e-6), saved
+
+
+@simulated
+def test_ranks_with_different_numbers_of_passes_meet_after_the_same_step(lab):
+    def script(rank):
+        climb, saved = Climb(rank), []
+        for _ in range(3):
+            with climb.network.no_sync():
+                for _ in range(10 * (rank == 0)):
+                    climb.network(ONE)
+            climb.train(10, 0.2 if rank else 0.05)
+            saved += [climb.layer.state_dict()["weight"].item()] if rank == 0 else []
+        return saved
+
+    assert results_of(lab, start(lab, script, 2))[0] == pytest.approx([15, 30, 45], rel=1e-6)
+
+
+@simulated
+def test_rank_0_gets_the_mean_while_the_others_wait_for_its_file(lab):
+    def script(rank):
+        (climb := Climb(rank)).train(6)
+        if rank == 0:
+            torch.save(climb.layer.state_dict(), "model.pt")
+        while not os.path.exists("model.pt"):
+            time.sleep(0.1)
+        return torch.load("model.pt")["weight"].item()
+
+    assert results_of(lab, start(lab, script, 2)) == pytest.approx([9, 9], rel=1e-6)
+
+
+@simulated
+def test_a_script_can_save_its_own_weights_after_a_worker_is_lost(lab):
+    def script(rank):
+        climb = Climb(rank)
+        try:
+            climb.train(1000)
+        finally:
+            torch.save(climb.layer.state_dict(), f"{rank}.pt")
+
+    first, second = start(lab, script, 2)
+    lab.wait(8)
+    second.kill()
+    lab.finish()
+    assert torch.load("0.pt")["weight"].item() > 10
+    assert first.said("there is no mean any more")
 
 
 @both_layouts

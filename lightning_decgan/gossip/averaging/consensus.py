@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext
 from typing import Any, Protocol
 
 import torch
@@ -138,7 +139,7 @@ class Consensus(StoredMean):
         with changed(collectives.mesh.members, grace_seconds=_grace_seconds(live, weighing.leaders)):
             if group.is_leader:
                 has_followers = len(weighing.leaders) < len(reports)
-                with changed(collectives, everybody=[*weighing.leaders] if has_followers else collectives.everybody):
+                with collectives.only_among([*weighing.leaders]) if has_followers else nullcontext():
                     own, means = self._average(collectives, live | of_group, weighing, references)
                     described = [report.zeros or {} for report in weighing.leaders.values()]
                     for name, mask in self.zeros.common(live, described, collectives).items():

@@ -17,9 +17,11 @@ again if the root's own message shows that it may lack them.
 from __future__ import annotations
 
 import json
+import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -34,6 +36,7 @@ from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import Lane
 from lightning_decgan.peers.transport.mesh import ConnectionState, Mesh
 from lightning_decgan.utils.casting import convert, flattened
+from lightning_decgan.utils.temporary import changed
 
 _EMPTY = torch.empty(0, dtype=torch.uint8)
 _URGENT_BYTES = 1 << 16  # shares up to this size overtake gossip; for larger tensors, each worker reduces one shard
@@ -104,7 +107,6 @@ class Collectives:
         meetings: the number of this session's collectives in which all workers have waited for each other.
         prepare: a callback that runs before each collective in which all workers wait for each other.
         arrive: a callback that runs after that, and waits for the other workers of this one's group.
-        everybody: the group of calls that name none. Within a mean it is the workers that lead a group.
         before: a callback that runs before a collective of any group. It returns the number of the next gossip
             exchange.
         after: a callback that runs after a collective of all workers. It gets the highest number that `before` returned
@@ -113,6 +115,7 @@ class Collectives:
         on_wait: a callback that runs, with the mesh's lock held, when this worker begins to wait.
         last: the description and the moment of the latest collective of all workers.
         seconds: the total time that this worker has spent in collectives with others.
+        missed_broadcasts: the shapes of the large broadcasts of which this worker, having come late, has another value.
         is_between_sites: returns whether the workers have data of their own, and so may belong to different owners.
     """
 
@@ -123,10 +126,11 @@ class Collectives:
         self.forget_gossip()
         self.prepare: Callable[[], object] = lambda: None
         self.arrive: Callable[[], None] = lambda: None
-        self.everybody: Sequence[int] | str = "all"
+        self._everybody: dict[threading.Thread, Sequence[int]] = {}
         self.on_wait: Callable[[], None] = lambda: None
         self.last: tuple[str, tuple[int, ...]] = "", ()
         self.seconds = 0.0
+        self.missed_broadcasts: list[torch.Size] = []
         self.is_between_sites: Callable[[], bool] = lambda: False
         mesh.limits.is_between_sites = lambda: self.is_between_sites()  # the attribute is replaced later
         self._calls = defaultdict[Key, _Call](_Call)
@@ -146,6 +150,10 @@ class Collectives:
         self.explain_loss: Callable[[], None] = lambda: None
         self.before: Callable[[], int] = lambda: 0
         self.after: Callable[[int], object] = lambda round: None
+
+    def only_among(self, leaders: Sequence[int]) -> AbstractContextManager[None]:
+        """Return a context within which this thread's calls that name no group include only these workers."""
+        return changed(self, _everybody={threading.current_thread(): leaders})
 
     def may_unpickle(self) -> bool:
         """Whether other workers' objects may be unpickled: all have proved the key, so it is if they are one site."""
@@ -198,7 +206,7 @@ class Collectives:
             RuntimeError: another worker has made a different call.
             TimeoutError: a worker is alive but has not made the call in time.
         """
-        group = self.everybody if group == "all" else group
+        group = self._everybody.get(threading.current_thread(), group) if group == "all" else group
         if group == "all" and not self.is_alone:
             self.prepare()
             self.arrive()
