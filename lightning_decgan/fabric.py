@@ -366,7 +366,8 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         if (earlier := DecentralizedGossipStrategy._gossiping) is not None:
             earlier._end()
         self._peers.begin_session()
-        driver = self._driver = LoopDriver(self._loop, self._peers, self.settings, self._same_start)
+        policy = self.settings.policy._replace(has_own_counts=self.settings.pace == "equal" and not reads_progress)
+        driver = self._driver = LoopDriver(self._loop, self._peers, self.settings, self._same_start, policy)
         driver.engine.replicas.scaler = getattr(self.precision, "scaler", None)
         DecentralizedGossipStrategy._gossiping = self
         # Fabric has no hook for the end of training. `atexit` would run too late, because Python first waits for the

@@ -232,7 +232,7 @@ class Engine:
         session = self.peers.mesh.session
         module = self._training.modules()[0]
         self.consensus.inventory.trained = {id(each) for each in module.parameters() if each.requires_grad}
-        self.peers.collectives.is_by_moment = self.policy.pairs_by_moment
+        self.peers.collectives.is_by_moment = self.policy.pairs_by_moment and not self.policy.has_own_counts
         self.clock.is_shared = not self.settings.mode.has_rounds
         self.roster.may_skip = self.policy.may_skip
         if self.policy.may_skip or not self.settings.overlap:

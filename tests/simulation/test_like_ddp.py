@@ -99,7 +99,7 @@ class SkipsAfterNaN(Rises):
 @both_launchers
 @pytest.mark.parametrize("unlucky", [0, 1])
 @simulated
-def test_a_step_that_one_worker_skips_after_a_nan_leaves_all_with_one_count_and_one_model(lab, launcher, unlucky):
+def test_a_step_that_one_worker_skips_after_a_nan_leaves_all_with_the_count_of_ddp(lab, launcher, unlucky):
     def script(rank, nodes):
         saver = ModelCheckpoint(lab.folder / str(rank), "{step}", every_n_train_steps=4, save_top_k=-1)
         module = SkipsAfterNaN(2 if rank == unlucky else None)
@@ -108,13 +108,13 @@ def test_a_step_that_one_worker_skips_after_a_nan_leaves_all_with_one_count_and_
         return fit(module, nodes, callbacks=[saver, hook], **settings).global_step, module.weight.item()
 
     first, second = on_two_machines(lab, launcher, script)
-    assert first == second
-    assert first[1] == pytest.approx(17.5)  # the other worker's half of that step is kept
+    assert first == second == (17, pytest.approx(17.5))  # the other worker's half of that step is kept
     assert {file.stem for file in Path("0").glob("*.ckpt")} == {f"step={step}" for step in (4, 8, 12, 16)}
 
 
+@both_launchers
 @simulated
-def test_a_fabric_loop_under_torchrun_goes_on_if_one_worker_skips_a_step_after_a_nan(lab):
+def test_a_fabric_loop_goes_on_if_one_worker_skips_a_step_after_a_nan(lab, launcher):
     commands.separate_fabrics(lab)
 
     def script(rank, nodes):
@@ -131,7 +131,7 @@ def test_a_fabric_loop_under_torchrun_goes_on_if_one_worker_skips_a_step_after_a
                 fabric.save(lab.folder / str(rank) / f"{step}.ckpt", {"model": module})
         return module.weight.item()
 
-    assert on_two_machines(lab, "torchrun", script) == pytest.approx([17.5, 17.5])
+    assert on_two_machines(lab, launcher, script) == pytest.approx([17.5, 17.5])
 
 
 class Remembers(Rises):

@@ -41,12 +41,15 @@ class PacePolicy(NamedTuple):
             then paired by their position in the program, and otherwise by their order.
         outlives_losses: whether the training goes on without a worker that is lost.
         only_root_waits: whether the other ranks go on at once after a `reduce`.
+        has_own_counts: whether the loop counts its steps itself. No worker then misses a batch, but one that leaves out
+            an optimizer's step has another position, so collectives are paired by their order after all.
     """
 
     may_skip: bool
     pairs_by_moment: bool
     outlives_losses: bool
     only_root_waits: bool = False
+    has_own_counts: bool = False
 
 
 TORCHRUN_POLICY = PacePolicy(may_skip=False, pairs_by_moment=False, outlives_losses=False, only_root_waits=True)

@@ -83,4 +83,7 @@ class Pacing:
 
     def stragglers(self) -> list[int]:
         """Return the workers for which this one must wait before it begins its next step."""
-        return [] if self._world.is_outside else self._lag_limit.stragglers()
+        stragglers = [] if self._world.is_outside else self._lag_limit.stragglers()
+        if stragglers and not self._collectives.is_by_moment:  # one that waits in a collective has no steps left
+            return [worker for worker in stragglers if worker not in self._collectives.awaited]
+        return stragglers

@@ -75,7 +75,7 @@ class StepCounts:
 
     def end_epoch(self) -> None:
         """Take the steps that any worker has skipped off the count, if they have just met. All must call this."""
-        collectives, epoch = self._engine.peers.collectives, self._trainer.current_epoch
+        collectives, (epoch, *_) = self._engine.peers.collectives, self._engine.peers.world.moment
         _, last_meeting = collectives.last
         if last_meeting[:2] != (epoch, LAST) or self.asked_in > epoch:  # after a meeting, all have heard each question
             return
