@@ -48,7 +48,7 @@ class BestCheckpoint(ModelCheckpoint):
 
     # The features may be named after a folder of this machine, and the marks of sites may hold hashes of samples.
     own_attributes = ("features", "sites", "_sites")
-    _follows_sites = True  # so the strategy need not warn of this callback
+    _follows_sites = True  # so the strategy leaves its scores alone
 
     def __init__(
         self,

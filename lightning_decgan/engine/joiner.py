@@ -26,6 +26,7 @@ from lightning_decgan.gossip.joining import entry
 from lightning_decgan.gossip.joining.fetching import Copy, Fetcher
 from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.joining.server import Age, CopyServer
+from lightning_decgan.gossip.model.inventory import named_tensors
 from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
@@ -38,7 +39,7 @@ from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import State
 from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.elastic import current_launcher
+from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.peers.transport.waits import Wait, waiting
@@ -110,6 +111,7 @@ class Joiner:
         try:
             if about is not None:
                 entry.check_consistency(mesh, about)
+                self._check_broadcasts()
             else:
                 if worker.group.is_leader:
                     reason = mesh.members.own.reason
@@ -137,6 +139,16 @@ class Joiner:
         entry.announce_first_batch(
             worker.peers, worker.group, worker.clock, worker.roster.step_seconds, worker.interrupt
         )
+
+    def _check_broadcasts(self) -> None:
+        """Refuse to join if a large broadcast from before the training has had another value, and was no weight."""
+        shapes = {tensor.shape for tensor in named_tensors(self._training.modules()).values()}
+        if missed := {*self._worker.peers.collectives.missed_broadcasts} - shapes:
+            refuse(
+                f"the script has broadcast a tensor of shape {[*min(missed)]} before the training, and this worker has"
+                " another value. Only broadcasts up to 64 kB are repeated for one that joins late. Compute it alike on"
+                " all machines, for example from a seed, or start them together with --min-workers"
+            )
 
     def _enter(self, is_new: bool) -> None:
         """Take the run's state, become a member, and decide whether this worker's weights count."""

@@ -192,7 +192,6 @@ class _Group(ProcessGroup):
         self._awaited: dict[tuple[int, int], _Done] = {}  # the latest pending `recv`, by rank and tag
         # Each broadcast from before the training began: its bytes, or its digest if it is large.
         self._early_broadcasts: list[list[int] | str] = []
-        self._has_warned_of_broadcast = False
         if not options.global_ranks_in_group:
             # A joining worker asks for a broadcast by its index. The answer is a list of that one, or an empty list.
             self._mesh.on("opening", lambda message: self._early_broadcasts[message.head : message.head + 1])
@@ -266,11 +265,11 @@ class _Group(ProcessGroup):
             value = self._gather(f"broadcast from rank {opts.rootRank}", sent)[opts.rootRank]
             is_before_training = not self._world.moment
             if is_before_training and self._world.participants is Participants.ALL and self._mesh.members.is_open:
-                value = self._record_or_replay(value)
+                value = self._record_or_replay(value, tensor)
             tensor.data.copy_(_shaped(value, tensor))
         return _Done(list(tensors))
 
-    def _record_or_replay(self, value: Tensor) -> Tensor:
+    def _record_or_replay(self, value: Tensor, own: Tensor) -> Tensor:
         """Record a broadcast from before the training, or replay it on a worker that joins later.
 
         A joining worker runs the same script from the top, so it gets the values that the first workers got. Large
@@ -280,7 +279,8 @@ class _Group(ProcessGroup):
             answer = self._mesh.ask(workers[0], "opening", len(self._early_broadcasts), self._mesh.members.timeout)
             recorded = answer[0] if answer else []
             if isinstance(recorded, str):
-                self._warn_if_different(value, recorded)
+                if checksum(value) != recorded:
+                    self._collectives.missed_broadcasts.append(own.shape)
                 self._early_broadcasts.append(recorded)
                 return value
             if recorded:
@@ -288,17 +288,6 @@ class _Group(ProcessGroup):
         is_small = value.nbytes <= _MOST_RECORDED_BYTES
         self._early_broadcasts.append(value.view(torch.uint8).tolist() if is_small else checksum(value))
         return value
-
-    def _warn_if_different(self, value: Tensor, recorded_digest: str) -> None:
-        if not self._has_warned_of_broadcast and checksum(value) != recorded_digest:
-            self._has_warned_of_broadcast = True
-            _log.warning(
-                "this worker has joined late and keeps its own value of a broadcast of %.0f kB, which differs from the"
-                " run's: only broadcasts up to %.0f kB are repeated. That is harmless for the module's weights. Compute"
-                " anything else alike on all machines, for example from a seed",
-                value.nbytes / 1024,
-                _MOST_RECORDED_BYTES / 1024,
-            )
 
     def allgather(self, outputs: Sequence[Sequence[Tensor]], inputs: Sequence[Tensor], opts: Any = None) -> Work:
         for outputs_by_rank, own in zip(outputs, inputs, strict=True):

@@ -108,7 +108,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         overlap: whether to gossip in the background during the next batch. `False` is the paper's order, in which each
             step waits for its exchange.
         max_delay: by how many steps an exchange may be late before a step waits for it; `None`: steps never wait.
-            It must be 0 with `overlap=False`.
+            It must be 0 with `overlap=False`, and has no effect under `decgan run` or with `pace` or `data` `"own"`.
         compression: how messages are compressed: `"exact"` (not at all), `"auto"` (as much as the measured bandwidth of
             each link requires), `"sparse"`, `"bfloat16"`, `"int8"`, `PowerGossip(rank)`, or an object of your own
             (`gossip.compression.Compression`). With `None` the first of these rules that applies decides: (1) `"exact"`
@@ -122,8 +122,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             floating-point ones, which `"auto"` sends exactly; it cannot be combined with `outer`, or with other
             compressions but `"exact"` and `"bfloat16"`.
         evaluate: with `"consensus"` the module holds the mean of all workers in every validation, checkpoint and
-            `on_train_epoch_end`. `"fast"` does without a costly mean, and gives slower workers less to validate; you
-            promise that no code of yours chooses a model by a score. `"local"` validates each worker's own model.
+            `on_train_epoch_end`. `"fast"` does without a costly mean unless a `ModelCheckpoint` monitors a score, and
+            gives slower workers less to validate; you promise that no code of yours chooses a model by a score.
+            `"local"` validates each worker's own model.
         seed: the seed for random topologies and for compression.
         timeout: how long a worker may stay silent before the others go on without it; `None`: 30 seconds, 10 with
             `decgan run`.
@@ -133,7 +134,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         min_workers: the fewest workers that may train. With fewer, a run of `decgan run` pauses until others join, and
             any other run ends with an error.
         pace: `"equal"`: every worker runs every step, so all wait for the slowest. `"own"`: a clearly slower worker
-            skips steps, and `max_delay` has no effect; you promise that steps keep no state but weights, optimizers,
+            skips steps; you promise that steps keep no state but weights, optimizers,
             schedulers, metrics and declared attributes. `None` means `"equal"`, but under `decgan run` or with
             `data="own"` a `DecentralizedGANModule` that runs none of your code in a step declares `"own"`.
         max_mbit: Mbit/s that this worker's gossip with other machines may use on average, in each direction; it implies

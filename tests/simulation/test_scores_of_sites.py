@@ -146,7 +146,7 @@ def test_early_stopping_starts_anew_with_a_new_site_and_a_plain_checkpoint_is_wa
     assert (anna.result, ben.result) == (40, 40), "the score has improved all the time"
     for worker in (anna, ben):
         (line,) = worker.said("cannot be compared with those before")
-        assert f"ModelCheckpoint(monitor='{SCORE}') still compares them" in line
+        assert f"ModelCheckpoint(monitor='{SCORE}') starts anew, and leaves" in line
 
 
 @pytest.mark.parametrize("data", [None, "own"])

@@ -5,6 +5,7 @@ import torch
 
 from lightning_decgan.gossip.averaging.edits import Edits
 from lightning_decgan.gossip.model.inventory import Inventory
+from lightning_decgan.gossip.sharing.declarations import Declarations
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.peers.protocols.checksum import checksum
 
@@ -36,4 +37,8 @@ def test_two_entries_of_a_buffer_that_change_places_are_noticed(size):
     inventory.watch()
     module.order[[1, 2]] = module.order[[2, 1]]
     edits.close()
-    assert [*edits.make_notice(SharingPolicy.without_sites(module))] == [*inventory.updated()] == ["order"]
+    assert (
+        [*edits.make_notice(SharingPolicy(Declarations(module, {}, {}), lambda: False, set()))]
+        == [*inventory.updated()]
+        == ["order"]
+    )

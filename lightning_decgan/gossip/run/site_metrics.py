@@ -22,6 +22,7 @@ from lightning_decgan.compat.patches import patch
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import has_gathered_states, is_single_number, token_for
+from lightning_decgan.peers.rendezvous.elastic import refuse
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.utils.casting import convert
 from lightning_decgan.utils.temporary import changed
@@ -72,6 +73,12 @@ class SiteMetrics:
             return
         # The workers vote, because they may learn of a change in the sites at different times.
         own_site, is_shared = self._sites.may_see_samples, not self._sites.is_private or self.is_shared(metric)
+        if not is_shared and self._sites.cannot_compare and not self._collectives.is_alone:
+            refuse(
+                f"{name} would send its states to all workers, as under DDP. But they may hold samples, and the"
+                " machines' data cannot be compared. If the data is the same or not confidential, say --data shared."
+                " Otherwise say --data own, so that each site computes it, or name it with --shared-attribute"
+            )
         votes = self._collectives.gather_values(f"{name}.compute()", [own_site, is_shared])
         votes[self._worker()] = [own_site, is_shared]
         if self._collectives.is_alone or all(shares or {*site} >= votes.keys() for site, shares in votes.values()):

@@ -9,6 +9,7 @@ With `site_per_worker=True` each worker is a site.
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -87,16 +88,25 @@ def _have_same_data(one: Row, other: Row, setting: str | None) -> bool:
 
 
 def _cannot_compare(rows: Iterable[Row]) -> bool:
-    """Whether several machines have described their data, and that of one of them could not be read."""
-    described = [row for row in rows if data_of(row).session >= 0]
-    if len({*map(_machine, described)}) < 2 or any(data_of(row).setting == "shared" for row in described):
+    """Whether several machines have described their data, and for two it is neither clearly the same nor different."""
+    described = {_machine(row): data_of(row) for row in rows if data_of(row).session >= 0}.values()
+    if any(data.setting == "shared" for data in described):
         return False
-    return not all(data_of(row).digests for row in described)
+    return any(_is_unclear(one.digests, other.digests) for one, other in itertools.combinations(described, 2))
+
+
+def _is_unclear(one: Sequence[str], other: Sequence[str]) -> bool:
+    matches = _matches(one, other)
+    return not matches or (do_digests_match(one, other) and not all(matches))
+
+
+def _matches(one: Sequence[str], other: Sequence[str]) -> list[bool]:
+    return [left == right for left, right in zip(one, other, strict=False) if left and right]
 
 
 def do_digests_match(one: Sequence[str], other: Sequence[str]) -> bool:
     """Whether half of the known digests match. That is enough, as machines may decode an image slightly differently."""
-    matches = [left == right for left, right in zip(one, other, strict=False) if left and right]
+    matches = _matches(one, other)
     return 2 * sum(matches) >= len(matches)
 
 
@@ -255,6 +265,11 @@ class Sites:
             return len(find_sites(rows)) > 1 or _cannot_compare(rows)
 
     @property
+    def compares_data(self) -> bool:
+        """Whether hashes decide if this worker's data is private, because the user has not said so."""
+        return not self.has_rounds and self._settings.data is None and not self.has_own_data
+
+    @property
     def cannot_compare(self) -> bool:
         """Whether the workers that the program sees keep their data private only because it cannot be compared."""
         return not self.has_rounds and not self.has_own_data and _cannot_compare(self._rows(self._world.workers))
@@ -300,7 +315,7 @@ class Sites:
         published, level = [*map(data_of, own_site)], logging.WARNING
         is_guessed = all(data.setting is None and data.session >= 0 for data in published)
         if is_guessed and len({*map(_machine, own_site)}) > 1:
-            if not all(data.digests for data in published):
+            if _cannot_compare(own_site):
                 if not self.has_rounds:
                     texts.append(
                         "the machines' data cannot be compared, so it counts as private. If it is the same or not"

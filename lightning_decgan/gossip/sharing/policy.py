@@ -60,11 +60,6 @@ class SharingPolicy:
     def __init__(self, declarations: Declarations, is_private: Callable[[], bool], logged: set[str]) -> None:
         self.declarations, self.is_private, self._logged = declarations, is_private, logged
 
-    @classmethod
-    def without_sites(cls, module: Module) -> SharingPolicy:
-        """Return the sharing policy of a model that has no settings, and whose workers all have the same data."""
-        return cls(Declarations(module, {}, {}), lambda: False, set())
-
     def between_sites(self, is_private: bool) -> SharingPolicy:
         """Return a sharing policy that applies the list always or never, whichever workers there are."""
         return SharingPolicy(self.declarations, lambda: is_private, self._logged)

@@ -38,6 +38,8 @@ class Status(TypedDict, total=False):
     data: Sequence[Any]
     #: A hash of the worker's first batch, which shows if workers do not split their data.
     first_batch: str
+    #: A short checksum of the buffers that would stay at a site, as the training began (`engine/broadcasts.py`).
+    buffers: str
     #: A short checksum of each random generator's seed, which shows if workers draw alike (`gossip/run/seeds.py`).
     seeds: dict[str, list[Any]]
     #: Whether it runs a Fabric loop that reads its step from the strategy. Nobody can join any other.

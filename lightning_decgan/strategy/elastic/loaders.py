@@ -1,4 +1,4 @@
-"""Manages one worker's training loaders when workers have their own pace and may come and go.
+"""Manages one worker's training loaders when workers may come and go, or skip steps.
 
 If a `DistributedSampler` splits the data, the worker is given a share of the samples (`epochs.py`). Loaders that the
 user's code splits by rank are recreated when the ranks change, and a worker that gets through only a part of such a
@@ -20,6 +20,7 @@ from lightning_decgan.compat.lightning_api import MisconfigurationException, ext
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.elastic import refuse
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
@@ -125,6 +126,14 @@ class Loaders:
             share = sharding.in_turn(max(size, self.batch_size), start=start)
             give_share(sampler, share, keeps_order=bool(sampler.kept_order))
         internals.fetch_anew(self._trainer, is_endless=bool(self.samplers))
+
+    def check_late_start(self) -> None:
+        """Refuse to join if the others' `setup` may have divided all data among them already."""
+        if self._run.is_split_in_setup and not self.samplers and not self._run.sites.has_own_data:
+            refuse(
+                "setup() reads the rank and the world size, so the other workers may have split all data among them."
+                " Split it in train_dataloader() or in __iter__, or start all machines together with --min-workers"
+            )
 
     def _rank_and_size(self) -> tuple[int, int]:
         return int(self._world.rank), self._world.size

@@ -68,6 +68,8 @@ class OwnSteps(Steps):
     @override
     def begin_training(self) -> None:
         self._loaders.follow()
+        if self._has_had_late_worker:
+            self._loaders.check_late_start()
         if (rest := self._checkpoints.loader.rest_of_epoch) is not None:
             self._epochs.load_state_dict(rest)
         super().begin_training()

@@ -171,7 +171,7 @@ class ScoredSites:
         if change is Change.NONE:
             return
         self.have_changed = True
-        consequences = [*self._start_anew(), *self._warn_of_savers()]
+        consequences = [*self._start_anew()]
         is_open = run.settings.mode.is_open
         if current_launcher().is_first_of_command(run.peers) if is_open else run.is_first_of_machine:
             what = "a site has joined" if change is Change.NEW else "a site is absent"
@@ -203,15 +203,10 @@ class ScoredSites:
         for scheduler in self._schedulers():
             scheduler.best, scheduler.num_bad_epochs = worst_score(scheduler.mode), 0
             yield "ReduceLROnPlateau starts anew"
-
-    def _warn_of_savers(self) -> Iterator[str]:
         for saver in self._savers():
             if saver.best_k_models and not getattr(saver, "_follows_sites", False):
-                yield (
-                    f"ModelCheckpoint(monitor={saver.monitor!r}) still compares them, so its best checkpoint may lack"
-                    " a site. Unless all sites validate on the same data, use the last checkpoint, or keep all with"
-                    " save_top_k=-1"
-                )
+                saver.best_k_models = {}  # Lightning deletes only the files on this list
+                yield f"ModelCheckpoint(monitor={saver.monitor!r}) starts anew, and leaves {saver.best_model_path}"
 
 
 def worst_score(mode: str) -> float:

@@ -1,4 +1,4 @@
-"""Lets workers at their own pace agree on the model and on the shares of the data for a validation.
+"""Lets workers without common rounds agree on the model and on the shares of the data for a validation.
 
 By default the workers have equal shares as under DDP, which is right for every score, but all wait for the slowest.
 With `evaluate="fast"` each gets a share that fits its pace. `means.py` decides on the model.
@@ -39,7 +39,7 @@ class _Report(NamedTuple):
 
 
 class Validations:
-    """Prepares the validations of one `fit` at own pace."""
+    """Prepares the validations of one `fit` without common rounds."""
 
     def __init__(self, run: Run, engine: Engine, evaluations: Evaluations, logs: Logs) -> None:
         self._run, self._engine, self._evaluations, self._logs = run, engine, evaluations, logs

@@ -12,10 +12,13 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
+from weakref import WeakKeyDictionary
 
+from torch.utils._pytree import tree_leaves
 from typing_extensions import override
 
 from lightning_decgan.strategy import internals
+from lightning_decgan.strategy.data.samplers import sampler_of
 from lightning_decgan.strategy.fit_state import Stage
 from lightning_decgan.strategy.loop.steps import NotTrained, Steps
 
@@ -26,6 +29,7 @@ class EqualSteps(Steps):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._fetcher = None
+        self._own_shards = WeakKeyDictionary[Any, int]()  # by sampler
         self._own_length = math.inf  # the number of batches in this worker's data
         self._shortest_length = math.inf  # the fewest batches that any worker has
         self._is_even = True  # whether all workers are taken to have equally many batches
@@ -51,6 +55,15 @@ class EqualSteps(Steps):
         self.draws.before_hooks(reseeds=False)
         super().end_epoch(original)
         self.draws.after_hooks(None)
+        if self._engine.roster.lost:
+            self._rotate_shards()
+
+    def _rotate_shards(self) -> None:
+        """Take another shard in each epoch, so that a lost worker's is not left out for good. Shuffling does so too."""
+        for sampler in map(sampler_of, tree_leaves(self._trainer.train_dataloader)):
+            if sampler is not None and not sampler.shuffle:
+                own_shard = self._own_shards.setdefault(sampler, sampler.rank)
+                sampler.rank = (own_shard + self._trainer.current_epoch) % sampler.num_replicas
 
     @override
     def _advance(self, train: Callable[[], None]) -> None:

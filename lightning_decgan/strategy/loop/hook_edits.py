@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import math
 import time
+from collections.abc import Callable
 from typing import Any
 
 from lightning_decgan.engine.core import Engine
@@ -14,14 +14,14 @@ from lightning_decgan.peers.transport.link import Lane
 from lightning_decgan.strategy.introspection.hooks import has_hook
 
 _BULK_BYTES = 1 << 16  # a larger notice is sent at low priority, so that it does not delay control messages
-_UNPROMISED_SECONDS = 10.0  # the longest wait for a notice that was not promised
+_UNPROMISED_SECONDS = 10.0  # the wait for a notice that was not promised, once another worker has begun the epoch
 
 
 class Notices:
     """Sends or applies a notice of the first worker's changes before the first batch of each epoch.
 
     If the workers run in lockstep, the first worker can promise a notice for the next epoch, and the others wait for
-    it. Otherwise a worker waits briefly if its own hooks have changed the model, as the notice will replace that.
+    it. Otherwise a worker waits if its own hooks have changed the model, as the notice will replace that.
 
     Attributes:
         is_due: whether the next batch is the first of an epoch.
@@ -29,6 +29,7 @@ class Notices:
 
     def __init__(self, engine: Engine, edits: Edits, trainer: Any) -> None:
         self._mesh, self._world = engine.peers.mesh, engine.peers.world
+        self._clock, self._policy = engine.clock, engine.policy
         self._edits, self._trainer, self._sharing = edits, trainer, engine.sharing
         self._may_wait = engine.settings.mode.has_rounds and engine.settings.max_delay == 0
         # The worker that has promised a notice for the next epoch, if any.
@@ -57,9 +58,9 @@ class Notices:
                 mesh.send_all("edits", [this_epoch, promises_next], body, lane)
             self._promised_by = mesh.worker if promises_next else None
         elif is_due and (first := self._promised_by) is not None and first != mesh.worker:
-            self._wait_for(first, this_epoch, math.inf)
+            self._wait_for(first, this_epoch, lambda _: False)
         elif is_due and self._edits.has_edits and not (self._world.is_first or is_joining):
-            self._wait_for(self._world.workers[0], this_epoch, min(_UNPROMISED_SECONDS, mesh.world_timeout / 2))
+            self._wait_for(self._world.workers[0], this_epoch, self._is_overdue)
         while inbox and _epoch_of(inbox[0]) <= this_epoch:
             message = inbox.popleft()
             (session, _), promises_next = message.head
@@ -67,12 +68,17 @@ class Notices:
                 self._promised_by = message.worker if promises_next else None
                 self._edits.follow(unpack(message.body), self._sharing)
 
-    def _wait_for(self, first: int, epoch: list[int], most_seconds: float) -> None:
-        mesh, deadline = self._mesh, time.perf_counter() + most_seconds
+    def _is_overdue(self, seconds: float) -> bool:
+        """Whether a notice that was not promised may be lost. At equal pace, the first worker's hooks may take long."""
+        has_begun = self._policy.may_skip or self._clock.furthest.epoch >= self._trainer.current_epoch
+        return seconds > self._mesh.world_timeout / 2 or (has_begun and seconds > _UNPROMISED_SECONDS)
+
+    def _wait_for(self, first: int, epoch: list[int], is_overdue: Callable[[float], bool]) -> None:
+        mesh, began = self._mesh, time.perf_counter()
 
         def is_done_waiting() -> bool:
             has_come = any(_epoch_of(message) >= epoch for message in mesh.inbox["edits"])
-            return has_come or first not in mesh.view.workers or time.perf_counter() > deadline
+            return has_come or first not in mesh.view.workers or is_overdue(time.perf_counter() - began)
 
         mesh.wait(is_done_waiting, lambda: [first], "to begin an epoch")
 

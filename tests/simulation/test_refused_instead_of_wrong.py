@@ -1,0 +1,129 @@
+"""Where a machine's result would differ from DDP's, the run mends that, or refuses it and names the cure."""
+
+import os
+import time
+from collections import defaultdict
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+from torchmetrics import CatMetric
+
+from lightning_decgan import DecentralizedGossipStrategy
+from tests.distributed.models import make_trainer
+from tests.simulation.commands import results_of
+from tests.simulation.runners import simulated
+from tests.simulation.test_safe_defaults import STEPS, KeepsFirstBatch, Stream, join_late
+
+
+class Plain(KeepsFirstBatch):
+    def __init__(self, machine=0):
+        super().__init__()
+        self.machine = machine
+
+    def note(self, batch):
+        pass
+
+
+class Projects(Plain):
+    def __init__(self, machine):
+        super().__init__()
+        self.register_buffer("projection", torch.full((3,), float(machine)))
+
+
+class SplitsInSetup(Plain):
+    def setup(self, stage):
+        self.shard = dist.get_rank(), dist.get_world_size()
+
+
+class BroadcastsTable(Plain):
+    def setup(self, stage):
+        dist.broadcast(torch.full((20_000,), float(self.machine)), 0)
+
+
+def fit(kind, machine, data=None):
+    trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_steps=STEPS)
+    trainer.fit(kind(machine), DataLoader(data(machine) if data else Stream(machine)))
+    return trainer.global_step
+
+
+@pytest.mark.parametrize(
+    ("kind", "cure"),
+    [(Projects, "--own-attribute NAME"), (SplitsInSetup, "train_dataloader()"), (BroadcastsTable, "from a seed")],
+)
+@simulated
+def test_a_machine_that_would_train_on_something_else_is_refused(lab, kind, cure):
+    first, late = join_late(lab, partial(fit, kind))
+    assert results_of(lab, [first]) == [STEPS]
+    assert late.error.code == 2
+    assert len(late.said(cure)) == 1
+
+
+@simulated
+def test_a_differing_buffer_is_sent_if_the_data_is_declared_shared(lab):
+    assert results_of(lab, join_late(lab, partial(fit, Projects), data="shared")) == [STEPS] * 2
+
+
+@simulated
+def test_data_of_which_only_some_samples_match_is_private(lab):
+    def data(machine):
+        return torch.arange(80.0) + 1000 * machine * (torch.arange(80) > 60)
+
+    workers = join_late(lab, partial(fit, Plain, data=data))
+    assert results_of(lab, workers) == [STEPS] * 2
+    assert all(worker.said("counts as private") for worker in workers)
+
+
+@simulated
+def test_a_metric_sends_no_samples_of_data_that_cannot_be_compared(lab):
+    class Gathers(Plain):
+        def on_train_end(self):
+            (metric := CatMetric()).update(torch.ones(3))
+            metric.compute()
+
+    workers = join_late(lab, partial(fit, Gathers))
+    lab.finish(300)
+    assert [worker.error.code for worker in workers] == [2, 2]
+    assert all(worker.said("CatMetric would send its states") for worker in workers)
+
+
+@simulated
+def test_all_take_the_edit_of_a_first_worker_whose_hook_takes_long(lab):
+    used = set()
+
+    class Edits(Plain):
+        def __init__(self, machine):
+            super().__init__(machine)
+            self.register_buffer("order", torch.zeros(3))
+
+        def on_train_epoch_start(self):
+            time.sleep(30 * (self.machine == 0 and self.current_epoch == 3))
+            self.order.fill_(100 * self.machine + self.current_epoch)
+
+        def note(self, batch):
+            used.add((self.current_epoch, self.order[0].item()))
+
+    results_of(lab, join_late(lab, partial(fit, Edits, data=lambda _: torch.zeros(10))))
+    assert {value for epoch, value in used if epoch == 3} == {3}
+
+
+@simulated
+def test_the_others_take_turns_with_the_unshuffled_shard_of_a_lost_worker(lab):
+    seen = defaultdict(set)
+
+    class Notes(Plain):
+        def note(self, batch):
+            seen[self.current_epoch].update(batch.tolist())
+
+    def script():
+        trainer = make_trainer(DecentralizedGossipStrategy(), 1, num_nodes=3, max_epochs=7)
+        sampler = DistributedSampler(range(12), 3, int(os.environ["RANK"]), shuffle=False)
+        trainer.fit(Notes(), DataLoader(range(12), sampler=sampler))
+
+    *others, lost = lab.torchrun(script, [lab.network.add() for _ in range(3)])
+    lab.until(lambda: seen)
+    lost.kill()
+    results_of(lab, others)
+    assert seen[4] | seen[5] == {*range(12)}
