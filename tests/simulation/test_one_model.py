@@ -1,6 +1,7 @@
 """By default a module holds the mean of all workers wherever it is scored or saved, however slow the line is."""
 
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -141,3 +142,25 @@ def test_each_machine_is_told_once_of_the_flag_if_means_take_much_of_its_time(la
     told = [worker.said("of its time on the mean") for worker in lab.workers]
     assert [*map(len, told)] == [lines] * 2
     assert all("--evaluate fast" in line and "You then promise" in line for its in told for line in its)
+
+
+@simulated
+def test_the_mean_includes_a_moving_average_that_is_kept_as_torch_ema_keeps_it(lab):
+    class Averages(Drifts):
+        def on_train_start(self):
+            self.ema, self.seen = SimpleNamespace(shadow_params=[self.weight.detach().clone()]), []
+
+        def on_train_batch_end(self, *_):
+            self.ema.shadow_params[0].lerp_(self.weight.detach(), 0.5)
+
+        def on_validation_end(self):
+            if not self.trainer.sanity_checking:
+                self.seen.append(self.ema.shadow_params[0].clone())
+
+    def script(machine):
+        fit(module := Averages(machine), epochs=2)
+        return module.seen
+
+    first, second = on_two_machines(lab, script, SLOW)
+    assert len(first) == 2
+    assert all(map(torch.equal, first, second))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
 import torch
@@ -115,6 +115,17 @@ def named_tensors(modules: Sequence[Module]) -> dict[str, Tensor]:
     parameters = (item for prefix, module in prefixed for item in module.named_parameters(prefix))
     buffers = (item for prefix, module in prefixed for item in module.named_buffers(prefix))
     return dict([*parameters, *buffers])
+
+
+def shadow_weights(owners: Iterable[object]) -> Iterator[Module]:
+    """Yield a module for each list `shadow_params` in an attribute of the owners, as of torch_ema and diffusers."""
+    for owner in owners:
+        for value in vars(owner).values():
+            tensors = getattr(value, "__dict__", {}).get("shadow_params")
+            if isinstance(tensors, list) and all(isinstance(tensor, Tensor) for tensor in tensors):
+                holder = Module()
+                holder._parameters.update({str(index): tensor for index, tensor in enumerate(tensors)})
+                yield holder
 
 
 def find_sources(

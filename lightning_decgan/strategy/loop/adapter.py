@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from lightning_decgan.compat.lightning_api import BaseFinetuning, ModelCheckpoint, Timer, move_data_to_device
 from lightning_decgan.compat.patches import patch
+from lightning_decgan.gossip.model.inventory import shadow_weights
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules, set_rates
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, token_for, without_rest_of_storage
@@ -74,8 +75,9 @@ class TrainerAdapter:
             refuse(f"this worker cannot join: {error}")
 
     def modules(self) -> list[Module]:
-        """Return the LightningModule, followed by the averaged copies that `WeightAveraging` callbacks keep of it."""
-        return internals.averaged_modules(self._trainer)
+        """Return the LightningModule, followed by the moving averages that are kept outside it."""
+        owners = self._run.module, *self._trainer.callbacks
+        return [*internals.averaged_modules(self._trainer), *shadow_weights(owners)]
 
     def optimizers(self) -> list[Optimizer]:
         """Return the optimizers from `configure_optimizers`."""
