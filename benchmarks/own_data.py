@@ -5,7 +5,7 @@
 Fashion-MNIST is cut into four parts, either sorted by class or mixed. "Pooled" is one worker with all pictures and four
 times the batch, which is what DDP computes. `support/site_tasks.py` has the models, and `support/simulated_sites.py`
 plays the sites on a line of so many bits for each weight and step. In the rows "real", four processes train with
-`Node(data="own")` and its defaults, as under `decgan run` on a fast line.
+`Node(data="own", pace="own")`, as under `decgan run` on a fast line.
 
 A message costs far more time than such a model's step. So a simulation trains three seeds side by side, each with its
 own initial weights and batches, and the package takes them for one model of three times the size.
@@ -121,7 +121,8 @@ def train_site(case: Result) -> Result:
     torch.manual_seed(own_number())
     networks = [[nn.Parameter(tensor[None]) for tensor in tensors] for tensors in training.like]
     module, optimizers = nn.ModuleList(map(nn.ParameterList, networks)), [*map(training.optimizer, networks)]
-    with Node(module, optimizers, data="own", min_workers=SITES, site_correction=case["correction"]) as node:
+    settings = {"data": "own", "pace": "own", "min_workers": SITES, "site_correction": case["correction"]}
+    with Node(module, optimizers, **settings) as node:
         while node.progress < task.steps:
             for optimizer, loss in zip(optimizers, task.losses(networks, *training.batch(part)), strict=True):
                 optimizer.zero_grad()

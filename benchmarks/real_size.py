@@ -187,7 +187,7 @@ class Table:
 
             def start(node: int, name: str, *flags: str) -> Machine:
                 inside = "ip", "netns", "exec", Path(network.namespace(node)).name
-                flags += "--workers", str(devices), "--group-devices"
+                flags += "--workers", str(devices), "--group-devices", "--pace", "own", "--evaluate", "fast"
                 words = [*inside, sys.executable, "-m", "lightning_decgan.cli.main", "run", *flags, SCRIPT]
                 settings = {"millions": self._options.millions, "val_check_interval": validate_every}
                 return stack.enter_context(

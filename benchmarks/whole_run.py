@@ -2,7 +2,7 @@
 
     sudo .venv/bin/python benchmarks/whole_run.py
 
-An ordinary script with 11 MB of parameters and the strategy's defaults runs on four emulated machines, as under
+An ordinary script with 11 MB of parameters runs on four emulated machines, as under
 `decgan run`: one begins, and the others join. A step sleeps, as when a GPU computes. Each machine first trains alone,
 without validations and checkpoints: that is what it could. The run counts from `--settle` seconds after the last
 machine has joined. The setup `small` has 0.6 MB and starts as under torchrun.
@@ -48,7 +48,7 @@ class Setup(NamedTuple):
     """The seconds of each machine's step, their network, and whether each epoch ends in a validation and a file.
 
     Without `is_open` the workers start together, as under torchrun. With a `monitor`, that score chooses the
-    checkpoint, so each validation waits for the mean of all workers.
+    checkpoint, so each validation waits for the mean of all workers even with `--evaluate fast`.
     """
 
     steps: Sequence[float]
@@ -82,11 +82,11 @@ class Batches(Callback):
             self.times.append(time.time())
             trainer.should_stop |= self.times[-1] - self.times[0] > self.seconds
 
-    def on_validation_start(self, *_: Any) -> None:  # a hook at its end might keep a model, and so needs the mean
+    def on_validation_start(self, *_: Any) -> None:
         self.validations += bool(self.times)
 
 
-def train(setup: Setup, machines: int, seconds: float, slowly: float) -> Result:
+def train(setup: Setup, machines: int, seconds: float, slowly: float, declared: dict[str, str]) -> Result:
     """One machine's script."""
     module = make_module(setup.width, 10 * slowly * setup.steps[own_number()])
     batches = Batches(machines, slowly * seconds)
@@ -96,7 +96,7 @@ def train(setup: Setup, machines: int, seconds: float, slowly: float) -> Result:
         os.chdir(folder)  # each machine has a disk of its own
         savers = [ModelCheckpoint(monitor=setup.monitor)] * setup.validates
         trainer = make_trainer(
-            DecentralizedGossipStrategy(),
+            DecentralizedGossipStrategy(**declared),
             max_epochs=-1,
             callbacks=[batches, *savers],
             enable_checkpointing=setup.validates,
@@ -110,10 +110,11 @@ def measure(case: Result, options: argparse.Namespace) -> Result:
     setup, slowly, could = SETUPS[case["setup"]], options.slowly, {}
     network = setup.network | {"mbit": setup.network["mbit"] / slowly, "delay_ms": setup.network["delay_ms"] * slowly}
     for step in set(setup.steps):
-        times = run_workers(1, train, Setup([step], {}, False, setup.width), 1, 6.0, slowly)[0]["times"]
+        times = run_workers(1, train, Setup([step], {}, False, setup.width), 1, 6.0, slowly, {})[0]["times"]
         could[step] = 1 / statistics.median(later - earlier for earlier, later in itertools.pairwise(times))
     machines, seconds = len(setup.steps), options.settle + options.seconds
-    answers = run_workers(machines, train, setup, machines, seconds, slowly, network=network, is_open=setup.is_open)
+    arguments = setup, machines, seconds, slowly, {"pace": options.pace, "evaluate": options.evaluate}
+    answers = run_workers(machines, train, *arguments, network=network, is_open=setup.is_open)
     begin = max(answer["times"][0] for answer in answers.values()) + options.settle
     end = min(answer["times"][-1] for answer in answers.values())
     counted = [[moment for moment in answer["times"] if begin <= moment <= end] for answer in answers.values()]
@@ -151,9 +152,12 @@ def main() -> None:
     parser.add_argument("--settle", type=float, default=40, help="seconds after the last machine has joined")
     parser.add_argument("--seconds", type=float, default=90, help="that count")
     parser.add_argument("--slowly", type=float, default=1, help="slow all but the processor down by this factor")
+    parser.add_argument("--pace", choices=["equal", "own"], default="equal")
+    parser.add_argument("--evaluate", choices=["consensus", "fast"], default="consensus")
     options = parser.parse_args()
     cases = [{"setup": name} for name in options.setups]
-    results = measure_all(cases, lambda case: measure(case, options), options, "settle", "seconds", "slowly")
+    same = "settle", "seconds", "slowly", "pace", "evaluate"
+    results = measure_all(cases, lambda case: measure(case, options), options, *same)
     write_report(table(results), options)
 
 

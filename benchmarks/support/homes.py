@@ -33,7 +33,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
-from lightning_decgan import DecentralizedGANModule, OptimisticSOAP
+from lightning_decgan import DecentralizedGANModule, DecentralizedGossipStrategy, OptimisticSOAP
 from lightning_decgan.malloc import keep_freed_memory
 from support.harness import Result, group, make_trainer, measure_all, own_number, run_workers
 from support.shaped_network import ShapedNetwork
@@ -42,7 +42,7 @@ ALONE, DDP, GOSSIP = "one machine", "DDP", "gossip"
 ALONE_WITH_ADAM = "one machine with Adam"
 BITS, BATCH_SIZE = 0.15, 16
 _LIGHTNING = "Lightning's own time"
-STRATEGIES = {ALONE: "auto", ALONE_WITH_ADAM: "auto", DDP: "ddp", GOSSIP: "decentralized_gossip"}
+STRATEGIES = {ALONE: "auto", ALONE_WITH_ADAM: "auto", DDP: "ddp"}
 
 
 class Paced(LightningModule):
@@ -172,7 +172,8 @@ def _fit(task: Task, case: Result, moments: Container[int], folder: Path) -> flo
     os.environ["PL_GLOBAL_SEED"] = str(case["seed"])  # Lightning's samplers read it
     torch.manual_seed(1000 * case["seed"] + own_number())  # each machine draws its own noise
     snapshots = _Snapshots(task, moments, folder)
-    strategy, max_steps = STRATEGIES[case["form"]], task.optimizers * case["steps"]
+    strategy = DecentralizedGossipStrategy(pace="own") if case["form"] == GOSSIP else STRATEGIES[case["form"]]
+    max_steps = task.optimizers * case["steps"]
     with tempfile.TemporaryDirectory() as own_disk, chdir(own_disk):
         make_trainer(strategy, max_steps=max_steps, callbacks=[snapshots]).fit(module, loader)
     snapshots.save(module, case["steps"], name="result")

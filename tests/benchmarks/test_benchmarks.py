@@ -204,7 +204,7 @@ def test_a_shaped_loopback_delays_packets_to_its_own_address() -> None:
 def test_every_machine_of_a_whole_run_is_counted(run: Any) -> None:
     if reason := shaped_network.why_unavailable():
         pytest.skip(reason)
-    (result,) = run(whole_run.main, "--setups unequal --settle 0 --seconds 5", "whole_run")
+    (result,) = run(whole_run.main, "--setups unequal --pace own --settle 0 --seconds 5", "whole_run")
     assert result["could"] == sorted(result["could"], reverse=True)
     assert all(did > 0 for did in result["did"])
 
