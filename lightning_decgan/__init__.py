@@ -55,8 +55,6 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    if name == "RandomSubset":  # a retired name, whose module warns of it
-        return importlib.import_module(f"{__name__}.gossip.compression").RandomSubset
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = getattr(importlib.import_module(f"{__name__}.{_HOMES[name]}"), name)

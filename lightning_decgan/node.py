@@ -15,7 +15,6 @@ from lightning_decgan.gossip.run.seeds import draw_own_random_numbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.peers.errors import name_of_failure
-from lightning_decgan.utils.retired import add_retired_names
 
 
 class Node:
@@ -165,6 +164,3 @@ class Node:
         else:
             self.engine.peers.mesh.error_name = name_of_failure(error)
             self.engine.release()
-
-
-add_retired_names("node")

@@ -9,7 +9,6 @@ from lightning_decgan.callbacks.fidelity import FidelityCallback, images_of
 from lightning_decgan.callbacks.gossip_monitor import GossipMonitor
 from lightning_decgan.callbacks.run_summary import RunSummary
 from lightning_decgan.callbacks.sample_grid import SampleGrid, image_grid, save_png
-from lightning_decgan.utils.retired import add_retired_names
 
 __all__ = [
     "BadParameters",
@@ -33,5 +32,3 @@ __all__ = [
     "save_png",
     "training_batches",
 ]
-
-add_retired_names("callbacks")

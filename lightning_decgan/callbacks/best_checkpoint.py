@@ -14,7 +14,6 @@ from lightning_decgan.callbacks.fidelity import FidelityCallback, is_mirrored
 from lightning_decgan.compat.lightning_api import LightningModule, ModelCheckpoint, Trainer, TrainerFn
 from lightning_decgan.strategy.evaluation.scored_sites import Change, Marks, compare_sites, present_sites, worst_score
 from lightning_decgan.utils.checks import check_choice
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 MODES = {"frechet_distance": "min", "kernel_distance": "min", "inception_score": "max"}
 
@@ -100,7 +99,6 @@ class BestCheckpoint(ModelCheckpoint):
         return {**super().state_dict(), "features": self._features, "sites": self._sites, "lacks_site": self.lacks_site}
 
     @override
-    @wrapped_by_legacy
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Remembers the best score of the run that is resumed, if it is of the same features."""
         is_same = state_dict.get("features") == self._features

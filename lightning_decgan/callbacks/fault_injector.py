@@ -17,7 +17,6 @@ from lightning_decgan.callbacks.batches import training_batches
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer
 from lightning_decgan.gossip import FlatBuffer
 from lightning_decgan.utils.checks import check_choice, check_integer, check_number
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +41,6 @@ class Fault:
     worker: int
     step: int
 
-    @wrapped_by_legacy
     def __post_init__(self) -> None:
         check_integer("worker", self.worker, 0)
         check_integer("step", self.step, 1)

@@ -22,7 +22,6 @@ from lightning_decgan.metrics import ClassifierFeatures, Fidelity
 from lightning_decgan.metrics.cache import digest
 from lightning_decgan.metrics.fidelity import score
 from lightning_decgan.utils.checks import check_integer
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 
 def images_of(batch: Any) -> Tensor:
@@ -352,7 +351,6 @@ class FidelityCallback(Callback):
         # Not by numbers of batches, which workers may have different ones of: all must decide alike.
         return trainer.num_sanity_val_steps != math.inf or bool(self.history) or self._is_resumed
 
-    @wrapped_by_legacy
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Do nothing with a checkpoint of today: `load_state_dict` gets the scores."""
 

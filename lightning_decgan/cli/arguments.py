@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from lightning_decgan.launch.invitation import Invitation, is_open_run
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 SMALL_GENERATOR = Path(__file__).with_name("clothes.ckpt")
 """What is drawn from where no run is named; `make generator` makes it anew."""
@@ -103,7 +102,6 @@ class Parser(argparse.ArgumentParser):
         text = f"how long to look for the other machine (default: {wait})"
         self.add_argument("--wait", type=integer(0, 86_400), default=wait, metavar="SECONDS", help=text)
 
-    @wrapped_by_legacy
     def parse_args(self, *args: Any, **kwargs: Any) -> Any:
         """Read the command line, as argparse does."""
         arguments = super().parse_args(*args, **kwargs)

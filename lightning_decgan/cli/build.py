@@ -59,7 +59,6 @@ from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.introspection.hooks import is_library
 from lightning_decgan.utils.checks import check_integer
 from lightning_decgan.utils.files import import_from_here
-from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +74,6 @@ _SET_ELSEWHERE = {
 """Arguments of a Trainer, and what to say instead."""
 
 
-@wrapped_by_legacy
 def make_run(
     config: DictConfig, offer: joining.RunOffer | None = None, typed: Mapping[str, str] | None = None
 ) -> tuple[Trainer, Any, Any]:
@@ -273,7 +271,6 @@ def _check_trainer(config: DictConfig) -> None:
             raise UsageError(f"trainer.{key}={found} does not set the length of a run: say {advice}")
 
 
-@wrapped_by_legacy
 def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
     """Refuses what every worker would: networks that do not fit the data or the optimizer."""
     if isinstance(model, DecentralizedGANModule):
@@ -321,9 +318,6 @@ def _check_amount(config: DictConfig, trainer: Trainer, callbacks: dict[str, Any
                     callback.check_real_images(min(len(data.val_dataset), batches * data.batch_size * workers))
     except (ValueError, OSError) as error:
         raise UsageError(f"{where}: {one_line(error)}") from error
-
-
-add_retired_names("resume")
 
 
 def _declare_speed(config: DictConfig, trainer: Any) -> None:

@@ -42,7 +42,6 @@ from lightning_decgan.gan.sampling import in_proportion
 from lightning_decgan.strategy.checkpoints import format as shards
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 from lightning_decgan.utils.files import import_from_here
-from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 from lightning_decgan.version import __version__
 
 log = logging.getLogger(__name__)
@@ -84,7 +83,6 @@ class EmbedConfig(Callback):
         self._resumes = False
         self._earlier_split = earlier_split
 
-    @wrapped_by_legacy
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Adds both, what the classes are called, a record of the images, and this package's version."""
         checkpoint[KEY], checkpoint[VERSION_KEY] = self.text, __version__
@@ -206,7 +204,6 @@ class TrainedModel:
             return self.classes[int(name)]
         raise UsageError(f"--class must be one of {', '.join(self.class_names)}, found {name}")
 
-    @wrapped_by_legacy
     def without_training(self) -> dict[str, Any]:
         """A checkpoint with the averaged generator alone, in half precision: a small file to give away."""
         generator = {f"generator.{name}": value for name, value in _averaged(self.model).state_dict().items()}
@@ -371,6 +368,3 @@ class TrainedClasses(nn.Module):
 
 def _averaged(model: DecentralizedGANModule) -> nn.Module:
     return model.generator if model.ema_generator is None else model.ema_generator
-
-
-add_retired_names("evaluate")

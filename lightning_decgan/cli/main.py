@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from importlib import import_module, metadata
 
 from lightning_decgan.cli.arguments import UsageError, one_line
-from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 from lightning_decgan.version import __version__
 
 COMMANDS = {
@@ -39,7 +38,6 @@ commands:
 `decgan COMMAND --help` says more. The demonstration: decgan train experiment=digits"""
 
 
-@wrapped_by_legacy
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs `decgan`.
 
@@ -109,8 +107,6 @@ def bad_input(error: Exception) -> str | None:
         return f"{torchvision} was not built for {torch} ({error}); install the torchvision that was, or none"
     return None
 
-
-add_retired_names("commands")
 
 if __name__ == "__main__":
     sys.exit(import_module("lightning_decgan.cli.main").main())  # the very function that the installed command calls

@@ -7,7 +7,6 @@ from lightning_decgan.data.image_folder import ImageFolderDataModule
 from lightning_decgan.data.images import InMemoryImages
 from lightning_decgan.data.partition import ShardSampler, dirichlet_shards, shards_by_label
 from lightning_decgan.data.torchvision_images import TorchvisionDataModule
-from lightning_decgan.utils.retired import add_retired_names
 
 __all__ = [
     "DigitsDataModule",
@@ -20,5 +19,3 @@ __all__ = [
     "dirichlet_shards",
     "shards_by_label",
 ]
-
-add_retired_names("data")

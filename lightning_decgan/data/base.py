@@ -29,7 +29,6 @@ from lightning_decgan.data.processes import start_loader_process
 from lightning_decgan.data.split import hold_back
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.checks import check_integer, check_number
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 
 class ImageDataModule(LightningDataModule, ABC):
@@ -80,7 +79,6 @@ class ImageDataModule(LightningDataModule, ABC):
     num_classes: int | None
     class_names: tuple[str, ...] | None
 
-    @wrapped_by_legacy
     def __init__(
         self,
         batch_size: int = 64,
@@ -123,7 +121,6 @@ class ImageDataModule(LightningDataModule, ABC):
         """Return the images of a test set of its own, or None."""
         return None
 
-    @wrapped_by_legacy
     def setup(self, stage: str | None = None) -> None:
         """Load and split the images when it is called for the first time.
 
@@ -173,7 +170,6 @@ class ImageDataModule(LightningDataModule, ABC):
             return images
         return {"train": self.train_dataset, "validation": self.val_dataset, "all": self._images}[name]
 
-    @wrapped_by_legacy
     def labels(self, name: str) -> Tensor:
         """The labels of the images of a part in order, ``(n,)``, after :meth:`setup`."""
         images = self.part(name)
@@ -209,7 +205,6 @@ class ImageDataModule(LightningDataModule, ABC):
             )
         self.shards(workers)
 
-    @wrapped_by_legacy
     def split_digest(self) -> str:
         """Digest of what decides which images are held back: their labels, names and twins, fraction and seed."""
         digest = hashlib.sha256(repr((len(self._images), self.validation_fraction, self.seed)).encode())
@@ -224,7 +219,6 @@ class ImageDataModule(LightningDataModule, ABC):
         parts = (self.split_digest(), self.partition, self.alpha, self.partition_seed)
         return int.from_bytes(hashlib.sha256(repr(parts).encode()).digest()[:8]) >> 11  # exact in floating point
 
-    @wrapped_by_legacy
     def fingerprint(self) -> str:
         """Digest of the split and of up to 256 images, spread evenly: tells other data, sizes and preprocessing."""
         if self._fingerprint is None:

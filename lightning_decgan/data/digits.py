@@ -9,7 +9,6 @@ from torch.nn import functional
 
 from lightning_decgan.data.base import ImageDataModule
 from lightning_decgan.data.images import InMemoryImages
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 
 class DigitsDataModule(ImageDataModule):
@@ -34,7 +33,6 @@ class DigitsDataModule(ImageDataModule):
     num_classes = 10
     class_names = tuple("0123456789")
 
-    @wrapped_by_legacy
     def __init__(
         self, batch_size: int = 64, image_size: int = 8, validation_fraction: float = 0.2, **settings: Any
     ) -> None:

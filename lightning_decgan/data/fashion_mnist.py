@@ -14,7 +14,6 @@ from torch.nn import functional
 
 from lightning_decgan.data.base import ImageDataModule
 from lightning_decgan.data.images import InMemoryImages
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 SYSTEM_FOLDER = Path("/usr/share/datasets/fashion-mnist")
 """Where Debian's package dataset-fashion-mnist has the files."""
@@ -49,7 +48,6 @@ class FashionMNISTDataModule(ImageDataModule):
     num_classes = 10
     class_names = ("t_shirt", "trouser", "pullover", "dress", "coat", "sandal", "shirt", "sneaker", "bag", "ankle_boot")
 
-    @wrapped_by_legacy
     def __init__(
         self,
         root: str | os.PathLike[str] | None = None,

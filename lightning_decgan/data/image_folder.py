@@ -19,7 +19,6 @@ from lightning_decgan.data.base import ImageDataModule, check_channels, check_pa
 from lightning_decgan.data.folder.contents import Contents
 from lightning_decgan.data.folder.sources import open_source
 from lightning_decgan.data.images import InMemoryImages
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 MOST_UNREADABLE = 100
 """Files in a row that are passed over, if they have gone or were damaged while the run trains."""
@@ -102,7 +101,6 @@ class ImageFolderDataModule(ImageDataModule):
         (('blue', 'red'), torch.Size([2, 3, 16, 16]))
     """
 
-    @wrapped_by_legacy
     def __init__(
         self,
         root: str | os.PathLike[str],
@@ -127,7 +125,6 @@ class ImageFolderDataModule(ImageDataModule):
         self._read_folder()
         check_partition_labels(self)
 
-    @wrapped_by_legacy
     def _read_folder(self) -> None:
         source = open_source(self.root)
         self._contents = Contents(source, self.image_size, self.channels, *self._choices, *self._spelling)
@@ -144,12 +141,10 @@ class ImageFolderDataModule(ImageDataModule):
         for warning in self._contents.warnings:
             rank_zero_warn(warning)
 
-    @wrapped_by_legacy
     def describe(self) -> list[str]:
         """What is in the folder, how it is read, and which files are left out and why: lines for a terminal."""
         return self._contents.describe()
 
-    @wrapped_by_legacy
     def load(self) -> InMemoryImages | FolderImages:
         """Return all images in the order of their sorted ``paths``."""
         contents = self._contents

@@ -24,7 +24,6 @@ from torch.utils.data import Dataset
 from lightning_decgan.data import cifar
 from lightning_decgan.data.base import ImageDataModule, check_channels, check_partition_labels
 from lightning_decgan.data.images import InMemoryImages, image_to_tensor
-from lightning_decgan.utils.retired import wrapped_by_legacy
 from lightning_decgan.utils.temporary import changed
 
 
@@ -77,7 +76,6 @@ class TorchvisionDataModule(ImageDataModule):
         >>> TorchvisionDataModule("CIFAR10", "data", download=True)  # doctest: +SKIP
     """
 
-    @wrapped_by_legacy
     def __init__(
         self,
         name: str,

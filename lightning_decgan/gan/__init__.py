@@ -26,7 +26,6 @@ from lightning_decgan.gan.networks import (
 )
 from lightning_decgan.gan.penalties import PENALTIES, LazyPenalty, dragan, r1, r2, wgan_gp
 from lightning_decgan.gan.step import Game, alternating_step, extragradient_step, simultaneous_step
-from lightning_decgan.utils.retired import add_retired_names
 
 __all__ = [
     "AUGMENTATIONS",
@@ -61,5 +60,3 @@ __all__ = [
     "simultaneous_step",
     "wgan_gp",
 ]
-
-add_retired_names("gan")

@@ -50,7 +50,6 @@ from lightning_decgan.gan.step import (
 from lightning_decgan.malloc import keep_freed_memory
 from lightning_decgan.optim import OptimisticAdam, get_optimizer
 from lightning_decgan.utils.checks import check_choice, check_integer, check_number
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 PenaltySpec: TypeAlias = str | Penalty | LazyPenalty
 
@@ -173,7 +172,6 @@ class DecentralizedGANModule(LightningModule, Objective):
         "joint",
     )
 
-    @wrapped_by_legacy
     def __init__(
         self,
         generator: nn.Module,
@@ -542,7 +540,6 @@ class DecentralizedGANModule(LightningModule, Objective):
         self.log_dict(losses, batch_size=len(real), sync_dist=True)
 
     @override
-    @wrapped_by_legacy
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Save the count of batches, and refuse weights that are not finite: a good checkpoint must not be replaced."""
         buffers = dict(self.named_buffers(remove_duplicate=False))
@@ -558,7 +555,6 @@ class DecentralizedGANModule(LightningModule, Objective):
         checkpoint["given_as_objects"] = [name for name, is_plain in self._given.items() if not is_plain]
 
     @override
-    @wrapped_by_legacy
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Restore the count of batches, on which the players' turns depend."""
         self.batches_seen = int(checkpoint.get("batches_seen", 0))

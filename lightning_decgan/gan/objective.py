@@ -23,7 +23,6 @@ from lightning_decgan.gan.sampling import Sampling
 from lightning_decgan.gan.sigmoid import sigmoids_to_undo, to_logits
 from lightning_decgan.gan.step import Game
 from lightning_decgan.gan.trial import is_ours
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 
 class Objective(Game, Sampling):
@@ -156,7 +155,6 @@ class Objective(Game, Sampling):
     def _has_own_labels(self) -> bool:
         return type(self).real_labels is not Objective.real_labels
 
-    @wrapped_by_legacy
     def check_data(self, data: Any, with_classes: bool = True) -> None:
         """Raise unless the networks fit a DataModule. A subclass may make other images or labels of a batch."""
         if type(self).real_images is Objective.real_images:
@@ -168,7 +166,6 @@ class Objective(Game, Sampling):
         """What the networks are conditioned on: the generator's inputs, the classes of a batch, or nothing."""
         return check_inputs(self.generator_input(batch), count) if self._takes_input else self._labels(batch)
 
-    @wrapped_by_legacy
     def _labels(self, batch: Any) -> Tensor | None:
         """The classes of a batch, if the GAN is conditional."""
         return None if self.num_classes is None else self.real_labels(batch)

@@ -13,7 +13,6 @@ from torch import Tensor, nn
 from lightning_decgan.data.class_table import ClassTable
 from lightning_decgan.gan.calls import call_generator, missing_axes, with_axes
 from lightning_decgan.utils.checks import check_integer
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 
 @contextmanager
@@ -109,7 +108,6 @@ class Sampling:
         like = next(self.generator.parameters())
         return torch.randn(n, self.latent_dim, device=like.device, dtype=like.dtype)
 
-    @wrapped_by_legacy
     def classes_in_turn(self, n: int) -> Tensor | None:
         """The classes 0, 1, 2, ... in turn for ``n`` images; None without classes.
 

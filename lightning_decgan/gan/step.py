@@ -22,7 +22,6 @@ from torch.optim import Optimizer
 from lightning_decgan.gan.calls import call_discriminator
 from lightning_decgan.gan.penalties import mean_square, twice_differentiable
 from lightning_decgan.gan.sampling import full_precision
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 Losses: TypeAlias = dict[str, Tensor]
 """Detached scalars: ``d_loss`` (without the penalty), ``g_loss``, ``penalty``, and mean logits ``d_real``, ``d_fake``.
@@ -145,7 +144,6 @@ class Game:
         loss.backward(*args, **kwargs)
 
 
-@wrapped_by_legacy
 def simultaneous_step(
     game: Game,
     real: Tensor,
@@ -186,7 +184,6 @@ def simultaneous_step(
     return losses
 
 
-@wrapped_by_legacy
 def alternating_step(
     game: Game,
     real: Tensor,
@@ -216,7 +213,6 @@ def alternating_step(
     return losses
 
 
-@wrapped_by_legacy
 def extragradient_step(
     game: Game,
     real: Tensor,

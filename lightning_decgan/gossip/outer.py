@@ -20,7 +20,6 @@ from typing import Any
 
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 from lightning_decgan.utils.checks import check_number
-from lightning_decgan.utils.retired import add_retired_names
 
 
 @dataclass(frozen=True)
@@ -82,6 +81,3 @@ class OuterState:
         """Restore `state_dict`."""
         self.point.bytes.copy_(state["point"])
         self.velocity.bytes.copy_(state["velocity"])
-
-
-add_retired_names("outer")

@@ -12,7 +12,6 @@ from lightning_decgan.metrics.fidelity import PUBLISHED_INCEPTION, Fidelity, Sco
 from lightning_decgan.metrics.hub import hub_features
 from lightning_decgan.metrics.inception import ExtractorFeatures, import_torch_fidelity, inception_features
 from lightning_decgan.metrics.memorization import Memorization, check_memorization
-from lightning_decgan.utils.retired import add_retired_names
 
 __all__ = [
     "PUBLISHED_INCEPTION",
@@ -33,5 +32,3 @@ __all__ = [
     "score",
     "train_classifier_features",
 ]
-
-add_retired_names("metrics")

@@ -24,7 +24,6 @@ from lightning_decgan.metrics.cache import cached, digest, network_digest
 from lightning_decgan.metrics.inception import ExtractorFeatures
 from lightning_decgan.utils.checks import check_choice, check_integer
 from lightning_decgan.utils.files import import_from_here
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 _VERSION = 2  # counts changes of the classifier and its training, so that older cached ones are not used
 _ONCE = "(first run only; the result is cached)"
@@ -112,7 +111,6 @@ class ClassifierFeatures(nn.Module):
             raise ValueError(f"images of {self.name} must be (n, *{self.image_shape}), found {tuple(images.shape)}")
         return self.body(images)
 
-    @wrapped_by_legacy
     def train(self, mode: bool = True) -> Self:
         """Set the training mode, as for any module."""
         return super().train(mode)
@@ -146,7 +144,6 @@ def _convolution(inputs: int, outputs: int, stride: int) -> list[nn.Module]:
     return [nn.Conv2d(inputs, outputs, 3, stride, padding=1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU()]
 
 
-@wrapped_by_legacy
 def train_classifier_features(
     datamodule: ImageDataModule,
     *,
@@ -249,7 +246,6 @@ def _train(
     return {**network.cpu().state_dict(), "accuracy": torch.tensor(correct / len(validation), dtype=torch.float64)}
 
 
-@wrapped_by_legacy
 def real_features(
     datamodule: ImageDataModule,
     network: nn.Module,

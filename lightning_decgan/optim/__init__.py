@@ -13,7 +13,6 @@ from lightning_decgan.optim.extragradient import ExtraAdam, ExtraSGD
 from lightning_decgan.optim.optimistic import OptimisticOptimizer
 from lightning_decgan.optim.sgd import OptimisticSGD
 from lightning_decgan.optim.soap import OptimisticSOAP
-from lightning_decgan.utils.retired import add_retired_names
 
 __all__ = [
     "ExtraAdam",
@@ -45,6 +44,3 @@ def get_optimizer(optimizer: str | Callable[..., Optimizer]) -> Callable[..., Op
             f" 'OptimisticAdam' or 'Adam', found {optimizer!r}"
         )
     return found
-
-
-add_retired_names("optim")

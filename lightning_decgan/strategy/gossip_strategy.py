@@ -69,7 +69,6 @@ from lightning_decgan.strategy.outputs.metric_sync import Logs
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.strategy.startup import finished_fits, start
 from lightning_decgan.utils.checks import check_choice
-from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 from lightning_decgan.utils.temporary import changed
 
 if TYPE_CHECKING:
@@ -193,7 +192,6 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     strategy_name = "decentralized_gossip"
     is_for_one_device = False  # whether `decgan run` has put this strategy into a Trainer for one device
 
-    @wrapped_by_legacy
     def __init__(
         self,
         topology: Any = "one_peer_exponential",
@@ -471,7 +469,6 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.trainer.callbacks.insert(0, rerouting.FirstHooks())
 
     @override
-    @wrapped_by_legacy
     def setup_optimizers(self, trainer: Trainer) -> None:
         super().setup_optimizers(trainer)
 
@@ -722,6 +719,3 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self.engine.consensus.follow()
             assert self.accelerator is not None
             self.accelerator.teardown()  # frees the GPU memory that the copies of the model took
-
-
-add_retired_names("strategy")

@@ -22,7 +22,6 @@ from lightning_decgan.topology.graphs import (
 )
 from lightning_decgan.topology.members import MemberTopology, is_split, rebuild
 from lightning_decgan.topology.power import PowerTopology, merges_well
-from lightning_decgan.utils.retired import add_retired_names
 
 __all__ = [
     "TOPOLOGIES",
@@ -44,5 +43,3 @@ __all__ = [
     "merges_well",
     "rebuild",
 ]
-
-add_retired_names("topology")

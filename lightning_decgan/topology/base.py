@@ -13,7 +13,6 @@ import numpy as np
 from lightning_decgan.topology import mixing
 from lightning_decgan.topology.mixing import Matrix
 from lightning_decgan.utils.checks import check_integer
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -87,7 +86,6 @@ class Topology(ABC):
             return tuple(other for other in self.members if other != worker)
         return tuple(sorted({other for round in range(self.period) for other in self.neighbors(worker, round)}))
 
-    @wrapped_by_legacy
     def resized(self, workers: int) -> Topology:
         """The same rule for another number of workers.
 

@@ -15,7 +15,6 @@ from lightning_decgan.topology.base import Topology
 from lightning_decgan.topology.graphs import TOPOLOGIES
 from lightning_decgan.topology.mixing import Matrix
 from lightning_decgan.utils.checks import check_integer
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
 _ROUNDING = 1e-6  # forgiven in a given matrix: float32 passes, a mistyped weight does not
 
 
-@wrapped_by_legacy
 def build_topology(
     spec: str | Topology | Callable[[int], Topology] | nx.Graph[int] | npt.ArrayLike,
     workers: int,

@@ -29,7 +29,6 @@ from lightning_decgan.cli.arguments import (
 )
 from lightning_decgan.cli.options.advice import is_folder
 from lightning_decgan.cli.run_folder.runs import run_folder
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -196,7 +195,6 @@ def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, 
     return result
 
 
-@wrapped_by_legacy
 def _load_data(arguments: argparse.Namespace, trained: TrainedModel) -> ImageDataModule:
     """The data of a run, if it holds back the images that the run did."""
     from hydra.errors import HydraException

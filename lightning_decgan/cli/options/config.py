@@ -22,7 +22,6 @@ from lightning_decgan.cli.options.words import FOLDER_FLAGS, config_flags, is_fl
 from lightning_decgan.cli.run_folder.migration import read_options
 from lightning_decgan.cli.run_folder.runs import CONFIG, find_checkpoint, path_option, run_folder
 from lightning_decgan.launch.invitation import is_open_run
-from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 
 CONFIG_NAME = "train"
 _RESUMED = "resumed"
@@ -49,7 +48,6 @@ def compose(overrides: Sequence[str] = (), run_dir: str | Path = "outputs") -> D
     return config
 
 
-@wrapped_by_legacy
 def command_line(words: Sequence[str]) -> tuple[str, list[str]]:
     """What Hydra is asked for: the name of a configuration, and the words that change it.
 
@@ -250,5 +248,3 @@ def _new_folder(path: str) -> str:
 
 
 OmegaConf.register_new_resolver("new_folder", _new_folder, use_cache=True, replace=True)
-
-add_retired_names("options")

@@ -24,7 +24,6 @@ from lightning_decgan.cli.arguments import UsageError, as_usage_error
 from lightning_decgan.cli.options.conf_folder import config_dir, options_of
 from lightning_decgan.cli.options.words import asks_for_sweep, config_flags, nearest, options_in
 from lightning_decgan.cli.run_folder.runs import CONFIG, leaves, run_folder
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 ARGUMENTS = Path(__file__).with_name("arguments.json")
 """For each section, the arguments of all classes that conf/ can put there. tests/cli/test_spelling.py writes it."""
@@ -40,7 +39,6 @@ _PLAYERS = "generator", "discriminator"
 _TARGET = re.compile(r"_target_: ([\w.]+)")
 
 
-@wrapped_by_legacy
 def check_typed(words: Sequence[str]) -> None:
     """Refuse a misspelt option, option of a group, or topology among the plain words of a command line."""
     typed, text = options_in(words), " ".join(words)
@@ -159,7 +157,6 @@ def is_referred_to(key: str, config: DictConfig) -> bool:
     return bool(re.search(rf"\$\{{[^}}:]*\b{key}\b", OmegaConf.to_yaml(config)))
 
 
-@wrapped_by_legacy
 def _arguments(target: Any) -> Mapping[str, inspect.Parameter]:
     """What a function or class takes; a class that takes **settings passes them on to its base."""
     arguments = dict(inspect.signature(target).parameters)

@@ -31,7 +31,6 @@ from typing_extensions import override
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator, draw_weights, halved_sizes
 from lightning_decgan.gan.networks.layers import LabelledModule, LabelledSequential, ProjectionHead
 from lightning_decgan.utils.checks import check_integer
-from lightning_decgan.utils.retired import add_retired_names, wrapped_by_legacy
 
 SLOPE = 0.2
 """Of the leaky rectifiers."""
@@ -124,7 +123,6 @@ class R3GANDiscriminator(ImageDiscriminator):
         self.head = ProjectionHead(widths[-1], num_classes)
         initialize(self)
 
-    @wrapped_by_legacy
     def _load_from_state_dict(self, *args: Any, **kwargs: Any) -> None:
         super()._load_from_state_dict(*args, **kwargs)
 
@@ -218,6 +216,3 @@ def initialize(network: nn.Module) -> None:
     for block in blocks:
         torch._foreach_mul_([block.conv1.weight, block.conv2.weight], GAIN * len(blocks) ** -0.25)
         nn.init.zeros_(block.conv3.weight)
-
-
-add_retired_names("r3gan")

@@ -14,7 +14,6 @@ from lightning_decgan.gossip.compression.exact import Exact
 from lightning_decgan.gossip.compression.int8 import Int8
 from lightning_decgan.gossip.compression.power_gossip import PowerGossip
 from lightning_decgan.gossip.compression.sparse import Sparse
-from lightning_decgan.utils.retired import add_retired_names
 
 __all__ = [
     "Auto",
@@ -59,6 +58,3 @@ def build_compression(spec: str | Compression | None) -> Compression | None:
         f"compression must be None, {', '.join(map(repr, _NAMES))} or an object such as PowerGossip(rank=2), found"
         f" {spec!r}"
     )
-
-
-add_retired_names("compression")

@@ -12,7 +12,6 @@ from torch import Tensor
 from lightning_decgan.gossip.compression.base import Codec, check_state, message_size, seeded, split_message
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 from lightning_decgan.utils.checks import check_integer
-from lightning_decgan.utils.retired import wrapped_by_legacy
 
 
 @dataclass(frozen=True)
@@ -51,13 +50,9 @@ class PowerGossip:
     def __post_init__(self) -> None:
         check_integer("rank", self.rank, 1)
 
-    @wrapped_by_legacy
     def codec(self, vector: FlatVector, edge: tuple[int, int], worker: int, seed: int) -> Codec:
         """Make the codec of one end of an edge."""
         return _PowerCodec(self, vector, edge, worker, seed)
-
-
-PowerGossip.__init__ = wrapped_by_legacy(PowerGossip.__init__)  # type: ignore[method-assign]
 
 
 class _Matrix:

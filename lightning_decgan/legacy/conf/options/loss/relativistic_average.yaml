@@ -1,2 +1,0 @@
-# @package model
-loss: relativistic_average

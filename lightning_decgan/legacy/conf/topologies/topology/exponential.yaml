@@ -1,2 +1,0 @@
-_target_: lightning_decgan.topology.Exponential
-workers: ${workers}

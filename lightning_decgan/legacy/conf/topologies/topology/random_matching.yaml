@@ -1,3 +1,0 @@
-_target_: lightning_decgan.topology.RandomMatching
-workers: ${workers}
-seed: ${seed}
