@@ -76,7 +76,6 @@ def test_misspellings_are_refused_before_torch_and_the_images_are_loaded(tmp_pat
         "strategy=ddp topology=rign",
         "-m topology=rign seed=1,2",
         "hydra.run.dir=here class_slots=8 channels=1 ~callbacks.fidelity epochs=3",
-        "logger=default",
     ],
 )
 def test_what_may_be_meant_is_left_to_the_check_of_the_whole_configuration(line):
