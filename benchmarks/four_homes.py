@@ -154,7 +154,7 @@ def save_grid(pixels: Tensor, path: Path) -> None:
 
 
 def measure(options: argparse.Namespace) -> Result:
-    """Train, save each contestant's last samples, and return its figures, its `curve`, and the homes' `verdict`."""
+    """Train, save each contestant's last samples, and return its figures and its `curve`."""
     feature_maps(torch.zeros(1, 3, 32, 32), None)  # downloads the ResNet
     runs, judge, found = train(options), Judge(Dino(), real_pixels(options.flowers)), dict[str, Any]()
     for name, run in runs.items():
@@ -164,8 +164,7 @@ def measure(options: argparse.Namespace) -> Result:
         found[name] = {"images_seen": json.loads((run / "summary.json").read_text())["images_seen"], "curve": curve}
     killed = json.loads(min(options.runs.glob("home-3/outputs/*/*/summary.json")).read_text())
     found[TOGETHER]["images_seen"] += killed["images_seen"] // killed["workers"]  # while it ran, it counted for all
-    terminal = " ".join((options.runs / "home-1" / "terminal-1.txt").read_text().split())
-    return found | {"verdict": re.findall(r"Training together [^:]*:.*? alone\.", terminal)[-1]}
+    return found
 
 
 def speed_up(result: Result) -> float:
@@ -177,7 +176,7 @@ def speed_up(result: Result) -> float:
 
 
 def table(result: Result) -> str:
-    """Return a row for the homes and one for the lone machine, the speed-up, and the verdict."""
+    """Return a row for the homes and one for the lone machine, and the speed-up."""
     rows = []
     for name in (TOGETHER, ALONE):
         steps, seconds, score = result[name]["curve"][-1]
@@ -185,7 +184,6 @@ def table(result: Result) -> str:
     return (
         f"{markdown_table(['', 'steps', 'images seen', 'minutes', 'score'], rows)}\n\nThe homes reach the worse of"
         f" these scores {speed_up(result):.2f} times as fast as one machine."
-        f' The first home printed: "{result["verdict"]}"'
     )
 
 

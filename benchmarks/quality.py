@@ -33,8 +33,8 @@ from support.quality_report import HOME_BITS, SEVERAL_DEVICES, draw, tables
 from support.quality_simulation import ALONE, DDP, GOSSIP, TASKS, train
 from support.quality_tasks import STEPS
 
-NOT_FITTED = [("transformer", 4, 0.075), ("transformer", 8, 0.3), ("optimistic GAN", 2, 0.1)]
-"""The task, workers and bits of the runs that check `decgan plan`."""
+OTHER_LINKS = [("transformer", 4, 0.075), ("transformer", 8, 0.3), ("optimistic GAN", 2, 0.1)]
+"""The task, workers and bits of runs on links between those of the main table."""
 
 
 def cases(task: str, seed: int, steps: int) -> Iterator[Result]:
@@ -54,7 +54,9 @@ def cases(task: str, seed: int, steps: int) -> Iterator[Result]:
     if not is_gan:
         yield from (run(GOSSIP, 4, bits) for bits in (0.05, 1))
         yield run(GOSSIP, 4, HOME_BITS, part="changes", has_forecast=False)
-    yield from (run(GOSSIP, *setup, part="plan", seed=100 + seed) for name, *setup in NOT_FITTED if name == task)
+    for name, workers, bits in OTHER_LINKS:
+        if name == task:
+            yield run(GOSSIP, workers, bits, part="other links", seed=100 + seed)
     shapes = SEVERAL_DEVICES.get(task, [])
     for machines, devices in shapes:
         for is_grouped in (True, False):

@@ -10,8 +10,6 @@ from pathlib import Path
 
 import numpy as np
 
-from lightning_decgan.cli.commands import plan
-from lightning_decgan.peers.transport.speed import Speed
 from support.harness import Result, group, markdown_table, mean_and_range
 from support.quality_simulation import ALONE, DDP, GOSSIP, TASKS
 from support.quality_tasks import STEPS
@@ -20,7 +18,6 @@ HOME_BITS = 0.15
 SEVERAL_DEVICES = {"transformer": [(2, 4), (2, 8), (4, 4), (8, 8)], "DCGAN": [(2, 4)]}
 """For each task, the machines and the devices of each."""
 
-_PLAN_WEIGHTS, _PLAN_STEP_SECONDS = 80e6, 0.3  # the model for which `decgan plan` is asked
 _CHANGES = {"lr_scale": "`lr_scale={}`", "has_forecast": "no forecast", "is_bundled": "a message in every step"}
 
 
@@ -102,7 +99,7 @@ def _devices_row(results: Sequence[Result], task: str, machines: int, devices: i
 
 def tables(results: Sequence[Result]) -> str:
     """Return all tables, in Markdown."""
-    main, changes, plans, alone = [], [], [], []
+    main, changes, others, alone = [], [], [], []
     for cell in main_cells(results):
         task, rate, form, workers, bits = map(cell.case.get, ("task", "rate", "form", "workers", "bits"))
         main.append([task, f"{cell.rate}, {rate}", form, str(workers), str(bits or ""), *cell.columns()])
@@ -111,12 +108,9 @@ def tables(results: Sequence[Result]) -> str:
         for (value, _, workers), runs in changed.items():
             cell = Cell(runs, results)
             changes.append([text.format(value), cell.rate, str(workers), *cell.columns()])
-    not_fitted = group([run for run in results if run["part"] == "plan"], "task", "workers", "bits")
-    for (task, workers, bits), runs in not_fitted.items():
-        speed = Speed(bits * _PLAN_WEIGHTS / 8 / _PLAN_STEP_SECONDS, 0.0)
-        least, most = plan.worth(4 * _PLAN_WEIGHTS, speed, [_PLAN_STEP_SECONDS] * workers)
-        setup = [task, str(workers), f"{8e-6 * speed.bytes_a_second:.0f}", str(bits)]
-        plans.append([*setup, f"{least:.1f} to {most:.1f}", Cell(runs, results).columns()[-1]])
+    other_links = group([run for run in results if run["part"] == "other links"], "task", "workers", "bits")
+    for (task, workers, bits), runs in other_links.items():
+        others.append([task, str(workers), str(bits), *Cell(runs, results).columns()])
     for (task, rate), runs in sorted(group([run for run in results if run["form"] == ALONE], "task", "rate").items()):
         points = [{"steps": steps, "score": score} for run in runs for steps, score in run["scores"] if steps >= STEPS]
         for steps, same in sorted(group(points, "steps").items()):
@@ -130,9 +124,8 @@ def tables(results: Sequence[Result]) -> str:
             markdown_table(["task", "rate", "form", "workers", "bits", "seeds", "score", "worth"], main),
             "Other settings, for the transformer at 0.15 bit:",
             markdown_table(["setting", "rate", "workers", "seeds", "score", "worth"], changes),
-            f"`decgan plan --megabytes {4e-6 * _PLAN_WEIGHTS:g} --step-ms {1e3 * _PLAN_STEP_SECONDS:g}`, beside runs"
-            " at the best rate that it was not fitted to:",
-            markdown_table(["task", "--workers", "--mbit", "bits", "plan says", "worth"], plans),
+            "Other links, at the best rate:",
+            markdown_table(["task", "workers", "bits", "seeds", "score", "worth"], others),
             "Several devices in each machine, at the best rate and 0.15 bit for each machine. The gain is the part of"
             " the way from one machine's score to DDP's that the groups go:",
             markdown_table(["task", "machines x devices", *forms, "gain"], devices),

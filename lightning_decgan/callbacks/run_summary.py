@@ -8,7 +8,6 @@ import platform
 import signal
 import sys
 import time
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -45,7 +44,7 @@ class RunSummary(Callback):
     `last_sample_grid`, `file_suffix` (of checkpoints and logs, where they have other names than usual),
     `checkpoint_elsewhere` (MACHINE:FILE of the last one, if another worker has written it), `data` (what each worker
     trains on, see `ClassHistogram.facts`), `machines` (what each has trained, sent and waited since this `fit` began,
-    see `payoff.figures.Machine`), `versions`. What does not apply is null. Steps, images and seconds go on
+    see `engine.figures.Machine`), `versions`. What does not apply is null. Steps, images and seconds go on
     counting across a resume. What a lost worker saw is not in the sums.
 
     Args:
@@ -198,7 +197,7 @@ class RunSummary(Callback):
             "images_per_second": round(images / training_seconds, 1) if training_seconds > 0 else None,
             "share_per_worker": self._gathered.get("shares"),
             **{f"{name}_per_worker": self._gathered.get(name) for name in COUNTERS},
-            "machines": [asdict(machine) for machine in engine.recorder.machines] if engine else None,
+            "machines": engine.recorder.machines if engine else None,
             "lost_workers": list(getattr(strategy, "lost_workers", ())),
             "events": self._gathered.get("events", [vars(event) for event in getattr(strategy, "events", ())]),
             **{name: getattr(strategy, name, None) for name in ("consensus_distance", "relative_consensus_distance")},

@@ -24,7 +24,7 @@ COMMANDS = {
     "export": "write a run's generator to a file for other programs (ONNX, torch.export)",
     "report": "write a page about a run, also while it trains, or one that compares several",
     "timeline": "make an animation of a run's sample grids",
-    "plan": "say which compression suits a network, which it can measure between two machines",
+    "plan": "compare the steps of DDP and gossip on a network, which it can measure",
     "topology": "show who talks to whom, how fast it mixes and what it costs",
 }
 

@@ -262,7 +262,7 @@ class _Training:
         self._driver.follow_step = self._end_step
         self._driver.begin()
         self.engine.slow_machine.advice = "A script for torchrun cannot skip steps; a Trainer or a Node can"
-        self.engine.averager.cost.advice = _FEWER_MEANS
+        self.engine.recorder.advice_on_means = _FEWER_MEANS
         self.means = ScriptMeans(self.engine)
         takes_means = settings.flags.get("evaluate", "consensus") == "consensus" and peers.world.size > 1
         self._uses = Uses(modules, self.means.apply if takes_means else lambda: None)

@@ -6,6 +6,7 @@ gradients.py    averages the gradients among the workers of a machine; replicas.
 no_sync.py      lets the program turn that averaging off
 averager.py     takes the average of all workers
 joiner.py       joins a run that has begun, and lets others join
+costs.py        measures samples, traffic and waiting; figures.py sums them for each machine
 driver.py       calls the engine for a hand-written loop: a `Node`, Fabric, or a script for torchrun
 plain_loop.py   finds the other workers for such a loop, and holds its state
 

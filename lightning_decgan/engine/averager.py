@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import logging
-import time
 
-from lightning_decgan.engine.costs import CostOfMeans
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.averaging.weighing import Lag
@@ -40,7 +38,6 @@ class Averager:
         pacing: Pacing,
         freshness_watch: FreshnessWatch,
         drift: Drift,
-        cost: CostOfMeans,
     ) -> None:
         self._consensus = consensus
         self._peers = peers
@@ -53,7 +50,6 @@ class Averager:
         self._pacing = pacing
         self._freshness_watch = freshness_watch
         self._drift = drift
-        self.cost = cost
 
     @property
     def lag(self) -> Lag:
@@ -76,7 +72,6 @@ class Averager:
     @waiting(Wait.MEANS)
     def take(self, mass: float) -> None:
         """Compute the average, in which this worker has the weight `mass`. All workers must call this."""
-        began = time.perf_counter()
         steps = self._gossiper.totals.steps
         swaps = self._peers.swaps
         has_rounds = self._settings.mode.has_rounds
@@ -110,8 +105,6 @@ class Averager:
         if world.is_first and is_new:
             self._report_distances(steps)
         self._consensus.settle()
-        if world.moment[:1] != (LAST,):  # the last mean cannot be saved
-            self.cost.add(time.perf_counter() - began, steps)
 
     def _report_distances(self, steps: int) -> None:
         distances = self._consensus.distances()

@@ -35,7 +35,7 @@ from torch.optim import Optimizer
 
 from lightning_decgan.engine.averager import Averager
 from lightning_decgan.engine.broadcasts import Broadcasts
-from lightning_decgan.engine.costs import CostOfMeans, SlowMachine
+from lightning_decgan.engine.costs import Recorder, SlowMachine
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.gradients import Gradients
 from lightning_decgan.engine.influence import Influence
@@ -62,7 +62,6 @@ from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.tensors.codebooks import start_together
-from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.group import NEXT_BATCH, Group
 from lightning_decgan.peers.membership.members import FAILED, State
@@ -116,7 +115,7 @@ class Engine:
 
         # What is reported to the user.
         self.events = EventLog(mesh.worker, is_follower=lambda: not self.group.is_leader)
-        self.recorder = Recorder(mesh)
+        self.recorder = Recorder(mesh, self.events)
         self.drift = Drift(self.events, has_sites=lambda: bool(self.correction.share))
         self._isolation = Isolation(peers, self.events, settings.gossip_every)
         self._stall_warning = StallWarning(mesh, settings, self.events)
@@ -178,7 +177,6 @@ class Engine:
             pacing=self.pacing,
             freshness_watch=self._freshness_watch,
             drift=self.drift,
-            cost=CostOfMeans(self.events, speaks=lambda: self.sites.is_first_of_machine),
         )
         self.broadcasts = Broadcasts(module, peers, self.sites, self._layout, self.group, self.roster)
         self.consensus.broadcasts = self.broadcasts
@@ -369,7 +367,7 @@ class Engine:
         if has_stepped:
             finished_step = self.steps
         roster.stopwatch.stop(samples, finished_step, waited_seconds)
-        self.recorder.count_batch(samples, has_stepped)
+        self.recorder.count_batch(samples)
         call, moment = collectives.last
         if moment == self.peers.world.moment:  # the last collective was called in this batch
             self._batches_with_collectives += 1
@@ -487,6 +485,8 @@ class Engine:
             self.settle()
         self.averager.take(self._influence.mass_in_mean())
         self.recorder.flush()
+        if self.peers.world.moment[:1] != (LAST,):  # no setting avoids the last mean
+            self.recorder.mention_costly_means(self.steps)
 
     def average(self) -> None:
         """Give the module the mean of all workers; all must call this at the same step."""

@@ -1,14 +1,25 @@
-"""Tells the user what a safe default costs, and which word wins that time back."""
+"""Measures what a worker trains, sends and waits for, and tells the user if a default costs much of that time."""
 
 from __future__ import annotations
 
+import logging
+import math
+import sys
 import time
 from collections.abc import Callable
 
+from lightning_decgan.engine.figures import Figures, Machine, by_machine, describe, figures_of
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.run.weighting import is_clearly_slower
+from lightning_decgan.peers.errors import GroupBroken
+from lightning_decgan.peers.membership.members import Row
+from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.peers.transport.waits import Wait, count_into
 
+_log = logging.getLogger("lightning_decgan")
+
+_UPDATE_SECONDS = 1.0
 _NOTICEABLE = 0.1  # the user is told of a cost above this part of the time
 _LASTING_SECONDS = 10.0
 
@@ -18,6 +29,109 @@ OWN_PACE = (
     " declared attributes, and that any worker may leave them out"
 )
 """What a slow machine's user can do. `gain` is the ratio of the slowest step to the fastest."""
+
+
+class Recorder:
+    """Keeps one worker's `Figures`, and the last ones of all workers that it has met in this `fit`.
+
+    Attributes:
+        advice_on_means: how the user can have fewer means. Their cost is not mentioned without it.
+    """
+
+    def __init__(self, mesh: Mesh, events: EventLog) -> None:
+        self._mesh = mesh
+        self._events = events
+        self._session = mesh.session
+        self.advice_on_means = ""
+        self._began = time.perf_counter()
+        self._updated = -math.inf
+        self._waits = dict.fromkeys(Wait, 0.0)
+        self._batches = self._bytes_sent = 0
+        self._samples = self._models = 0.0
+        self._workers = 1  # the most that this machine has had at once
+        self._rows: dict[int, Row] = {}  # by the workers' names
+        self._elsewhere: set[int] = set()  # the numbers of the workers on other machines
+        self._is_speaker = self._is_closed = False
+
+    @property
+    def machines(self) -> list[Machine]:
+        """The figures of each machine, also of those that have left."""
+        return by_machine(self._rows.values())
+
+    def begin(self) -> None:
+        """Start the clock. Call this on the training thread."""
+        self._began = time.perf_counter()
+        count_into(self._waits)
+        self._follow_members()
+
+    def count_swap(self, neighbor: int, models: float, size_bytes: int) -> None:
+        """Count a swap that has carried the fraction `models` of the model. This runs on the gossip thread."""
+        if neighbor in self._elsewhere:
+            self._models += models
+            self._bytes_sent += size_bytes
+
+    def count_batch(self, samples: float) -> None:
+        """Count a trained batch; `samples` is 0 if its size is unknown."""
+        self._batches += 1
+        self._samples += samples or 1
+        if time.perf_counter() - self._updated >= _UPDATE_SECONDS:
+            self._update()
+
+    def mention_costly_means(self, step: int) -> None:
+        """Say once how much time the means of all workers have taken, if that is much."""
+        seconds = self._waits[Wait.MEANS]
+        if not self.advice_on_means or not self._is_speaker or seconds <= _LASTING_SECONDS:
+            return
+        part = seconds / (time.perf_counter() - self._began)
+        if part > _NOTICEABLE:
+            cost = f"this machine has spent {part:.0%} of its time on the mean of all workers' models"
+            self._events.add("waits", step, None, f"{cost}. {self.advice_on_means}")
+            self.advice_on_means = ""
+
+    def flush(self) -> None:
+        """Send the figures now, as the training may end before the next heartbeat."""
+        self._update()
+        if self._batches and self._elsewhere:
+            self._mesh.tell()
+
+    def close(self) -> None:
+        """Stop measuring. If several machines have trained, log the figures once on each."""
+        self._update()
+        is_quiet = self._is_closed or isinstance(sys.exception(), GroupBroken)  # the figures would hide that line
+        if not is_quiet and self._is_speaker and len(machines := self.machines) > 1:
+            _log.info("%s", "\n".join(describe(machines, "Measured:")))
+        self._is_closed = True
+
+    def _update(self) -> None:
+        """Read the other workers' figures, and publish this one's."""
+        if not self._batches or self._is_closed:
+            return
+        self._updated = time.perf_counter()
+        self._follow_members()
+        figures = Figures(
+            session=self._session,
+            workers=self._workers,
+            batches=self._batches,
+            samples=round(self._samples),
+            seconds=round(self._updated - self._began, 1),  # few digits, as each heartbeat carries them
+            waits=[round(seconds, 1) for seconds in self._waits.values()],
+            models=round(self._models, 2),
+            bytes_sent=self._bytes_sent,
+        )
+        self._mesh.note(figures=tuple(figures))
+        own = self._mesh.members.own
+        self._rows[own.name] = own
+
+    def _follow_members(self) -> None:
+        with self._mesh.changed:
+            own, view, rows = self._mesh.members.own, self._mesh.view, [*self._mesh.members.rows.values()]
+        for row in rows:
+            if row.run == own.run and "figures" in row.status and figures_of(row).session == self._session:
+                self._rows[row.name] = row
+        self._elsewhere = {row.number for row in view.rows.values() if row.endpoint.machine != own.endpoint.machine}
+        self._workers = max(self._workers, len({*view.workers} - self._elsewhere))
+        if own.status.get("over") != self._session:  # after that, workers exit in any order
+            self._is_speaker = is_first_of_machine(own, [view.rows[worker] for worker in view.workers])
 
 
 class SlowMachine:
@@ -57,25 +171,3 @@ class SlowMachine:
             )
             self._events.add("pace", step, None, detail)
             self.advice = None
-
-
-class CostOfMeans:
-    """Says once how much time the means of all workers take, if that is much.
-
-    Attributes:
-        advice: how the user can have fewer means. Nothing is said without it.
-    """
-
-    def __init__(self, events: EventLog, speaks: Callable[[], bool]) -> None:
-        self._events, self._speaks = events, speaks
-        self.advice = ""
-        self._began, self._seconds = time.perf_counter(), 0.0
-
-    def add(self, seconds: float, step: int) -> None:
-        """Count the time of one mean."""
-        self._seconds += seconds
-        part = self._seconds / (time.perf_counter() - self._began)
-        if self.advice and part > _NOTICEABLE and self._seconds > _LASTING_SECONDS and self._speaks():
-            detail = f"this machine has spent {part:.0%} of its time on the mean of all workers' models. {self.advice}"
-            self._events.add("waits", step, None, detail)
-            self.advice = ""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
 from torch import Tensor
 
+from lightning_decgan.engine.costs import Recorder
 from lightning_decgan.gossip import Exchange, FlatVector, Gossiper, Neighborhood
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.correction.corrected import CorrectedExchange, CorrectedRounds
@@ -27,7 +27,6 @@ from lightning_decgan.gossip.run.freshness import Freshness
 from lightning_decgan.gossip.run.grouping import Sharers
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.topology import PowerTopology, merges_well
@@ -244,7 +243,6 @@ class Exchanges:
             rounds = 1
         if self.may_use_auto:
             self.origin.follow(vector)
-        weights = sum(tensor.numel() for tensor in vector.tensors)
         arguments: dict[str, Any] = {
             "vector": vector,
             "neighborhood": Neighborhood(worker, topology, roster.everybody),
@@ -255,7 +253,7 @@ class Exchanges:
             "seed": settings.seed,
             "drift": self._drift,
             "origin": self.origin,
-            "count_swap": partial(self._recorder.count_swap, weights=weights),
+            "count_swap": self._recorder.count_swap,
             "momentum": self._momentum,
         }
         if not self._group.is_leader:  # with fragments it has no buffers

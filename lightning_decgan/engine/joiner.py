@@ -31,10 +31,8 @@ from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
-from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.malloc import release_freed_memory
-from lightning_decgan.payoff.recorder import Recorder
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import State
@@ -63,10 +61,8 @@ class EngineParts(Protocol):
     gossiper: Gossiper
     group: Group
     pacing: Pacing
-    recorder: Recorder
     replicas: Replicas
     roster: Roster
-    sites: Sites
     interrupt: Callable[[], None]
 
     def publish_status(self) -> None:
@@ -219,14 +215,5 @@ class Joiner:
         if members.own.run and away_seconds <= members.timeout / 2 + 3 * own_step_seconds:
             return None
         is_recent = bool(members.own.run) and not is_new and away_seconds <= _RECENT_SECONDS
-        fetcher = Fetcher(self._mesh, self._training, self._origin, worker.sharing, worker.interrupt, self._see_line)
+        fetcher = Fetcher(self._mesh, self._training, self._origin, worker.sharing, worker.interrupt)
         return fetcher.take(is_new, is_recent)
-
-    def _see_line(self, bytes_a_second: float) -> None:
-        """Let all machines judge this joining worker's line, unless its data is reason enough to take part."""
-        worker = self._worker
-        worker.publish_status()  # this also reads the others' speeds
-        weights = sum(tensor.numel() for tensor in worker.gossiper.vector.tensors)
-        if weights and worker.roster.step_seconds and not worker.sites.is_private:
-            bits = 8 * bytes_a_second * worker.roster.step_seconds / weights
-            worker.recorder.publish_line(bits, mbit=8e-6 * bytes_a_second)

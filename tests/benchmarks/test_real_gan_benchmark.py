@@ -11,9 +11,8 @@ import real_gan
 from support import harness, homes, real_gan_report
 from support.real_gan_report import seconds_to, smoothed, speed_ups
 
-from lightning_decgan.payoff.worth import gain, lowest
-
 TABLES = [path.stem for path in harness.RESULTS.glob("real_gan*.md") if "sites" not in path.stem]
+MANUAL = (harness.ROOT / "docs" / "results.md").read_text()
 
 
 def stored(name):
@@ -44,17 +43,39 @@ def test_one_lucky_score_counts_as_reached_unless_the_curve_is_smoothed():
     assert [seconds_to(4.0, curve) for curve in (lucky, smoothed(lucky))] == [20, 40]
 
 
-@pytest.mark.parametrize("name", TABLES)
-def test_the_estimate_of_plan_covers_the_mean_speed_up(name):
-    least, most = gain(others=real_gan_report.MACHINES - 1, bits=homes.BITS)
-    found = [each[homes.GOSSIP] for each in real_gan_report.speed_ups_by_seed(stored(name))]
-    assert lowest(1 + least) <= statistics.fmean(found) <= 1 + most
+def speed_ups_of(name, form, **options):
+    return [each[form] for each in real_gan_report.speed_ups_by_seed(stored(name), **options)]
 
 
-def test_the_verdict_of_the_four_homes_covers_their_speed_up():
+@pytest.mark.parametrize(
+    ("name", "row"),
+    [
+        ("real_gan", "| SOAP |"),
+        ("real_gan_adam", "| the same | Adam"),
+        ("real_gan_clothes", "Fashion-MNIST, 1.2 M"),
+    ],
+)
+def test_the_manual_states_the_stored_speed_ups_to_their_last_digit(name, row):
+    (line,) = [line for line in MANUAL.splitlines() if row in line]
+    for form, cell in zip((homes.GOSSIP, homes.DDP), line.split("|")[-3:-1], strict=True):
+        found, stated = speed_ups_of(name, form), re.findall(r"\d\.\d+", cell)
+        assert len(found) == 3, "three seeds"
+        for value, text in zip((statistics.fmean(found), min(found), max(found)), stated, strict=True):
+            assert f"{value:.{len(text) - 2}f}" == text
+
+
+def test_with_soap_four_homes_learn_cifar_about_twice_as_fast_as_one_machine_and_with_adam_no_faster():
+    with_soap = speed_ups_of("real_gan", homes.GOSSIP)
+    assert round(statistics.fmean(with_soap)) == 2
+    assert min(with_soap) > 1.5
+    assert 2.75 < statistics.fmean(speed_ups_of("real_gan", homes.GOSSIP, alone=homes.ALONE_WITH_ADAM)) < 3
+    assert max(speed_ups_of("real_gan_adam", homes.GOSSIP)) < 1
+
+
+def test_the_manual_states_the_speed_up_of_the_four_homes():
     (run,) = json.loads((harness.RESULTS / "four_homes.json").read_text())["results"]
-    least, most = map(float, re.search(r"about (\S+) to (\S+) times", run["verdict"]).groups())
-    assert least <= four_homes.speed_up(run) <= most
+    assert f"they were {four_homes.speed_up(run):.1f} times as fast with smoothed curves" in MANUAL
+    assert four_homes.table(run) in (harness.RESULTS / "four_homes.md").read_text()
 
 
 @pytest.mark.parametrize("name", TABLES)

@@ -1,9 +1,11 @@
 """`decgan plan`: what it advises from numbers, and from a network that it measures."""
 
+import json
 import re
 import socket
 import subprocess
 import sys
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -21,20 +23,42 @@ from tests.distributed.workers import free_port
         ("--mbit 10 --workers 16", " 27.5 MB more for gossip"),
         ("--mbit 100 --max-mbit 10", ": 9.6 Mbit/s each way"),
         ("--mbit 100 --max-mbit 10", "decgan run --max-mbit 10"),
-        ("--mbit 100 --step-ms 100 5000", "Train on the fastest machine alone"),
-        ("--mbit 20 --megabytes 320 --step-ms 300 --workers 4", "may be worth 0.9 to 2.2 times"),
-        ("--mbit 1 --megabytes 600", "Train on the fastest machine alone"),
-        ("--mbit 20 --megabytes 320 --step-ms 600 --gpus 4", "2 machines may be worth 0.9 to 1.8 times"),
-        ("--mbit 20 --megabytes 320 --step-ms 600 --gpus 4", "each gossips separately: 0.5 to 1.6 times"),
         ("--mbit 100 --gpus 1 4 4", "44 MB on each GPU to train"),
         ("--mbit 100 --gpus 1 4 4", " 88 MB for the mean"),
-        ("--mbit 100 --gpus 1 16", "Train on the fastest machine alone with DDP on all its GPUs"),
-        ("--mbit 100 --gpus 1 16 --step-ms 100 1600", "2 machines may be worth 0.9 to 1.9 times"),
+        ("--mbit 88 --workers 4", "with DDP             1.6 s\n  with DDP in 16 bits  0.85 s\n"),
+        ("--mbit 88 --workers 4 --latency-ms 50", "with DDP             1.9 s\n  with DDP in 16 bits  1.15 s\n"),
+        ("--mbit 88 --step-ms 100 5000", "with DDP             6 s\n"),
+        ("--mbit 88 --step-ms 100 5000", "with gossip          5 s, or 0.1 s on the fastest machine with --pace own"),
     ],
 )
 def test_the_advice_follows_the_machines_and_their_line(capsys, words, advice):
     assert main(["plan", "--megabytes", "11", *words.split()]) == 0
     assert advice in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [
+        ("--mbit 10000", ["Use DDP"]),
+        ("--mbit 5000", ["Use DDP with torch's fp16_compress_hook"]),
+        ("--mbit 4000", []),
+        ("--mbit 10000 --latency-ms 5", []),
+        ("--mbit 100 --step-ms 10000", ["Use DDP"]),
+    ],
+)
+def test_it_says_to_use_ddp_where_that_waits_for_at_most_a_tenth_of_a_step(capsys, words, advice):
+    assert main(["plan", "--megabytes", "11", *words.split()]) == 0
+    assert re.findall("Use DDP[^:]*", capsys.readouterr().out) == advice
+
+
+def test_the_step_of_ddp_is_a_little_shorter_than_the_one_that_was_measured(capsys):
+    results = json.loads((Path(__file__).parents[2] / "benchmarks/results/quality_rivals.json").read_text())["results"]
+    (run,) = [run for run in results if run["form"] == "DDP"]
+    weights = 8 * run["sent_bytes"] / run["steps"] / run["bits"]
+    mbit = 1e-6 * 0.15 * weights / 0.1  # 0.15 bit for each weight in a step of 0.1 s
+    assert main(f"plan --workers 4 --megabytes {4e-6 * weights} --mbit {mbit} --latency-ms 5".split()) == 0
+    seconds = float(re.search(r"with DDP +([\d.]+) s", capsys.readouterr().out)[1])
+    assert 0.85 < seconds / (run["loop_seconds"] / run["steps"]) < 1, "packet headers are left out"
 
 
 @pytest.mark.parametrize(

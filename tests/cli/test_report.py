@@ -15,7 +15,6 @@ import pytest
 from lightning_decgan.cli.callbacks import own_curves
 from lightning_decgan.cli.drawing.charts import BOTTOM, LEFT, RIGHT, TOP, charts_of, read_metrics
 from lightning_decgan.cli.run_folder.runs import OWN_CURVES
-from lightning_decgan.payoff.figures import Machine
 from tests.cli.reports import SCORE, Page, change_summary, column
 
 
@@ -138,11 +137,13 @@ def test_the_page_of_a_machine_that_has_joined_has_its_curves_and_all_machines(c
         patch.setattr(own_curves, "training_batches", lambda trainer: 4)
         patch.setattr(own_curves.internals, "last_logged", lambda trainer: ({}, {"d_loss": 0.4321, "g_loss": math.nan}))
         curves.on_validation_end(trainer)
-    anna = Machine(600, 4800, 60.0, 12.0, 80.0, 60.0, 160.0, 0.0, 0.15, 20.0, "anna", {"averaging": 2.0}, False)
-    change_summary(copy, machines=[vars(anna), vars(anna) | {"host": "ben"}])
+    both = {"batches": 600, "samples": 4800, "seconds": 60.0, "models": 12.0, "waits": {"averaging": 2.0}}
+    as_stored_earlier = {"host": "ben", "own_rate": 80.0, "run_rate": 160.0, "bits": 0.15, "has_own_data": False}
+    change_summary(copy, machines=[both | {"host": "anna", "bytes_sent": 3_000_000}, both | as_stored_earlier])
     assert decgan("report", copy, cwd=tmp_path).code == 0
     text = Page(copy / "report.html").text
-    for words in ("0.4321", "by 2 workers on 2 machines", "averaging 2 s", "160 samples a second", "0.9 to 1.8 times"):
+    rows = "anna 4,800 60 s 3.0 MB 12.0 times averaging 2 s ben 4,800 60 s - 12.0 times averaging 2 s"
+    for words in ("0.4321", "by 2 workers on 2 machines", rows):
         assert words in text
 
 

@@ -1,10 +1,9 @@
-"""`decgan plan`: what some machines and their line will give, from numbers or measured between two machines."""
+"""`decgan plan`: the traffic, memory and step times on a network, which is given in numbers or measured."""
 
 from __future__ import annotations
 
 import math
 import socket
-import statistics
 import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -14,12 +13,12 @@ from lightning_decgan.cli.launch.inviting import hide_key, invite, printed
 from lightning_decgan.launch.invitation import Invitation
 
 if TYPE_CHECKING:
-    from lightning_decgan.gossip.compression.line import Size
     from lightning_decgan.peers.transport.speed import Speed
 
 _MEASURE_SECONDS = 3.0
 _BETWEEN_SECONDS = 0.1
 _PATIENCE_SECONDS = 30.0
+_SHORT_WAIT = 0.1  # DDP hardly waits if its all-reduce takes at most this part of a step
 
 
 def main(argv: Sequence[str]) -> int:
@@ -33,14 +32,15 @@ def main(argv: Sequence[str]) -> int:
         mean     1.32 s for the exact mean, at the end and for some validations
         memory   44 MB to train with Adam; in main memory 16.5 MB more for gossip, and 22 MB for the mean
         <BLANKLINE>
-        4 workers may be worth 0.9 to 3.5 times the fastest alone.
-        This rests on our runs of small models.
-        The low end is for a model that a larger batch does not help. You can try that on one machine.
+        A step takes about
+          with DDP             1.43 s
+          with DDP in 16 bits  0.766 s
+          with gossip          0.1 s
         0
     """
     parser = Parser(
         "plan",
-        "Say what gossip will send, how much memory it takes, and whether several machines beat the fastest alone."
+        "Say what gossip will send, how much memory it takes, and how long a step takes with DDP and with gossip."
         " Without --mbit, the network to a second machine is measured: type the printed line there.",
     )
     parser.add_argument("--mbit", type=number(positive=True), metavar="MBIT", help="bandwidth of a connection")
@@ -87,8 +87,7 @@ def main(argv: Sequence[str]) -> int:
         print("On the other machine:", f"  decgan plan --join {printed(here)} {same}", "", sep="\n", flush=True)
         speed = _measure(here, arguments.wait, listener)
     seconds = [ms / 1e3 for ms in steps] * (workers // len(steps))
-    gpus = gpus * (workers // len(gpus))
-    print("\n".join(report(arguments.megabytes * 1e6, speed, seconds, arguments.max_mbit or math.inf, gpus)))
+    print("\n".join(report(arguments.megabytes * 1e6, speed, seconds, arguments.max_mbit or math.inf, max(gpus))))
     return 0
 
 
@@ -96,75 +95,54 @@ def _words(numbers: Sequence[float]) -> str:
     return " ".join(f"{each:g}" for each in numbers)
 
 
-def report(
-    size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: float = math.inf, gpus: Sequence[int] = ()
-) -> Iterator[str]:
-    """What the command prints, line by line, for a model in float32, and each machine's seconds a step and GPUs."""
-    from lightning_decgan.gossip.compression.line import Line, short
-    from lightning_decgan.gossip.model.memory import MEAN_MODELS, ORIGIN_MODELS, TRAINING_MODELS, public_models
-    from lightning_decgan.payoff.worth import LOW_END, WORTHWHILE, lowest
-
-    workers, step, most_gpus = len(steps), min(steps), max(gpus, default=1)
-    size, blocks, bits = _traffic(size_bytes, speed, step, max_mbit)
-    mbit = 1e-6 * bits * size_bytes / 4 / step
-    mean_seconds = 2 * (size_bytes * (workers - 1) / workers / speed.bytes_a_second + speed.latency_seconds)
-    models = TRAINING_MODELS, ORIGIN_MODELS + (0 if size.is_exact else public_models(workers)), most_gpus * MEAN_MODELS
-    training, gossip, mean = (f"{short(each * size_bytes / 1e6)} MB" for each in models)
-    training += " on each GPU" if most_gpus > 1 else ""
-    yield from (str(Line(speed.bytes_a_second, speed.latency_seconds, step)), "")
-    yield f"gossip   {size.describe(blocks)}: {short(mbit)} Mbit/s each way"
-    yield f"mean     {short(mean_seconds)} s for the exact mean, at the end and for some validations"
-    yield f"memory   {training} to train with Adam; in main memory {gossip} more for gossip, and {mean} for the mean"
-    yield ""
-    least, most = worth(size_bytes, speed, steps, max_mbit, gpus)
-    who, alone = ("machines", "alone with DDP on all its GPUs") if most_gpus > 1 else ("workers", "alone")
-    if most < WORTHWHILE:
-        yield f"Train on the fastest machine {alone}: {workers} {who} may be worth only {most:.2f} times as much."
-        return
-    yield f"{workers} {who} may be worth {lowest(least):.1f} to {most:.1f} times the fastest {alone}."
-    if most_gpus > 1:
-        least, most = worth(size_bytes, speed, steps, max_mbit, gpus, is_grouped=False)
-        times = f"{lowest(least):.1f} to {most:.1f} times"
-        yield f"If a machine's GPUs form no group, and each gossips separately: {times}."
-    yield "This rests on our runs of small models."
-    yield LOW_END
-    if math.isfinite(max_mbit):
-        yield f"To keep to the limit: decgan run --max-mbit {max_mbit:g}"
+def all_reduce_seconds(size_bytes: float, workers: int, speed: Speed) -> float:
+    """Return the time of a ring all-reduce: each worker sends 2 (N - 1) messages in turn, with 1 / N of the bytes."""
+    return 2 * (workers - 1) * (size_bytes / workers / speed.bytes_a_second + speed.latency_seconds)
 
 
-def worth(
-    size_bytes: float,
-    speed: Speed,
-    steps: Sequence[float],
-    max_mbit: float = math.inf,
-    gpus: Sequence[int] = (),
-    is_grouped: bool = True,
-) -> tuple[float, float]:
-    """Return the range of how many times as fast the machines learn as the fastest does with DDP on all its GPUs.
+def report(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: float, gpus: int) -> Iterator[str]:
+    """Yield the lines that the command prints.
 
-    It is for a model that a larger batch helps.
+    Args:
+        size_bytes: the size of the model in float32.
+        speed: the speed of a connection between two machines.
+        steps: the seconds that each machine computes for a step.
+        max_mbit: the limit on gossip's traffic; infinite if there is none.
+        gpus: the most GPUs in one machine.
     """
-    from lightning_decgan.payoff import worth as model
-
-    _, _, bits = _traffic(size_bytes, speed, min(steps), max_mbit)
-    machines = zip(gpus or [1] * len(steps), steps, strict=True)
-    *rest, (best_rate, best_groups) = sorted((count / step, 1 if is_grouped else count) for count, step in machines)
-    rates = [rate for rate, _ in rest]
-    ranges = [model.worth(sum(rates) / best_rate, bits, (best_groups, groups)) for _, groups in rest]
-    least, most = (statistics.fmean(ends, rates) for ends in zip(*ranges, strict=True))
-    return least, most
-
-
-def _traffic(size_bytes: float, speed: Speed, step_seconds: float, max_mbit: float) -> tuple[Size, int, float]:
-    """Return the size of a message, the blocks of the model, and the bits that are sent for each weight and step."""
-    from lightning_decgan.gossip.compression.line import Line, choose, choose_streamed
+    from lightning_decgan.gossip.compression.line import Line, choose, choose_streamed, short
+    from lightning_decgan.gossip.model.memory import MEAN_MODELS, ORIGIN_MODELS, TRAINING_MODELS, public_models
     from lightning_decgan.gossip.tensors.fragments import BLOCK
 
-    weights = size_bytes / 4
-    blocks = math.ceil(weights / BLOCK)
-    line = Line(min(speed.bytes_a_second, max_mbit * 1e6 / 8), speed.latency_seconds, step_seconds)
+    workers = len(steps)
+    step = max(steps)  # under DDP, and by default with gossip, all wait for the slowest machine
+    line = Line(speed.bytes_a_second, speed.latency_seconds, step)
+    yield from (str(line), "")
+
+    line = line._replace(bytes_a_second=min(speed.bytes_a_second, max_mbit * 1e6 / 8))
+    blocks = math.ceil(size_bytes / 4 / BLOCK)
     size = choose_streamed(line.room_bytes, blocks, blocks, 32) or choose(line.room_bytes, blocks, 32)
-    return size, blocks, 8 * size.bytes / line.steps / weights
+    yield f"gossip   {size.describe(blocks)}: {short(8e-6 * size.bytes / line.steps / step)} Mbit/s each way"
+    mean_seconds = 2 * (size_bytes * (workers - 1) / workers / speed.bytes_a_second + speed.latency_seconds)
+    yield f"mean     {short(mean_seconds)} s for the exact mean, at the end and for some validations"
+
+    models = TRAINING_MODELS, ORIGIN_MODELS + (0 if size.is_exact else public_models(workers)), gpus * MEAN_MODELS
+    training, gossip, mean = (f"{short(each * size_bytes / 1e6)} MB" for each in models)
+    training += " on each GPU" if gpus > 1 else ""
+    yield f"memory   {training} to train with Adam; in main memory {gossip} more for gossip, and {mean} for the mean"
+
+    wait, wait_in_16_bits = (all_reduce_seconds(each, workers, speed) for each in (size_bytes, size_bytes / 2))
+    own_pace = f", or {short(min(steps))} s on the fastest machine with --pace own" if min(steps) < step else ""
+    yield from ("", "A step takes about")
+    yield f"  with DDP             {short(step + wait)} s"
+    yield f"  with DDP in 16 bits  {short(step + wait_in_16_bits)} s"
+    yield f"  with gossip          {short(step)} s{own_pace}"
+    if wait <= _SHORT_WAIT * step:
+        yield "Use DDP: it would hardly wait on this network, and it usually learns more in a step."
+    elif wait_in_16_bits <= _SHORT_WAIT * step:
+        yield "Use DDP with torch's fp16_compress_hook: it would hardly wait, and it usually learns more in a step."
+    if math.isfinite(max_mbit):
+        yield f"DDP has no limit on its traffic. To keep gossip to yours: decgan run --max-mbit {max_mbit:g}"
 
 
 def _measure(place: Invitation, seconds: float, listener: socket.socket | None = None) -> Speed:

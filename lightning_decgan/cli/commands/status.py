@@ -9,9 +9,8 @@ from typing import Any
 from lightning_decgan.cli.arguments import Parser, UsageError, invitation
 from lightning_decgan.cli.launch.inviting import hide_key
 from lightning_decgan.cli.launch.rendezvous import call
+from lightning_decgan.engine import figures
 from lightning_decgan.launch.invitation import Invitation, explain_failed_call
-from lightning_decgan.payoff import summary
-from lightning_decgan.payoff.figures import by_machine
 from lightning_decgan.peers.membership.members import Members, Row, State, Table
 from lightning_decgan.peers.membership.tables import decode
 from lightning_decgan.peers.transport import dial
@@ -42,7 +41,7 @@ def look(run: Invitation) -> tuple[Table, list[Any]]:
 
 
 def describe(table: Table, losses: Sequence[Any] = ()) -> list[str]:
-    r"""A line for each worker and each machine that has gone, and whether the run pays.
+    r"""A line for each worker and each machine that has gone, and what each machine has done.
 
     Example:
         >>> from lightning_decgan.peers.membership.members import Endpoint
@@ -69,13 +68,13 @@ def describe(table: Table, losses: Sequence[Any] = ()) -> list[str]:
     lines = [("worker", "machine", "step", "steps/s", "share", "distance", "cannot reach")]
     pairs = sorted(view.apart)
     for worker in view.workers:
-        row, figures = view.rows[worker], ("silent" if worker in silent else "begins", "", "", "")
+        row, cells = view.rows[worker], ("silent" if worker in silent else "begins", "", "", "")
         if worker in work:
             distance = f"{row.status['distance']:.3g}" if "distance" in row.status else ""
             share = f"{100 * work[worker] / sum(work.values()):.0f} %"
-            figures = str(row.step), f"{1 / speeds[worker][0]:.1f}", share, distance
+            cells = str(row.step), f"{1 / speeds[worker][0]:.1f}", share, distance
         apart = " ".join(str(sum(pair) - worker) for pair in pairs if worker in pair)
-        lines.append((str(worker), row.endpoint.host, *figures, apart))
+        lines.append((str(worker), row.endpoint.host, *cells, apart))
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     form = "  ".join(f"{{:{side}{width}}}" for side, width in zip("><>>>><", widths, strict=True))
     count, joining = len(view.workers), sum(row.state is State.JOINING for row, _ in table)
@@ -85,7 +84,7 @@ def describe(table: Table, losses: Sequence[Any] = ()) -> list[str]:
         *_groups([view.rows[worker] for worker in view.workers]),
         *_sites([view.rows[worker] for worker in view.workers]),
         *_missing([*view.rows.values()], losses),
-        *summary.describe(by_machine(view.rows.values()), is_running=True),
+        *figures.describe(figures.by_machine(view.rows.values()), "Measured so far:"),
     ]
 
 

@@ -27,8 +27,7 @@ from lightning_decgan.cli.run_folder.runs import (
     sample_grids,
     typed_options,
 )
-from lightning_decgan.payoff.figures import Machine
-from lightning_decgan.payoff.summary import estimated, measured, table
+from lightning_decgan.engine.figures import table
 from lightning_decgan.topology import TOPOLOGIES, build_topology
 
 SILENT_SECONDS = 900.0
@@ -127,13 +126,10 @@ class Run:
         return any(event["kind"].endswith("joined") for event in self.events)
 
     @property
-    def payoff(self) -> dict[str, Any] | None:
-        """What each machine has done, and whether that paid; None for a run on one machine."""
-        machines = [Machine(**fields) for fields in self.summary["machines"] or ()]
-        if len(machines) < 2:
-            return None
-        heading, *rows = table(machines)
-        return {"heading": heading, "rows": rows, "measured": measured(machines), "estimated": estimated(machines)}
+    def machines(self) -> list[tuple[str, ...]]:
+        """A heading, and a row on what each machine has done. Empty for a run on one machine."""
+        machines = self.summary["machines"] or []
+        return table(machines) if len(machines) > 1 else []
 
     @property
     def members(self) -> list[dict[str, Any]]:

@@ -356,8 +356,9 @@ class Exchange:
             link.begin_anew()
             return False
         tally.swaps += 1
-        tally.bytes_sent += link.message_bytes + link.posted.buffer_bytes
-        self._count_swap(link.neighbor, self._part_of_model(link), link.message_bytes)
+        sent_bytes = link.message_bytes + link.posted.buffer_bytes
+        tally.bytes_sent += sent_bytes
+        self._count_swap(link.neighbor, self._part_of_model(link), sent_bytes)
         target = self._buffer_for_difference(tally)
         span = None
         if link.auto:

@@ -38,7 +38,6 @@ _log = logging.getLogger("lightning_decgan")
 
 _TINY_NUMBERS = 20_000  # copying a smaller model takes no longer than measuring the line
 _MEASURE_SECONDS, _PROBE_SECONDS = 4.0, 0.1  # the longest time for measuring the line, and the pause between probes
-_SETTLED_SECONDS = 20.0  # after this much of a download, TCP has found the speed of the line
 _RETURN_SECONDS = 4.0  # how long to wait for a lost source while there are others
 # A newcomer leaves a chain if, after the trial time, a copy straight from the source would be that many times as fast.
 _TRIAL_SECONDS, _MUCH_FASTER, _IN_TRANSIT_BYTES = 3.0, 4.0, 1 << 17
@@ -68,7 +67,6 @@ class Fetcher:
         origin: this worker's initial weights, which the run's replace.
         sharing: tells which buffers stay with this worker. Not even their fingerprints are sent.
         interrupt: called during long waits; may raise.
-        see_line: gets the bytes a second of the line, once a long download has measured it.
     """
 
     def __init__(
@@ -78,10 +76,8 @@ class Fetcher:
         origin: Origin,
         sharing: SharingPolicy,
         interrupt: Callable[[], None],
-        see_line: Callable[[float], None],
     ) -> None:
         self._mesh, self._training, self._origin, self._interrupt = mesh, training, origin, interrupt
-        self._see_line = see_line
         module = training.modules()[0]
         kept = sharing.kept_buffers(module)
         buffers = {name: each for name, each in module.named_buffers() if id(each) not in kept and is_large(each)}
@@ -178,14 +174,6 @@ class Fetcher:
         """Download the copy that an answer names, and meanwhile forward it to a newcomer that follows this one."""
         mesh, content, ticket = self._mesh, Content(), Ticket(*answer["ticket"])
         last_seen = time.perf_counter()
-        report_time = last_seen + _SETTLED_SECONDS
-
-        def report_line() -> None:
-            nonlocal report_time
-            speed = mesh.measure(source.number, every=math.inf) if time.perf_counter() > report_time else None
-            if speed and not speed.is_lower_bound:
-                report_time = math.inf
-                self._see_line(speed.bytes_a_second)
 
         def check_source() -> None:
             nonlocal last_seen
@@ -200,7 +188,7 @@ class Fetcher:
             if "follow" in answer:
                 with suppress(WorkerLost):
                     self._follow(ticket._replace(sender=answer["follow"]), content, source)
-            download(mesh, ticket, content, COPY, check_source, report_line)
+            download(mesh, ticket, content, COPY, check_source)
         finally:
             with mesh.changed:
                 forwarded.takers.discard(mesh.members.own.name)

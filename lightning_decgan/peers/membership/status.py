@@ -66,11 +66,9 @@ class Status(TypedDict, total=False):
     #: For `decgan status`: how far its parameters are from those of its neighbours.
     distance: float
 
-    # ---- for the user: payoff/recorder.py ----
+    # ---- for the user: engine/costs.py ----
     #: The fields of `Figures`: what it has trained and sent, and how long it has waited.
     figures: Sequence[Any]
-    #: What its line carried while it joined, in bits for each weight and step, and in Mbit/s.
-    line: Sequence[float]
 
     # ---- its progress: gossip/run/, gossip/joining/entry.py, strategy/elastic/, strategy/loop/ ----
     #: The session, and the furthest batch record (`BatchRecord`) that the worker knows of.

@@ -186,7 +186,6 @@ def download(
     content: Content,
     what: str,
     check: Callable[[], None] = lambda: None,
-    report: Callable[[], None] = lambda: None,
 ) -> None:
     """Append to `content` what it lacks of an offered file.
 
@@ -196,7 +195,6 @@ def download(
         content: the bytes that have arrived so far, also from another sender of the same file.
         what: the file's name in the log.
         check: called at least twice a second, with the mesh's lock held. It may raise an error to give up.
-        report: called as often, without that lock, so it may log.
 
     Raises:
         WorkerLost: the sender is gone, has ended its offer, or has sent nothing for too long.
@@ -240,7 +238,6 @@ def download(
                         file.write(piece.body[content.size_bytes - offset : ticket.size_bytes - offset].data)
             activity.done_bytes = content.size_bytes
             activity.show()
-            report()
     finally:
         mesh.on(f"piece:{ticket.number}", decline)
         decline(_to(ticket.sender))

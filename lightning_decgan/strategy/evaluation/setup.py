@@ -74,7 +74,7 @@ class Evaluations:
         run = self._run
         self.means.begin_training()
         if self.setting == "consensus" and not run.settings.mode.has_rounds and run.engine is not None:
-            run.engine.averager.cost.advice = _FEWER_MEANS
+            run.engine.recorder.advice_on_means = _FEWER_MEANS
         may_have_others = run.settings.mode.is_open or len(run.peers.world.workers) > 1
         savers = internals.savers_by_score(run.trainer)
         if self.model == "local" and savers and may_have_others and run.peers.world.is_first:
