@@ -44,7 +44,7 @@ def advised(said):
     [
         ("cp1252", "chèvre bœuf âne"),
         ("cp1252", "caffè tè ragù"),
-        ("cp1252", "þorskur kýr"),
+        ("cp1250", "erdő rét"),
         ("cp1250", "kočka pes kůň"),
         ("cp1250", "żółw wąż"),
         ("cp1254", "kuş balık köpek"),  # noqa: RUF001
@@ -56,16 +56,15 @@ def advised(said):
     ],
 )
 def test_a_code_page_is_guessed_with_a_warning(tmp_path, encoding, words):
-    with pytest.warns(UserWarning, match=f"guessed: {encoding} .*data.encoding="):
+    with pytest.warns(UserWarning, match="its code page was guessed: .*data.encoding="):
         assert labels(folder(tmp_path, "label", words.split(), encoding=encoding))[0] == words.split()
 
 
-def test_the_warning_offers_the_other_readings_and_the_option_takes_one(tmp_path):
-    found, said = labels(folder(tmp_path, "label", ["erdő", "rét"], encoding="cp1250"))
-    assert found == ["erdõ", "rét"]
-    assert "data.encoding=cp1250 gives erdő, rét" in said
-    found, said = labels(tmp_path, encoding="cp1250")
-    assert (found, "guessed" in said) == (["erdő", "rét"], False)
+def test_a_wrong_guess_shows_in_the_warning_and_the_option_corrects_it(tmp_path):
+    found, said = labels(folder(tmp_path, "label", ["kýr", "þorskur"], encoding="cp1252"))
+    assert re.search(rf"guessed: \S+ \({', '.join(found)}\); if that is wrong, .*data.encoding=", said)
+    found, said = labels(tmp_path, encoding="cp1252")
+    assert (found, "guessed" in said) == (["kýr", "þorskur"], False)
 
 
 def test_the_option_leaves_unicode_alone_and_a_wrong_one_is_told(tmp_path):
@@ -76,9 +75,21 @@ def test_the_option_leaves_unicode_alone_and_a_wrong_one_is_told(tmp_path):
         read(tmp_path, encoding="czech")
 
 
-def test_the_names_of_the_images_settle_the_code_page(tmp_path):
-    (write(tmp_path, "erdő.png", "b.png") / "labels.csv").write_text("erdő.png,erdő\nb.png,rét", "cp1250")
-    assert labels(tmp_path)[0] == ["rét", "erdő"]
+def test_a_guess_is_told_if_the_table_misses_most_images(tmp_path):
+    (write(tmp_path, "0.png", "þ1.png", "þ2.png") / "labels.csv").write_text("0.png,a\nä1.png,b\nä2.png,b", "cp1252")
+    found, said = labels(tmp_path)
+    assert (found, "labels only 1 of 3 images" in said, "code page was guessed" in said) == (None, True, True)
+
+
+def test_the_whole_table_decides_its_encoding(tmp_path):
+    rows = "0.png,cat\n" + "other.png,cat\n" * 20_000 + "1.png,Bär\n"
+    (write(tmp_path, "0.png", "1.png") / "labels.csv").write_text(rows, "utf-8")
+    assert labels(tmp_path)[0] == ["cat", "Bär"]
+
+
+def test_a_table_that_is_no_text_is_told(tmp_path):
+    (write(tmp_path, "0.png") / "labels.csv").write_bytes(b"PK\3\4" + bytes(100))
+    assert "labels.csv does not look like text; save it as CSV in UTF-8" in labels(tmp_path)[1]
 
 
 def test_letters_that_were_lost_in_saving_are_told(tmp_path):

@@ -5,7 +5,7 @@
 | list the files | `sources.py` |
 | open each one once, and note what it is | `survey.py`, `decoding.py` |
 | find the classes | `layout.py`, `spellings.py` |
-| read tables of labels | `tables.py`, `columns.py`, `code_pages.py` |
+| read tables of labels | `tables.py`, `columns.py` |
 | make squares of the pictures, and keep them | `rendering.py`, `cache.py` |
 """
 
@@ -20,7 +20,6 @@ import numpy as np
 from PIL import ImageColor
 
 from lightning_decgan.data.folder.cache import Cache
-from lightning_decgan.data.folder.code_pages import check_encoding
 from lightning_decgan.data.folder.decoding import UnreadableError
 from lightning_decgan.data.folder.layout import find_layout
 from lightning_decgan.data.folder.left_out import counted, listed, printable
@@ -60,7 +59,7 @@ class Contents:
         ignore_case: bool | None = None,
     ) -> None:
         wanted = _check_range(value_range), _check_background(background)
-        encoding = check_encoding(encoding)
+        encoding = _check_encoding(encoding)
         if ignore_case not in (None, True, False):
             raise ValueError(f"ignore_case must be true or false, found {ignore_case!r}")
         self.source, self.image_size, self.channels = source, image_size, channels
@@ -203,6 +202,17 @@ def _check_range(value_range: Sequence[float] | None) -> tuple[float, float] | N
     if not is_pair or not -math.inf < value_range[0] < value_range[1] < math.inf:
         raise ValueError(f"value_range must be a lower and a higher number, such as [0,4095], found {value_range!r}")
     return float(value_range[0]), float(value_range[1])
+
+
+def _check_encoding(encoding: str | None) -> str | None:
+    if encoding is None:
+        return None
+    name = str(encoding)  # Hydra reads 1250 as a number
+    try:
+        "a".encode(name)
+    except (LookupError, ValueError):
+        raise ValueError(f"encoding must be a code page, such as cp1250 or shift_jis, found {encoding!r}") from None
+    return name
 
 
 def _check_background(background: str | None) -> str | None:

@@ -91,6 +91,7 @@ def find_layout(
             folders.notes.append(f"the folders are the classes, but a table has others; to take those: {remedy}")
     elif 2 * labelled <= len(paths):
         folders.notes.append(f"a table labels only {labelled:,} of {len(paths):,} images; to train on those: {remedy}")
+        folders.notes += table.notes  # a wrong code page may have misspelt the names of the other images
     else:
         return table
     return folders

@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 from typing import NamedTuple
 
-from lightning_decgan.data.folder.code_pages import decode
+import chardet
+
 from lightning_decgan.data.folder.columns import (
     LABEL_COLUMNS,
     NO_LABEL,
@@ -112,9 +113,6 @@ class _Images:
     def __len__(self) -> int:
         return len(self._whole)
 
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._whole)
-
     def find(self, cell: str) -> int | None:
         if cell in self._whole:
             return self._whole[cell]
@@ -152,17 +150,17 @@ def _read(source: Source, place: int, images: _Images, choice: Choice, encoding:
             content = opened.read(MOST_TABLE_BYTES)
     except Exception as error:  # of the disk, or of a damaged archive
         raise ValueError(f"cannot be read: {error}") from error
-    decoded = decode(content, encoding, images)
+    text, guess = _decode(content, encoding)
     name = source.paths[place].rpartition("/")[2]
     try:
         if name.lower().endswith(".json"):
-            columns, cells = Columns({}), iter(_of_json(decoded.text))
+            columns, cells = Columns({}), iter(_of_json(text))
         else:
-            text = _jsonl_as_csv(decoded.text) if name.lower().endswith(".jsonl") else decoded.text
+            text = _jsonl_as_csv(text) if name.lower().endswith(".jsonl") else text
             columns, cells = _of_csv(text, images, name, choice)
         pairs = _pairs(cells, images)
     except ValueError as error:
-        raise ValueError(f"{error}; it {decoded.doubt([])}" if decoded.guesses else str(error)) from error
+        raise ValueError(f"{error}; it {_doubt(guess, [])}" if guess else str(error)) from error
     classes = {label for _, label in pairs}
     if len(columns.names) > 1 and len(classes) == 1 and len(pairs) < len(images) and not choice.column:
         (only,) = classes
@@ -170,12 +168,36 @@ def _read(source: Source, place: int, images: _Images, choice: Choice, encoding:
             f"marks images only in the column {printable(only)}; to take its values: {choice.option(only)}"
         )
     notes = [columns.doubt] * bool(columns.doubt)
-    if decoded.guesses and (len(pairs) < len(images) or not all(map(str.isascii, classes))):
-        notes.append(decoded.doubt(classes))
+    if guess and (len(pairs) < len(images) or not all(map(str.isascii, classes))):
+        notes.append(_doubt(guess, classes))
     if lost := sorted(label for label in classes if re.search(r"\?[\w?]|^\?|\ufffd", label)):
         notes.append(f"may have lost letters when it was saved ({listed(lost)}); save the original as UTF-8")
-    about = [str(columns), *(f"read as {page}" for page in decoded.guesses[:1])]
+    about = [str(columns), guess and f"read as {guess}"]
     return _Table(pairs, columns, "".join(f", {part}" for part in about if part), notes)
+
+
+def _decode(content: bytes, encoding: str | None) -> tuple[str, str]:
+    """Return the text of a table, and its code page if that was guessed. `encoding` does not apply to Unicode."""
+    found = chardet.detect(content, max_bytes=MOST_TABLE_BYTES, compat_names=False)["encoding"]
+    is_unicode = found is not None and found.startswith(("ascii", "utf-8", "utf-16", "utf-32"))
+    chosen = found if is_unicode else encoding or found
+    if chosen is None:
+        raise ValueError("does not look like text; save it as CSV in UTF-8, or set data.encoding")
+    try:
+        return content.decode(chosen), "" if is_unicode or encoding else chosen
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"is not {chosen} in line {line}; set another data.encoding, or save it as UTF-8") from None
+
+
+def _doubt(guess: str, classes: Iterable[str]) -> str:
+    """Show the user how a guessed code page spells the classes."""
+    names = listed(sorted(name for name in classes if not name.isascii()))
+    reading = f"{guess} ({names})" if names else guess
+    return (
+        f"is not UTF-8, so its code page was guessed: {reading}; if that is wrong, save it as UTF-8, or name the right"
+        " one, as in data.encoding=cp1250"
+    )
 
 
 def _pairs(cells: Iterable[tuple[str, str]], images: _Images) -> list[tuple[int, str]]:
