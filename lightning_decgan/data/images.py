@@ -8,9 +8,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
 import torch
-from PIL import Image, ImageOps
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import track
@@ -48,24 +46,6 @@ class InMemoryImages(Dataset[tuple[Tensor, Tensor]]):
     def __getitems__(self, indices: list[int]) -> list[tuple[Tensor, Tensor]]:
         """Read a batch at once: a DataLoader asks for this where it exists."""
         return list(zip(*self[indices], strict=True))
-
-
-def image_to_tensor(image: Image.Image, image_size: int, channels: int) -> Tensor:
-    """Cut the largest centred square out of a Pillow image and resize it; transparent pixels become white."""
-    if image.mode == "F":
-        raise ValueError(
-            "its pixels are floating-point numbers, so nobody knows which is white: save it with 8 or 16 bits"
-        )
-    if image.mode.startswith("I"):  # 16 bits, which convert() would clip
-        image = Image.fromarray((np.asarray(image) // 257).astype(np.uint8))
-    if image.has_transparency_data:
-        image = image.convert("RGBA")
-        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
-    image = image.convert("L" if channels == 1 else "RGB")
-    if image.size != (image_size, image_size):
-        image = ImageOps.fit(image, (image_size, image_size), method=Image.Resampling.BICUBIC)
-    pixels = torch.from_numpy(np.array(image, dtype=np.float32)).reshape(image_size, image_size, channels)
-    return pixels.permute(2, 0, 1).div(127.5).sub(1).contiguous()
 
 
 @contextmanager

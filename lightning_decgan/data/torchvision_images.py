@@ -9,21 +9,24 @@ import inspect
 import json
 import os
 import pickle
+import sys
 import urllib.request
 import warnings
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
+from PIL import ImageOps
 from torch import Tensor
 from torch.utils.data import Dataset
 
 from lightning_decgan.data import cifar
 from lightning_decgan.data.base import ImageDataModule, check_channels, check_partition_labels
-from lightning_decgan.data.images import InMemoryImages, image_to_tensor
+from lightning_decgan.data.images import InMemoryImages
+from lightning_decgan.utils.locks import lock
 from lightning_decgan.utils.temporary import changed
 
 
@@ -44,8 +47,10 @@ class TorchvisionImages(Dataset[tuple[Tensor, Tensor]]):
         return len(self.labels)
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        image = open_dataset(self.name, self.arguments)[index][0]
-        return image_to_tensor(image, self.image_size, self.channels), self.labels[index]
+        image = open_dataset(self.name, self.arguments)[index][0].convert("L" if self.channels == 1 else "RGB")
+        square = ImageOps.fit(image, (self.image_size, self.image_size))
+        pixels = torch.from_numpy(np.atleast_3d(np.array(square))).permute(2, 0, 1).contiguous()
+        return pixels / 127.5 - 1, self.labels[index]
 
 
 class TorchvisionDataModule(ImageDataModule):
@@ -154,29 +159,20 @@ class TorchvisionDataModule(ImageDataModule):
 def _turn_in(folder: Path) -> Iterator[None]:
     """Within the block no other run downloads into this folder: both would write the same file."""
     folder.mkdir(parents=True, exist_ok=True)
-    place = -1
-    with ExitStack() as stack:
-        with suppress(ImportError, OSError):  # other systems than Linux, and some file servers, have no such lock
-            import fcntl
-
-            # Not the folder itself: whoever can read that can lock it, and this run would wait for ever.
-            place = os.open(folder / ".downloading", os.O_RDWR | os.O_CREAT, 0o600)
-            stack.callback(os.close, place)
-            with suppress(OSError):  # it is another user's; whoever can write into the folder takes turns as well
-                here = folder.stat()
-                os.fchmod(place, 0o600 | (here.st_mode & 0o022) * 3)
-                os.fchown(place, -1, here.st_gid)
-            fcntl.flock(place, fcntl.LOCK_EX)
-            if os.pread(place, 1, 0):
-                warnings.warn(
-                    f"a download into {folder} was interrupted: if images or classes are missing, remove the folder"
-                    " that it was unpacking there, which torchvision takes for whole, and start again",
-                    stacklevel=2,
-                )
-            os.pwrite(place, b"unfinished", 0)
+    unfinished = folder / ".download-unfinished"
+    waiting = f"waiting for another process that downloads into {folder}"
+    with lock(folder / ".downloading", on_wait=lambda: print(waiting, file=sys.stderr)):
+        if unfinished.exists():
+            warnings.warn(
+                f"a download into {folder} was interrupted: if images or classes are missing, remove the folder"
+                " that it was unpacking there, which torchvision takes for whole, and start again",
+                stacklevel=2,
+            )
+        with suppress(OSError):  # a read-only folder may have all files already
+            unfinished.touch()
         yield
-        with suppress(OSError):  # there may be no such file
-            os.ftruncate(place, 0)
+        with suppress(OSError):
+            unfinished.unlink()
 
 
 def dataset_class(name: str) -> Any:

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from filelock import FileLock, Timeout
-
-_POLL_SECONDS = 0.05
 
 
 @contextmanager
@@ -29,13 +26,10 @@ def try_lock(file: Path) -> Iterator[bool]:
 @contextmanager
 def lock(file: Path, on_wait: Callable[[], None]) -> Iterator[None]:
     """Hold a lock within the block. If another process holds it, call `on_wait` once, and wait for that process."""
-    has_waited = False
-    while True:
-        with try_lock(file) as is_free:
-            if is_free:
-                yield
-                return
-        if not has_waited:
-            has_waited = True
-            on_wait()
-        time.sleep(_POLL_SECONDS)
+    with try_lock(file) as is_free:
+        if is_free:
+            yield
+            return
+    on_wait()
+    with FileLock(file):
+        yield

@@ -3,6 +3,7 @@
 import pickle
 import sys
 import urllib.request
+import warnings
 from types import ModuleType
 from unittest.mock import Mock
 
@@ -175,7 +176,8 @@ def test_an_interrupted_download_is_told_once(tmp_path, monkeypatch):
             data.prepare_data()
     with pytest.warns(UserWarning, match="was interrupted"):
         data.prepare_data()
-    assert (tmp_path / ".downloading").read_bytes() == b""
+    with warnings.catch_warnings(action="error"):
+        data.prepare_data()
 
 
 @pytest.mark.parametrize(
