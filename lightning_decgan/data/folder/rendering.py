@@ -8,20 +8,9 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
-from PIL import Image, ImageCms, ImageOps
+from PIL import ExifTags, Image, ImageCms, ImageOps
 
 from lightning_decgan.data.folder.decoding import LARGE_PIXELS, Picture
-
-_TURNS = {
-    2: Image.Transpose.FLIP_LEFT_RIGHT,
-    3: Image.Transpose.ROTATE_180,
-    4: Image.Transpose.FLIP_TOP_BOTTOM,
-    5: Image.Transpose.TRANSPOSE,
-    6: Image.Transpose.ROTATE_270,
-    7: Image.Transpose.TRANSVERSE,
-    8: Image.Transpose.ROTATE_90,
-}
-"""What undoes each of EXIF's orientations."""
 
 _STRIP_PIXELS = 2**22
 
@@ -54,8 +43,8 @@ def square(picture: Picture, image_size: int, look: Look) -> Image.Image:
             if not top:
                 image = Image.new(strip.mode, (strip.width, math.ceil(height / factor)))
             image.paste(strip, (0, top // factor))
-    if isinstance(picture.orientation, int) and picture.orientation in _TURNS:
-        image = image.transpose(_TURNS[picture.orientation])
+    if isinstance(picture.orientation, int) and picture.orientation > 1:
+        image = _upright(image, picture.orientation)
     if image.size != (image_size, image_size):
         image = ImageOps.fit(image, (image_size, image_size), method=Image.Resampling.BICUBIC)
     if isinstance(picture.profile, bytes) and (transform := _to_srgb(picture.profile, image.mode)):
@@ -76,10 +65,16 @@ def colours(values: np.ndarray) -> np.ndarray:
 
 def to_bytes(image: Image.Image, channels: int) -> bytes:
     """The pixels of a square as ``(channels, h, w)``."""
-    if channels == 1:
-        return image.convert("L").tobytes()
-    pixels = image.tobytes()
-    return pixels * 3 if image.mode == "L" else pixels[0::3] + pixels[1::3] + pixels[2::3]
+    planes = image.convert("L" if channels == 1 else "RGB").split()
+    return b"".join(plane.tobytes() for plane in planes)
+
+
+def _upright(image: Image.Image, orientation: int) -> Image.Image:
+    bare = image.copy()
+    bare.info.clear()  # Pillow would write the other metadata anew, and fail at an odd value
+    bare.getexif()[ExifTags.Base.Orientation] = orientation
+    ImageOps.exif_transpose(bare, in_place=True)
+    return bare
 
 
 def _opaque(picture: Picture, pixels: Image.Image | np.ndarray, look: Look) -> Image.Image:
