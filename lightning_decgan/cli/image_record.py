@@ -62,8 +62,8 @@ class ImageRecord:
 
 
 def contents_of(data: object) -> Contents | None:
-    """Return what a DataModule has found in its folder; None for other data, and for the readers of old releases."""
-    return getattr(data, "_contents", None) if isinstance(data, ImageFolderDataModule) else None
+    """Return what a DataModule has found in its folder; None for other data."""
+    return data._contents if isinstance(data, ImageFolderDataModule) else None
 
 
 def match_classes(names: Sequence[str], record: ImageRecord | None, data: Any) -> list[int | None]:

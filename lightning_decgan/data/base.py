@@ -150,7 +150,7 @@ class ImageDataModule(LightningDataModule, ABC):
         return {} if self._grouping is None else dict(vars(self._grouping))
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Takes them back."""
+        """Restore the groups of a checkpoint."""
         if self._grouping is not None:
             for name, tensor in state_dict.items():
                 own = vars(self._grouping)[name]

@@ -32,13 +32,12 @@ class FolderImages(Dataset[tuple[Tensor, int]]):
 
     def __init__(self, contents: Contents) -> None:
         self._contents = contents
-        self.root, self.paths, self.labels = contents.source.root, contents.paths, contents.labels.tolist()
+        self.paths, self.labels = contents.paths, contents.labels.tolist()
 
     def __len__(self) -> int:
         return len(self.paths)
 
-    def read(self, index: int) -> Tensor:
-        """An image; raises a ValueError that names its file if it cannot be read."""
+    def _read(self, index: int) -> Tensor:
         pixels = torch.frombuffer(bytearray(self._contents.read(index)), dtype=torch.uint8)
         return pixels.view(self._contents.channels, self._contents.image_size, -1) / 127.5 - 1
 
@@ -49,7 +48,7 @@ class FolderImages(Dataset[tuple[Tensor, int]]):
         for other in range(index, index + MOST_UNREADABLE):
             other %= len(self)
             try:
-                return self.read(other), self.labels[other]
+                return self._read(other), self.labels[other]
             except ValueError as error:
                 warnings.warn(f"{error}; the next one takes its place", stacklevel=2)
         raise ValueError(f"{MOST_UNREADABLE} images one after another cannot be read, from {self.paths[index]} on")
@@ -119,27 +118,23 @@ class ImageFolderDataModule(ImageDataModule):
         self.channels = check_channels(channels)
         self.root = Path(root).expanduser().absolute()
         self.name = re.sub(r"\W+", "_", name or self.root.name).lower()
-        self._choices = labels, value_range, background
-        self._spelling = encoding, ignore_case
-        self._class_order = class_order
-        self._read_folder()
-        check_partition_labels(self)
-
-    def _read_folder(self) -> None:
         source = open_source(self.root)
-        self._contents = Contents(source, self.image_size, self.channels, *self._choices, *self._spelling)
+        self._contents = Contents(
+            source, self.image_size, self.channels, labels, value_range, background, encoding, ignore_case
+        )
         if self._contents.beside:
             raise ValueError(
                 f"root has images both in sub-folders and beside them, found {self._contents.beside} beside them in"
                 f" {self.root}: put every image into the folder of its class, or set labels=False, or"
                 ' labels="folders" to leave those out'
             )
-        if (order := getattr(self, "_class_order", None)) is not None:  # an earlier release's pickle lacks it
-            self._contents.order_classes(order)
-        self.class_names, self._value_range = self._contents.class_names, self._contents.look.value_range
+        if class_order is not None:
+            self._contents.order_classes(class_order)
+        self.class_names = self._contents.class_names
         self.num_classes = None if self.class_names is None else len(self.class_names)
         for warning in self._contents.warnings:
             rank_zero_warn(warning)
+        check_partition_labels(self)
 
     def describe(self) -> list[str]:
         """What is in the folder, how it is read, and which files are left out and why: lines for a terminal."""
@@ -161,5 +156,6 @@ class ImageFolderDataModule(ImageDataModule):
     @property
     def same_for_all(self) -> list[str]:
         """The classes, and the range of values: machines with different files may find different ones."""
-        scaled = ["data.value_range=[{:g},{:g}]".format(*self._value_range)] if self._value_range else []
+        value_range = self._contents.look.value_range
+        scaled = ["data.value_range=[{:g},{:g}]".format(*value_range)] if value_range else []
         return [] if self._may_differ else super().same_for_all + scaled

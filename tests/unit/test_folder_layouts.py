@@ -60,7 +60,7 @@ def test_a_folder_with_a_config_is_a_class_and_one_with_a_run_or_without_images_
     (tmp_path / "fish/0.png").write_text("not found")
     data, pixels, said = read(tmp_path)
     assert (data.class_names, len(pixels)) == (("cats", "dogs"), 4)
-    assert "no image can be read in fish" in said
+    assert "left out 1 file, no image in spite of the name: fish/0.png" in said
     assert "left out 1 folder, results of a run: outputs/1" in said
 
 

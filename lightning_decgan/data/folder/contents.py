@@ -65,7 +65,7 @@ class Contents:
         self.source, self.image_size, self.channels = source, image_size, channels
         self._cache = Cache(source.root, image_size, channels)
         with self._cache.turn():
-            facts, with_losses = survey(source, image_size, channels, self._cache)
+            facts = survey(source, image_size, channels, self._cache)
         rows = np.flatnonzero(facts["side"])
         paths = [source.paths[row] for row in rows]
         if not paths:
@@ -88,11 +88,9 @@ class Contents:
         self.side_pixels = int(np.sort(self._facts["side"])[len(self) // 2])
         self.look = choose_look(self._facts, *wanted)
 
-        empty = sorted(with_losses - {path.rpartition("/")[0] for path in paths} - {""}) if with_losses else []
         self.warnings = [
             *layout.notes,
             *source.left_out.lines(is_loss=True),
-            *[f"no image can be read in {listed(empty)}"] * bool(empty),
             *self._doubts(),
             *["data.value_range has no effect: all images have 8 bits"] * bool(wanted[0] and not self.look.value_range),
         ]

@@ -53,19 +53,15 @@ _FILES_A_TASK = 16
 _TINY_FILE_BYTES = 8192
 
 
-def survey(source: Source, image_size: int, channels: int, cache: Cache) -> tuple[np.ndarray, set[str]]:
-    """The `FACTS` of each file, and the folders in which images are lost. Files that are left out are counted.
+def survey(source: Source, image_size: int, channels: int, cache: Cache) -> np.ndarray:
+    """Return the `FACTS` of each file, and count the files that are left out.
 
     It opens only files that are not in the cache. The first time it keeps their squares too, rendered with `Look()`.
     """
     facts, known = np.zeros(len(source.paths), FACTS), cache.facts(FACTS)
     _, rows, known_rows = np.intersect1d(source.keys, known["key"], return_indices=True)
     facts[rows] = known[known_rows]
-    new, folders = np.flatnonzero(facts["key"] == 0), set()
-
-    def leave_out(row: int, error: UnreadableError) -> None:
-        if _count_left_out(source, row, error):
-            folders.add(source.paths[row].rpartition("/")[0])
+    new = np.flatnonzero(facts["key"] == 0)
 
     def squares() -> Iterator[bytes]:
         look_at = partial(_look_at, source, image_size, channels)
@@ -73,7 +69,7 @@ def survey(source: Source, image_size: int, channels: int, cache: Cache) -> tupl
             if isinstance(found, NoImageError):
                 facts["key"][row] = source.keys[row]
             elif isinstance(found, UnreadableError):  # it is tried again next time
-                leave_out(row, found)
+                _count_left_out(source, row, found)
             else:
                 facts[row] = found[0]
                 yield found[1]
@@ -89,8 +85,8 @@ def survey(source: Source, image_size: int, channels: int, cache: Cache) -> tupl
             cache.save_facts(facts[facts["key"] != 0])
     for row in np.flatnonzero((facts["key"] != 0) & (facts["side"] == 0)).tolist():
         if os.path.basename(source.paths[row]).lower() not in TABLES:
-            leave_out(row, NoImageError("no image"))
-    return facts, folders
+            _count_left_out(source, row, NoImageError("no image"))
+    return facts
 
 
 def _look_at(
@@ -105,14 +101,13 @@ def _look_at(
     return (source.keys[row], *found), pixels
 
 
-def _count_left_out(source: Source, row: int, error: UnreadableError) -> bool:
-    """Note a file that is left out, and return whether an image is lost with it."""
+def _count_left_out(source: Source, row: int, error: UnreadableError) -> None:
+    """Note a file that is left out, and whether an image is lost with it."""
     path, reason = source.paths[row], error.reason
     is_loss = not isinstance(error, NoImageError)
     if not is_loss and os.path.splitext(path)[1].lower() in _ENDINGS:
         is_loss, reason = True, "no image in spite of the name" if source.sizes[row] else "empty"
     source.left_out.add(path, reason, detail=error.detail, is_loss=is_loss)
-    return is_loss
 
 
 def glance(source: Source) -> tuple[int, bool]:
@@ -168,9 +163,9 @@ def opened(source: Source, row: int, image_size: int) -> Iterator[Picture]:
         raise UnreadableError("cannot be opened", getattr(error, "strerror", None) or str(error)) from error
 
 
-def in_threads(read: Callable[[int], T], rows: np.ndarray, root: Path, sizes: np.ndarray | None = None) -> Iterable[T]:
+def in_threads(read: Callable[[int], T], rows: np.ndarray, root: Path, sizes: np.ndarray) -> Iterable[T]:
     """Read files side by side, with progress. The results come in order, and few are in memory at a time."""
-    is_tiny = sizes is not None and len(rows) and sizes[rows].mean() < _TINY_FILE_BYTES
+    is_tiny = len(rows) and sizes[rows].mean() < _TINY_FILE_BYTES
     threads = 1 if is_tiny else min(os.cpu_count() or 1, 8)  # with tiny files they would fight for the interpreter
 
     def results() -> Iterator[T]:
