@@ -20,7 +20,7 @@ from lightning_decgan.topology.graphs import (
     Ring,
     Torus,
 )
-from lightning_decgan.topology.members import MemberTopology, is_split, rebuild
+from lightning_decgan.topology.members import MemberTopology, rebuild
 from lightning_decgan.topology.power import PowerTopology, merges_well
 
 __all__ = [
@@ -39,7 +39,6 @@ __all__ = [
     "Topology",
     "Torus",
     "build_topology",
-    "is_split",
     "merges_well",
     "rebuild",
 ]

@@ -80,12 +80,6 @@ class Topology(ABC):
         neighbors = self.neighbors(worker, round)
         return {other: 1 / (1 + max(len(neighbors), self.degree(other, round))) for other in neighbors}
 
-    def links(self, worker: int) -> tuple[int, ...]:
-        """The neighbours of a worker in any round: the connections that it needs."""
-        if self.period is None:
-            return tuple(other for other in self.members if other != worker)
-        return tuple(sorted({other for round in range(self.period) for other in self.neighbors(worker, round)}))
-
     def resized(self, workers: int) -> Topology:
         """The same rule for another number of workers.
 

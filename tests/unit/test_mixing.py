@@ -136,7 +136,7 @@ def test_one_exchange_is_t_rounds(topology):
         np.testing.assert_allclose(matrix, np.linalg.matrix_power(topology.mixing_matrix(), rounds), rtol=0, atol=1e-12)
         assert power.consensus_rate() == pytest.approx(topology.consensus_rate() ** rounds, abs=1e-12)
         for worker in power.members:
-            assert power.neighbors(worker) == tuple(power.weights(worker)) == power.links(worker)
+            assert power.neighbors(worker) == tuple(power.weights(worker))
             assert all(0 < weight <= 1 for weight in power.weights(worker).values())
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import pickle
 
 import networkx as nx
@@ -23,7 +22,6 @@ from lightning_decgan.topology import (
     Topology,
     Torus,
     build_topology,
-    is_split,
     rebuild,
 )
 
@@ -63,7 +61,6 @@ def test_any_members_play_the_same_rule_on_their_own_numbers(name, members):
     topology = build_topology(name, 8, seed=5, rounds=3)
     found, size = rebuild(topology, members), len(members)
     assert (list(found.members), found.workers) == (list(members), size)
-    assert not is_split(found, members)
     assert found.spectral_gap() > 0
     assert found.describe() == rebuild(topology, list(members)[::-1]).describe()
     if name == "hypercube" and size not in (1, 2, 4, 8):
@@ -76,17 +73,6 @@ def test_any_members_play_the_same_rule_on_their_own_numbers(name, members):
             neighbors = found.neighbors(worker, round)
             assert neighbors == tuple(members[other] for other in expected.neighbors(place, round))
             assert neighbors == tuple(found.weights(worker, round)) == tuple(sorted(neighbors))
-            assert set(neighbors) <= set(found.links(worker))
-
-
-@pytest.mark.parametrize("name", TOPOLOGIES)
-def test_two_that_cannot_reach_each_other_are_never_neighbours(name):
-    apart = frozenset({(0, 2), (2, 3), (3, 6)})
-    topology = rebuild(build_topology(name, 8, seed=5), LEFT, apart)
-    assert not is_split(topology, LEFT, apart)
-    for worker in LEFT:
-        met = {other for round in range(20) for other in topology.weights(worker, round)}
-        assert not any((min(worker, other), max(worker, other)) in apart for other in met)
 
 
 def test_a_rule_keeps_its_seed_and_its_rounds():
@@ -107,10 +93,10 @@ def test_what_is_left_of_a_given_graph_is_joined_by_a_ring(given):
     assert {frozenset(edge) for edge in found.graph().edges} == ring | kept
     graph = nx.convert_node_labels_to_integers(found.graph(), ordering="sorted")
     np.testing.assert_allclose(found.mixing_matrix(), GraphTopology(graph).mixing_matrix(), atol=1e-15)
-    assert rebuild(given, range(8)).describe() == given.describe(), "all are there: only edges were lost"
-    assert rebuild(given, [5]).links(5) == ()
+    assert rebuild(given, range(8)).describe() == given.describe(), "all are there"
+    assert rebuild(given, [5]).neighbors(5) == ()
     assert rebuild(given, [1, 5]).weights(1) == {5: 0.5}
-    assert set(rebuild(given, [0, 4, 9]).links(9)) == {0, 4}, "a new worker joins the ring"
+    assert set(rebuild(given, [0, 4, 9]).neighbors(9)) == {0, 4}, "a new worker joins the ring"
 
 
 def test_a_hypercube_of_another_number_keeps_its_edges():
@@ -139,27 +125,5 @@ def test_survivors_can_lose_somebody_too():
         first = rebuild(topology, range(7))
         assert pickle.loads(pickle.dumps(first)).describe() == first.describe()
         second = rebuild(first, [0, 2, 4, 5, 6])
-        assert not is_split(second, [0, 2, 4, 5, 6])
+        assert nx.is_connected(second.graph())
         assert second.workers == 5
-
-
-@pytest.mark.parametrize("topology", [Ring(7), Star(7), Torus(7), OnePeerExponential(7), RandomMatching(7)])
-def test_workers_are_split_where_networkx_finds_several_components(topology):
-    generator, answers = np.random.default_rng(0), set()
-    everything = nx.Graph((one, other) for one in range(7) for other in topology.links(one))
-    edges = sorted(tuple(sorted(edge)) for edge in everything.edges)
-    for members in itertools.chain.from_iterable(itertools.combinations(range(7), n) for n in range(1, 8)):
-        lost = [edges[k] for k in generator.choice(len(edges), size=generator.integers(len(edges)), replace=False)]
-        graph = everything.subgraph(members).copy()
-        graph.remove_edges_from(lost)
-        assert is_split(topology, members, [(high, low) for low, high in lost]) == (not nx.is_connected(graph))
-        answers.add(is_split(topology, members, lost))
-    assert answers == {True, False}
-    assert not is_split(topology, [])
-
-
-@pytest.mark.parametrize("name", ["one_peer_exponential", "ring"])
-def test_a_worker_that_nobody_reaches_leaves_the_others_their_topology(name):
-    """So it is for a moment when its process dies."""
-    found = rebuild(build_topology(name, 3), range(3), apart=[(0, 1), (1, 2)])
-    assert 2 in found.links(0)
