@@ -40,9 +40,9 @@ from support.simulated_sites import gossiping
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 
-from lightning_decgan.gan import Game, simultaneous_step
 from lightning_decgan.gan.ema import averaged_copy, update_average
 from lightning_decgan.gan.module import DEFAULT_OPTIMIZER
+from lightning_decgan.gan.step import Game, simultaneous_step
 from lightning_decgan.malloc import keep_freed_memory
 
 MACHINES, SCORES, LONGER = 4, 8, 3

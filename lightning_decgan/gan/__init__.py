@@ -9,7 +9,6 @@ from lightning_decgan.gan.losses import (
     NonSaturating,
     RelativisticPairing,
     Wasserstein,
-    get_loss,
 )
 from lightning_decgan.gan.module import DecentralizedGANModule
 from lightning_decgan.gan.networks import (
@@ -25,7 +24,6 @@ from lightning_decgan.gan.networks import (
     SAGANGenerator,
 )
 from lightning_decgan.gan.penalties import PENALTIES, LazyPenalty, dragan, r1, r2, wgan_gp
-from lightning_decgan.gan.step import Game, alternating_step, extragradient_step, simultaneous_step
 
 __all__ = [
     "AUGMENTATIONS",
@@ -36,7 +34,6 @@ __all__ = [
     "DecentralizedGANModule",
     "DiffAugment",
     "GANLoss",
-    "Game",
     "Hinge",
     "LazyPenalty",
     "LeastSquares",
@@ -51,12 +48,8 @@ __all__ = [
     "SAGANDiscriminator",
     "SAGANGenerator",
     "Wasserstein",
-    "alternating_step",
     "dragan",
-    "extragradient_step",
-    "get_loss",
     "r1",
     "r2",
-    "simultaneous_step",
     "wgan_gp",
 ]

@@ -164,10 +164,8 @@ class Objective(Game, Sampling):
 
     def _conditions(self, batch: Any, count: int) -> Tensor | None:
         """What the networks are conditioned on: the generator's inputs, the classes of a batch, or nothing."""
-        return check_inputs(self.generator_input(batch), count) if self._takes_input else self._labels(batch)
-
-    def _labels(self, batch: Any) -> Tensor | None:
-        """The classes of a batch, if the GAN is conditional."""
+        if self._takes_input:
+            return check_inputs(self.generator_input(batch), count)
         return None if self.num_classes is None else self.real_labels(batch)
 
 

@@ -30,7 +30,7 @@ What a step has not computed is missing. ``paired_loss`` is there if the game ha
 
 
 class Game:
-    """Two networks and what each of them minimises; subclass it to use the steps in a plain training loop.
+    """Two networks and what each of them minimises: all that a step needs to know of a GAN.
 
     Attributes:
         generator: Maps latents, and labels if it is conditional, to images.

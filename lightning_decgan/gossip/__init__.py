@@ -22,7 +22,7 @@ from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
 from lightning_decgan.gossip.exchange.report import GossipReport
 from lightning_decgan.gossip.exchange.rounds import Exchange
 from lightning_decgan.gossip.outer import OuterNesterov
-from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector, describe_tensors
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 
 __all__ = [
     "EventLog",
@@ -35,5 +35,4 @@ __all__ = [
     "Gossiper",
     "Neighborhood",
     "OuterNesterov",
-    "describe_tensors",
 ]

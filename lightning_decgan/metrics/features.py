@@ -10,7 +10,7 @@ from __future__ import annotations
 import importlib
 import re
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -110,10 +110,6 @@ class ClassifierFeatures(nn.Module):
         if images.shape[1:] != self.image_shape:  # pooling would accept any size
             raise ValueError(f"images of {self.name} must be (n, *{self.image_shape}), found {tuple(images.shape)}")
         return self.body(images)
-
-    def train(self, mode: bool = True) -> Self:
-        """Set the training mode, as for any module."""
-        return super().train(mode)
 
 
 class _AllLayers(nn.Module):

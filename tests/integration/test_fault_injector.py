@@ -18,16 +18,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import lightning_decgan
-from lightning_decgan.callbacks import (
-    BadParameters,
-    BadPayload,
-    Delay,
-    FaultInjector,
-    Freeze,
-    Kill,
-    StopAfterBatches,
-    training_batches,
-)
+from lightning_decgan.callbacks import BadParameters, BadPayload, Delay, FaultInjector, Freeze, Kill, StopAfterBatches
+from lightning_decgan.callbacks.batches import training_batches
 from lightning_decgan.gossip import FlatVector
 
 

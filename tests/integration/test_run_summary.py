@@ -14,14 +14,8 @@ from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from lightning_decgan.callbacks import (
-    BatchProgressBar,
-    BestCheckpoint,
-    FidelityCallback,
-    RunSummary,
-    StopAfterBatches,
-    training_batches,
-)
+from lightning_decgan.callbacks import BatchProgressBar, BestCheckpoint, FidelityCallback, RunSummary, StopAfterBatches
+from lightning_decgan.callbacks.batches import training_batches
 from lightning_decgan.data import DigitsDataModule
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator, DecentralizedGANModule
 from lightning_decgan.metrics import ClassifierFeatures

@@ -3,7 +3,6 @@
 import torch
 
 from lightning_decgan.gan.networks import (
-    ConditionalBatchNorm2d,
     DCGANDiscriminator,
     DCGANGenerator,
     R3GANDiscriminator,
@@ -12,9 +11,8 @@ from lightning_decgan.gan.networks import (
     ResNetGenerator,
     SAGANDiscriminator,
     SAGANGenerator,
-    SelfAttention,
 )
-from lightning_decgan.gan.networks.layers import Modulation
+from lightning_decgan.gan.networks.layers import ConditionalBatchNorm2d, Modulation, SelfAttention
 from lightning_decgan.gan.networks.r3gan import ResidualBlock
 
 LATENT_DIM, CHANNELS = 6, 2

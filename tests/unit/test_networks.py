@@ -10,22 +10,24 @@ import torch.nn.functional as F
 from torch import nn
 
 from lightning_decgan.gan.networks import (
-    ConditionalBatchNorm2d,
     DCGANDiscriminator,
     DCGANGenerator,
     PatchDiscriminator,
-    ProjectionHead,
     R3GANDiscriminator,
     R3GANGenerator,
     ResNetDiscriminator,
     ResNetGenerator,
     SAGANDiscriminator,
     SAGANGenerator,
+)
+from lightning_decgan.gan.networks.layers import (
+    ConditionalBatchNorm2d,
+    ProjectionHead,
+    ResizeConv2d,
     SelfAttention,
     SpectralNorm,
     normalize_spectra,
 )
-from lightning_decgan.gan.networks.layers import ResizeConv2d
 from lightning_decgan.gan.networks.r3gan import Halve
 from lightning_decgan.gan.networks.resnet import DownBlock, UpBlock
 from lightning_decgan.gan.penalties import wgan_gp
@@ -265,13 +267,13 @@ def test_what_does_not_fit_is_refused(make, message):
 
 def test_conditional_batch_normalisation_is_its_formula():
     torch.manual_seed(0)
-    norm = stirred(ConditionalBatchNorm2d(3, num_classes=4, momentum=0.3)).double()
+    norm = stirred(ConditionalBatchNorm2d(3, num_classes=4)).double()
     maps, labels = torch.randn(5, 3, 4, 6, dtype=torch.float64) * 2 + 1, torch.tensor([3, 0, 0, 2, 1])
     gain, bias = (1 + norm.gain.weight)[labels][..., None, None], norm.bias.weight[labels][..., None, None]
     mean, variance = maps.mean((0, 2, 3), keepdim=True), maps.var((0, 2, 3), keepdim=True, correction=0)
     expected = gain * (maps - mean) / (variance + 1e-5).sqrt() + bias
     torch.testing.assert_close(norm(maps, labels), expected, rtol=0, atol=1e-12)
-    mean, variance = 0.3 * mean, 0.7 + 0.3 * variance * 120 / 119
+    mean, variance = 0.1 * mean, 0.9 + 0.1 * variance * 120 / 119
     expected = gain * (maps - mean) / (variance + 1e-5).sqrt() + bias
     torch.testing.assert_close(norm.eval()(maps, labels), expected, rtol=0, atol=1e-12)
 

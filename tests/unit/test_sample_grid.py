@@ -12,7 +12,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_decgan.callbacks import SampleGrid, image_grid, save_png
+from lightning_decgan.callbacks import SampleGrid
+from lightning_decgan.callbacks.sample_grid import image_grid, save_png
 from lightning_decgan.data import DigitsDataModule, ImageFolderDataModule, InMemoryImages
 from tests.pictures import fill
 

@@ -7,10 +7,10 @@ import torch
 from torch import nn
 from torch.nn.utils.parametrizations import spectral_norm
 
-from lightning_decgan.gan import DCGANDiscriminator, Game
+from lightning_decgan.gan import DCGANDiscriminator
 from lightning_decgan.gan.checks import treats_samples_independently
 from lightning_decgan.gan.losses import LOSSES
-from lightning_decgan.gan.step import extragradient_step, simultaneous_step
+from lightning_decgan.gan.step import Game, extragradient_step, simultaneous_step
 from lightning_decgan.optim import ExtraSGD
 from tests.unit.games import LR, PLAYERS, STEPS, Plain, assert_same, expected, gradients, make_game, play
 from tests.unit.networks import DISCRIMINATORS

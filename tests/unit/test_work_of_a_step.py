@@ -15,9 +15,9 @@ from lightning_decgan.gan import (
     PatchDiscriminator,
     R3GANDiscriminator,
     R3GANGenerator,
-    simultaneous_step,
 )
 from lightning_decgan.gan.networks.r3gan import Halve, WeightedSum
+from lightning_decgan.gan.step import simultaneous_step
 
 
 class Convolutions(TorchDispatchMode):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import io
 import itertools
 import os
 import shutil
@@ -66,18 +65,13 @@ def write_npz(batches: Iterable[Tensor], count: int, path: Path, classes: Classe
         with archive.open("arr_0.npy", "w", force_zip64=True) as file:
             for number, pixels in enumerate(_as_pixels(batches, count, path.parent)):
                 if number == 0:
-                    file.write(_header((count, *pixels.shape[1:])))
+                    header = {"descr": "|u1", "fortran_order": False, "shape": (count, *pixels.shape[1:])}
+                    np.lib.format.write_array_header_1_0(file, header)
                 file.write(pixels.tobytes())
         if classes is not None:
             for name, array in (("arr_1", classes.numbers), ("class_names", np.array(classes.names, str))):
                 with archive.open(f"{name}.npy", "w", force_zip64=True) as file:
                     np.lib.format.write_array(file, array, allow_pickle=False)
-
-
-def _header(shape: tuple[int, ...]) -> bytes:
-    header = io.BytesIO()
-    np.lib.format.write_array_header_1_0(header, {"descr": "|u1", "fortran_order": False, "shape": shape})
-    return header.getvalue()
 
 
 def _as_pixels(batches: Iterable[Tensor], count: int, folder: Path) -> Iterator[np.ndarray]:

@@ -1,15 +1,6 @@
 """Networks to start with; any ``torch.nn.Module`` will do instead."""
 
-from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator
 from lightning_decgan.gan.networks.dcgan import DCGANDiscriminator, DCGANGenerator
-from lightning_decgan.gan.networks.layers import (
-    ConditionalBatchNorm2d,
-    LabelledSequential,
-    ProjectionHead,
-    SelfAttention,
-    SpectralNorm,
-    normalize_spectra,
-)
 from lightning_decgan.gan.networks.patches import PatchDiscriminator
 from lightning_decgan.gan.networks.projected import ProjectedDiscriminator
 from lightning_decgan.gan.networks.r3gan import R3GANDiscriminator, R3GANGenerator
@@ -17,22 +8,14 @@ from lightning_decgan.gan.networks.resnet import ResNetDiscriminator, ResNetGene
 from lightning_decgan.gan.networks.sagan import SAGANDiscriminator, SAGANGenerator
 
 __all__ = [
-    "ConditionalBatchNorm2d",
     "DCGANDiscriminator",
     "DCGANGenerator",
-    "ImageDiscriminator",
-    "ImageGenerator",
-    "LabelledSequential",
     "PatchDiscriminator",
     "ProjectedDiscriminator",
-    "ProjectionHead",
     "R3GANDiscriminator",
     "R3GANGenerator",
     "ResNetDiscriminator",
     "ResNetGenerator",
     "SAGANDiscriminator",
     "SAGANGenerator",
-    "SelfAttention",
-    "SpectralNorm",
-    "normalize_spectra",
 ]

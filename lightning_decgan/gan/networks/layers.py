@@ -38,9 +38,9 @@ class ConditionalBatchNorm2d(LabelledModule):
     et al. 2017, "Modulating early visual processing by language" (arXiv:1707.00683).
     """
 
-    def __init__(self, features: int, num_classes: int, eps: float = 1e-5, momentum: float = 0.1) -> None:
+    def __init__(self, features: int, num_classes: int) -> None:
         super().__init__()
-        self.normalize = nn.BatchNorm2d(features, eps, momentum, affine=False)
+        self.normalize = nn.BatchNorm2d(features, affine=False)
         self.gain = nn.Embedding(num_classes, features)
         self.bias = nn.Embedding(num_classes, features)
         nn.init.zeros_(self.gain.weight)
