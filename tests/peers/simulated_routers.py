@@ -157,7 +157,8 @@ class Worker:
         self._network.later(seconds, partial(self.when_awake, self.train))
 
     def gossip(self, is_due: bool) -> None:
-        has_swaps = self.exchange.plan(is_due, is_hurried=True)
+        has_swaps = self.exchange.plan(is_due)
+        self.exchange.hurry()
         if has_swaps or self.exchange.has_open_swaps:
             self.exchange.prepare(0, has_swaps)
             self.exchange.run(0, self.batches)

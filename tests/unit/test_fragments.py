@@ -87,13 +87,13 @@ def test_each_number_becomes_its_nearest_level(bits) -> None:
     grid = steps.double()[:, None, None] * (torch.arange(2**bits) - (2**bits - 1) / 2)
     nearest = grid.expand(-1, BLOCK, -1).gather(2, (grid - errors[..., None]).abs().argmin(2, keepdim=True))[..., 0]
     assert levels.shape == (40, BLOCK * bits // 8)
-    assert torch.equal(unpack(levels, bits).double() * steps.double()[:, None], nearest)
+    assert torch.equal(unpack(levels, bits, torch.empty(len(levels), 256)).double() * steps.double()[:, None], nearest)
 
 
 def test_signs_leave_the_error_that_the_normal_distribution_says() -> None:
     errors = torch.randn(4000, BLOCK, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     steps, levels = quantize(errors.clone(), 1)
-    left = (errors - unpack(levels, 1) * steps[:, None]).square().mean()
+    left = (errors - unpack(levels, 1, torch.empty(len(levels), 256)) * steps[:, None]).square().mean()
     assert float(left) == pytest.approx(1 - 2 / math.pi, abs=0.003)
 
 

@@ -1,20 +1,28 @@
 """What a worker holds in memory; a model that cannot fit is refused at the start."""
 
 import weakref
+from unittest import mock
 
 import pytest
 import torch
 
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.averaging import consensus
-from lightning_decgan.gossip.model.memory import check_fits, check_fits_device
+from lightning_decgan.gossip.model import memory
+from lightning_decgan.gossip.model.memory import check_fits_device
 from lightning_decgan.peers.protocols import averages
 from lightning_decgan.peers.rendezvous import meeting
+from lightning_decgan.peers.transport import limits
 
 
 @pytest.fixture
 def gigabyte() -> tuple[FlatVector, list[torch.optim.Optimizer]]:
     return FlatVector([("weight", torch.zeros(1).expand(250_000_000))]), [torch.optim.Adam([torch.zeros(1)])]
+
+
+def check_fits(*arguments, main_bytes, **keywords) -> None:
+    with mock.patch.object(limits, "main_bytes", return_value=main_bytes):
+        memory.check_fits(*arguments, **keywords)
 
 
 def test_the_refusal_has_the_sum(gigabyte) -> None:

@@ -35,7 +35,7 @@ class BFloat16:
 class _CastCodec(Codec):
     """Sends numbers unchanged or, if `dtype` is given, casts those of more than 16 bits to it."""
 
-    def __init__(self, vector: FlatVector, *_: object, dtype: torch.dtype | None = None) -> None:
+    def __init__(self, vector: FlatVector, dtype: torch.dtype | None = None) -> None:
         sections = real_sections(vector.outline())
         self.pieces = [(dtype if dtype and flat.itemsize != 2 else flat.dtype, flat.numel()) for flat in sections]
         self.message_bytes = message_size(self.pieces)

@@ -29,7 +29,7 @@ def quantize(errors: Tensor, bits: int) -> tuple[Tensor, Tensor]:
 
     Example:
         >>> steps, levels = quantize(torch.tensor([1.0, -7.0]).repeat(1, 128), bits=1)
-        >>> steps.item(), unpack(levels, bits=1)[0, :4]
+        >>> steps.item(), unpack(levels, bits=1, out=torch.empty(1, 256))[0, :4]
         (8.0, tensor([ 0.5000, -0.5000,  0.5000, -0.5000]))
     """
     if bits in _STEPS:
@@ -50,10 +50,8 @@ def quantize(errors: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     return steps, levels
 
 
-def unpack(levels: Tensor, bits: int, out: Tensor | None = None) -> Tensor:
-    """Unpack the levels from `quantize` to float32 of shape (blocks, 256), in units of each block's step."""
-    if out is None:
-        out = torch.empty(len(levels), BLOCK, dtype=torch.float32, device=levels.device)
+def unpack(levels: Tensor, bits: int, out: Tensor) -> Tensor:
+    """Unpack the levels from `quantize` into `out`, float32 of shape (blocks, 256), in units of their steps."""
     if bits > 2:  # a table costs more for each byte than arithmetic does for two numbers
         unpacked = levels.to(torch.int16)
         if bits != 8:  # give each half of a byte a byte of its own

@@ -128,7 +128,7 @@ class OwnPaceExchange(Exchange):
         if has_caught_up or not own.is_stale:
             self._replaced.clear()
 
-    def plan(self, is_due: bool, is_hurried: bool = False) -> bool:
+    def plan(self, is_due: bool) -> bool:
         """Choose the next swaps while no exchange is in flight; returns whether any need a snapshot."""
         self._plans += 1
         self._follow_members(self._plans)
@@ -138,7 +138,7 @@ class OwnPaceExchange(Exchange):
         worker = self.neighborhood.worker
         members = self.neighborhood.workers
         self._planned = {}
-        self._is_hurried = is_hurried
+        self._is_hurried = False
         if not is_due or worker not in members:
             return False
         # First answer the swaps that neighbours have begun, then begin new ones.

@@ -68,7 +68,6 @@ def whole_model_bytes(modules: Sequence[Module], vector: FlatVector) -> int:
 def check_fits(
     vector: FlatVector,
     optimizers: Sequence[Optimizer],
-    main_bytes: float | None = None,
     *,
     is_corrected: bool = False,
     workers: int = 1,
@@ -81,7 +80,6 @@ def check_fits(
     Args:
         vector: the tensors that gossip.
         optimizers: this worker's optimizers.
-        main_bytes: the memory that the machine has, if it is not to be looked up.
         is_corrected: whether the gradients are corrected for the sites' data.
         workers: the workers on this machine. All are assumed to be like this one.
         gossiping: how many of them gossip, which a group's followers do not; `None`: all.
@@ -89,9 +87,8 @@ def check_fits(
     needs = _training_bytes(vector, optimizers, is_corrected) if vector.device == CPU else {}
     needs["the mean"] = MEAN_MODELS * vector.size_bytes
     gossip_bytes = int(ORIGIN_MODELS * vector.size_bytes)  # whole snapshots take more
-    available_bytes = limits.main_bytes() if main_bytes is None else main_bytes
     advice = "Give it more memory or swap space, or train fewer parameters"
-    _refuse_above(available_bytes, needs, gossip_bytes, workers, gossiping, "main memory", advice)
+    _refuse_above(limits.main_bytes(), needs, gossip_bytes, workers, gossiping, "main memory", advice)
 
 
 def check_fits_device(

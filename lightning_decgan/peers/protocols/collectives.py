@@ -468,9 +468,9 @@ class Attempt:
             worker: self._mesh.connection_to(worker) for worker in workers if worker != self._mesh.worker
         }
 
-    def scatter(self, flat: Tensor, value: Any = None) -> Shares:
+    def scatter(self, flat: Tensor) -> Shares:
         """Send each worker its shard of a flat tensor, and return this worker's shard of every worker's tensor."""
-        parts = (Share(value, part.view(torch.uint8)) for part in flat.tensor_split(len(self.workers)))
+        parts = (Share(body=part.view(torch.uint8)) for part in flat.tensor_split(len(self.workers)))
         return self.all_to_all(dict(zip(self.workers, parts, strict=True)), _SCATTER_PHASE)
 
     def all_to_all(self, shares: Shares, phase: int) -> Shares:

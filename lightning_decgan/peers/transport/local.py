@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import ctypes
 import logging
-import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -23,6 +21,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_decgan.utils.temporary import restored_environment
+
 _log = logging.getLogger("lightning_decgan")
 
 _CONNECT = timedelta(seconds=60)
@@ -30,6 +30,7 @@ _POLL = timedelta(seconds=0.25)
 _GLOO_TIMEOUT = timedelta(days=20)  # the caller keeps the deadlines
 _NCCL_TIMEOUT = timedelta(minutes=5)  # members meet on the CPU first, so they wait only for each other's queued kernels
 _DRAIN_SECONDS = 10.0
+# These keep NCCL on the loopback, whatever network a script or a cluster has chosen for it.
 _NCCL_VARIABLES = {
     "NCCL_NET": "Socket",
     "NCCL_IB_DISABLE": "1",
@@ -65,7 +66,7 @@ class LocalBackend:
         """Connect over NCCL. If that fails on any member, all go on with gloo."""
         own_problem = ""
         try:
-            with _nccl_on_loopback():
+            with restored_environment(**_NCCL_VARIABLES):
                 self._nccl = _connect_in_time("NCCL", partial(_connect_nccl, store, rank, self._size, gpu))
         except (RuntimeError, ValueError) as error:
             own_problem = " ".join(str(error).split()) or type(error).__name__
@@ -176,19 +177,6 @@ def _connect_nccl(store: dist.Store, rank: int, size: int, gpu: torch.device) ->
         time.sleep(0.01)
     work.wait()
     return nccl
-
-
-@contextmanager
-def _nccl_on_loopback() -> Iterator[None]:
-    """Within the block, override the variables by which a script or a cluster has chosen NCCL's network."""
-    before = {name: os.environ[name] for name in _NCCL_VARIABLES if name in os.environ}
-    os.environ.update(_NCCL_VARIABLES)
-    try:
-        yield
-    finally:
-        for name in _NCCL_VARIABLES:
-            os.environ.pop(name, None)
-        os.environ.update(before)
 
 
 def _connect_in_time(library: str, connect: Callable[[], Any]) -> Any:
