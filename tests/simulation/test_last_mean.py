@@ -3,6 +3,7 @@
 import copy
 import itertools
 import json
+import math
 import time
 from unittest import mock
 
@@ -293,10 +294,23 @@ def messages_of_a_mean(peers):
     return [len(call.args[3]) for call in send.call_args_list if call.args[1] == "share"]
 
 
+def entropy(variance, tolerance):
+    """Bits of a normal number that is rounded to a grid so fine that the error's deviation is `tolerance`."""
+    return math.log2(math.sqrt(2 * math.pi * math.e * variance) / (math.sqrt(12) * tolerance))
+
+
 def test_four_workers_on_a_thin_line_send_few_bits_in_bursts_that_fit_a_short_queue():
+    """Each sends 3/4 of its numbers to those who add them up, and then its quarter of the mean to three others."""
+    spread = 3 / 4  # the variance of four workers about their mean
+    tolerance = math.sqrt(spread) / 3
+    # The weight goes as its difference from the origin. The average goes as its difference from the weight's mean.
+    weight = entropy(3**2 + 1, tolerance) + entropy(3**2 + 1 / 4, tolerance)
+    average = entropy(0.8**2 + spread, 0.6 * tolerance) + entropy(0.8**2, 0.6 * tolerance)
+    steps = 4 * 16 / 256  # each of the four has a bfloat16 for a block of numbers
+    least = 3 / 4 * (weight + average + steps)  # 9.8 bits
     for sizes in run_peers(4, messages_of_a_mean).values():
         assert 3 * max(sizes) < 16_000
-        assert 8 * sum(sizes) / noise(0).numel() < 1.5 * (4 + 4 + 0.5), "each number goes out 1.5 times"
+        assert least < 8 * sum(sizes) / noise(0).numel() < 1.1 * least, "a tenth for whole-bit codes and their tables"
 
 
 def last_mean_of_a_gan(peers, names):
