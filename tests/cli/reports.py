@@ -4,6 +4,8 @@ import csv
 import json
 from html.parser import HTMLParser
 
+from lightning_decgan.cli.commands.report import number
+
 SCORE = "fidelity/digits_cnn/frechet_distance"
 
 
@@ -25,6 +27,17 @@ class Page(HTMLParser):
 
     def all(self, tag):
         return [attributes for name, attributes in self.elements if name == tag]
+
+    @property
+    def curves(self):
+        """What the charts say of their curves to a reader who cannot see them."""
+        return " ".join(chart.get("aria-label", "") for chart in self.all("div"))
+
+
+def course(name, points):
+    """The words of `Page.curves` for these steps and values."""
+    first, last = (f"{number(value)} at step {step}" for step, value in (points[0], points[-1]))
+    return f"{name}: from {first} to {last}."
 
 
 def column(run, name):

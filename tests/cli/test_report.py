@@ -10,12 +10,14 @@ import time
 import urllib.request
 from types import SimpleNamespace
 
+import matplotlib
 import pytest
 
 from lightning_decgan.cli.callbacks import own_curves
-from lightning_decgan.cli.drawing.charts import BOTTOM, LEFT, RIGHT, TOP, charts_of, read_metrics
+from lightning_decgan.cli.drawing.charts import draw_chart, over_seeds
+from lightning_decgan.cli.run_folder.run_facts import read_metrics
 from lightning_decgan.cli.run_folder.runs import OWN_CURVES
-from tests.cli.reports import SCORE, Page, change_summary, column
+from tests.cli.reports import SCORE, Page, change_summary, column, course
 
 
 @pytest.fixture
@@ -37,9 +39,8 @@ def test_a_page_says_what_the_files_of_its_run_say(run, decgan, tmp_path):
     assert typed.startswith("debug default image_size 8 strategy .start_method fork ~callbacks .progress_bar")
     assert "batch_size" not in typed, "debug=default has set it"
     assert f"decgan train resume={run} steps=+2000" in page.text
-    curves = [json.loads(value["data-points"]) for value in page.all("b")]
     for name in (SCORE, "d_loss", "gossip/relative_consensus_distance"):
-        assert [[step, f"{value:.4g}"] for step, value in column(run, name)] in curves
+        assert course(name, column(run, name)) in page.curves
     assert [image.get("data-step") for image in page.all("img")] == ["0", "2", "4", None], "and the real images"
     assert all("alt" in image for image in page.all("img"))
 
@@ -49,8 +50,7 @@ def test_the_page_of_a_resumed_run_begins_where_the_training_began(copy, decgan,
     page = Page(tmp_path / "next" / "report.html")
     assert [image.get("data-step") for image in page.all("img")] == ["0", "2", "4", "6", None]
     assert re.search(r"Options debug default .* resume \S+ steps \+2 .*All options", page.text)
-    losses = [[step, f"{value:.4g}"] for step, value in column(copy, "d_loss") + column(tmp_path / "next", "d_loss")]
-    assert losses in [json.loads(value["data-points"]) for value in page.all("b")]
+    assert course("d_loss", column(copy, "d_loss") + column(tmp_path / "next", "d_loss")) in page.curves
     shutil.rmtree(copy)
     assert decgan("report", "next", cwd=tmp_path).code == 0
     assert "0" not in [image.get("data-step") for image in Page(tmp_path / "next" / "report.html").all("img")]
@@ -59,36 +59,40 @@ def test_the_page_of_a_resumed_run_begins_where_the_training_began(copy, decgan,
 def test_a_page_needs_no_other_file_and_is_small(run, decgan, tmp_path):
     assert decgan("report", run, "-o", "page.html", cwd=tmp_path).code == 0
     page = Page(tmp_path / "page.html")
-    links = [element.get("src") or element.get("href") for _, element in page.elements]
-    assert {link.partition(",")[0] for link in links if link} == {"data:image/webp;base64"}
+    links = [element.get("src") or element.get("href") or element.get("xlink:href") for _, element in page.elements]
+    assert {link.partition(",")[0] for link in links if link and not link.startswith("#")} == {"data:image/webp;base64"}
     assert "http" not in page.text
     pictures = sum(len(image["src"]) for image in page.all("img"))
     assert (tmp_path / "page.html").stat().st_size - pictures < 150_000
 
 
-def test_curves_run_from_corner_to_corner(tmp_path):
-    straight, steep = ([0, 5, 10], [0.0, 2.0, 4.0]), ([0, 10], [1.0, 1000.0])
-    (line, distance), _ = charts_of({"d_loss": straight, "gossip/relative_consensus_distance": steep}, last_step=10)
-    assert line.lines[0].path == f"M{LEFT} {BOTTOM}L{(LEFT + RIGHT) / 2} {(TOP + BOTTOM) / 2}L{RIGHT} {TOP}"
-    assert [label for _, label in distance.rows] == ["1", "10", "100", "1,000"], "a logarithmic scale"
+def test_a_distance_that_spans_a_wide_range_has_a_logarithmic_scale():
+    steep = {"run": [{0: 1.0, 7: 1000.0}]}
+    loss, distance = ({*re.findall(r">([^<]+)</text>", draw_chart(title, steep).svg)} for title in ("loss", "distance"))
+    assert {"1", "10", "100", "1,000"} <= distance
+    assert "10" not in loss
 
 
-def test_a_long_curve_is_drawn_as_means(tmp_path):
-    ((chart,), _) = charts_of({"d_loss": (list(range(1, 1001)), [float(n % 2) for n in range(1000)])}, last_step=1000)
-    points = json.loads(chart.lines[0].points)
-    assert len(points) == 50
-    assert points[-1] == [1000, "0.5"]
-    assert chart.lines[0].band
+def test_a_long_curve_is_drawn_as_means_with_their_range():
+    curve = over_seeds([{step: float(step % 2) for step in range(1, 1001)}])
+    assert curve.x.tolist() == [*range(20, 1001, 20)]
+    assert ({*curve.mean}, {*curve.low}, {*curve.high}) == ({0.5}, {0}, {1})
+
+
+def test_seeds_that_were_scored_at_other_times_are_compared_where_all_have_scores():
+    seeds = [{1.0: 9.0, 5.0: 1.0}, {2.0: 3.0, 6.0: 3.0}]
+    chart = draw_chart("score", {"ring": seeds, "never scored": [seeds[0], {}]}, x_label="seconds")
+    ((name, _, curve),) = chart.lines
+    assert (name, [part.tolist() for part in curve]) == ("ring", [[2, 5], [5, 2], [3, 1], [7, 3]])
+    assert ">seconds</text>" in chart.svg
 
 
 def test_metrics_are_read_by_batches_and_without_what_is_not_finite_or_half_written(tmp_path):
     lines = [f"d_loss,g_loss,step,epoch,{SCORE}", *(f"{1 / (1 + step)},nan,{step},0," for step in range(100))]
     lines += [",,49,0,90.0", ",,99,0,30.0", "0.5,0."]
-    (tmp_path / "metrics.csv").write_text("\n".join(lines))
-    series = read_metrics(tmp_path / "metrics.csv")
-    assert set(series) == {"d_loss", SCORE}
-    assert series[SCORE] == ([50, 100], [90.0, 30.0])
-    assert (len(series["d_loss"][1]), series["d_loss"][0][-1]) == (100, 100)
+    (tmp_path / "csv").mkdir()
+    (tmp_path / "csv" / "metrics.csv").write_text("\n".join(lines))
+    assert read_metrics(tmp_path) == {"d_loss": {step: 1 / step for step in range(1, 101)}, SCORE: {50: 90, 100: 30}}
 
 
 def test_what_files_say_is_text_and_no_part_of_the_page(copy, decgan, tmp_path):
@@ -96,9 +100,14 @@ def test_what_files_say_is_text_and_no_part_of_the_page(copy, decgan, tmp_path):
     change_summary(copy, status="failed", error=evil, topology=evil)
     config = (copy / "config.yaml").read_text()
     (copy / "config.yaml").write_text(f"{config}'{evil}': '{evil}'\n")
-    assert decgan("report", copy, cwd=tmp_path).code == 0
+    metric = rf'$\frac$ 猫 "{evil}'
+    (copy / OWN_CURVES).write_text(json.dumps([1, {metric: 1.0}]) + "\n")
+    with matplotlib.rc_context({"text.usetex": True, "text.latex.preamble": r"\undefined"}):
+        assert decgan("report", copy, cwd=tmp_path).code == 0
     page = Page(copy / "report.html")
-    assert page.text.count(evil) >= 4
+    assert page.text.count(evil) >= 5
+    assert metric in page.text
+    assert course(metric, [(1, 1.0)]) in page.curves
     assert len(page.all("script")) == 1
 
 
@@ -221,21 +230,20 @@ def browser(tmp_path):
         driver.terminate()
 
 
-def test_the_slider_moves_through_samples_and_curves_by_keyboard(run, decgan, tmp_path, browser):
+def test_the_slider_moves_through_samples_by_keyboard(run, decgan, tmp_path, browser):
     assert decgan("report", run, "-o", "page.html", cwd=tmp_path).code == 0
     phone = {"width": 390, "height": 800, "deviceScaleFactor": 1, "mobile": True}
     browser.post("/goog/cdp/execute", cmd="Emulation.setDeviceMetricsOverride", params=phone)
     browser.post("/url", url=(tmp_path / "page.html").as_uri())
     assert browser.run("return document.documentElement.scrollWidth") == 390, "nothing sticks out"
-    seen = """return [document.querySelector("output").textContent, document.querySelector("figcaption b").textContent,
+    seen = """return [document.querySelector("output").textContent,
         ...[...document.querySelectorAll(".samples img")].filter(i => i.checkVisibility()).map(i => i.dataset.step)]"""
-    scores = {step: f"{score:.4g}" for step, score in column(run, SCORE)}
-    assert browser.run(seen) == ["4", scores[4], "4"]
+    assert browser.run(seen) == ["4", "4"]
     (slider,) = browser.post("/element", using="css selector", value="input[type=range]").values()
     browser.post(f"/element/{slider}/value", text="\ue012")  # the left arrow
-    assert browser.run(seen) == ["2", scores[2], "2"]
+    assert browser.run(seen) == ["2", "2"]
     browser.post("/refresh")
-    assert browser.run(seen) == ["2", scores[2], "2"], "a page that loads itself again stays where it was"
+    assert browser.run(seen) == ["2", "2"], "a page that loads itself again stays where it was"
     assert browser.post("/se/log", type="browser") == []
 
 
@@ -252,7 +260,7 @@ def test_a_runs_folder_stands_for_its_last_checkpoint_or_says_where_that_is(copy
 
 
 def test_what_was_logged_while_the_network_had_split_the_run_is_on_its_page(copy, decgan, tmp_path):
-    curve = [[step, f"{value:.4g}"] for step, value in column(copy, "d_loss")]
+    curve = course("d_loss", column(copy, "d_loss"))
     (copy / "csv").rename(copy / "csv-apart-1")
     assert decgan("report", copy, cwd=tmp_path).code == 0
-    assert curve in [json.loads(value["data-points"]) for value in Page(copy / "report.html").all("b")]
+    assert curve in Page(copy / "report.html").curves

@@ -13,9 +13,9 @@ from unittest.mock import Mock
 import pytest
 
 from lightning_decgan.cli.commands.run import _AddressWatch
-from lightning_decgan.cli.drawing.charts import read_metrics
 from lightning_decgan.cli.launch.inviting import reserve
 from lightning_decgan.cli.options.config import trained_steps
+from lightning_decgan.cli.run_folder.run_facts import read_metrics
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import Invitation, is_here
 from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher
@@ -178,8 +178,8 @@ def test_the_workers_of_a_machine_begin_together_however_short_the_run(decgan, t
     assert decgan("run", "--address", "127.0.0.1", "--workers", 3, "train", *words, cwd=tmp_path).code == 0
     summaries = [json.loads(path.read_text()) for path in tmp_path.glob("run*/summary.json")]
     assert [summary["workers"] for summary in summaries] == [3, 3, 3]
-    (logged,) = filter(None, map(read_metrics, tmp_path.glob("run*/csv/metrics.csv")))
-    assert logged["gossip/workers"] == ([1], [3.0])
+    (logged,) = [read_metrics(path.parents[1]) for path in tmp_path.glob("run*/csv/metrics.csv")]
+    assert logged["gossip/workers"] == {1: 3.0}
 
 
 @pytest.mark.parametrize(("is_over", "code", "starts", "ends"), [(False, 3, 4, 0), (True, 75, 2, 1)])

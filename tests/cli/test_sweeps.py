@@ -18,7 +18,7 @@ from lightning_decgan.cli.commands import train
 from lightning_decgan.cli.run_folder.runs import claim_folder
 from tests.cifar_files import write_cifar
 from tests.cli.conftest import GOSSIP, SCORED
-from tests.cli.reports import SCORE, Page, change_summary, column
+from tests.cli.reports import SCORE, Page, change_summary, column, course
 
 PAGE = (Path(__file__).parents[2] / "docs" / "sweeps.md").read_text()
 SHORT = (*GOSSIP, SCORED, "steps=2", "logger=csv")
@@ -90,7 +90,7 @@ def test_a_sweep_is_one_folder_whose_page_names_runs_by_what_differs(sweep):
         assert f"{label} {score_of(sweep / str(job)):.4g} finished {job}" in page.text
     assert "Options experiment digits topology complete seed 2 " in page.text, "what was typed, with this run's values"
     means = [(2, statistics.fmean(column(sweep / job, SCORE)[-1][1] for job in "01"))]
-    assert json.loads(page.all("b")[0]["data-points"])[-1:] == [[step, f"{mean:.4g}"] for step, mean in means]
+    assert course("topology=ring", means) in page.curves
 
 
 def test_the_page_gives_mean_and_range_over_seeds_and_the_best_setting_first(page_after, tmp_path):

@@ -8,23 +8,23 @@ import sys
 import time
 from collections.abc import Sequence
 from datetime import datetime, timedelta
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lightning_decgan.cli.arguments import Parser
-from lightning_decgan.cli.drawing.charts import Chart, Series, score_chart
-from lightning_decgan.cli.run_folder.comparison import Setting, differing_options, group_by_setting, label_runs, option
+from lightning_decgan.cli.run_folder.comparison import differing_options, group_by_setting, label_runs, option
 from lightning_decgan.cli.run_folder.runs import failed_jobs, find_runs, run_folder
 from lightning_decgan.utils.files import write_bytes_atomically
 
 if TYPE_CHECKING:
+    from jinja2 import Template
+
     from lightning_decgan.cli.run_folder.run_facts import Run
 
 REFRESH_SECONDS = 10
 MOST_GRIDS = 40
 """Pictures of samples on a page, of all its runs together; but each has its last."""
-MOST_COMPARED = 6
-"""Settings whose scores are drawn in one chart: as many as there are colours."""
 
 
 def main(argv: Sequence[str]) -> int:
@@ -65,14 +65,32 @@ def write_report(paths: Sequence[Path], output: Path, live: bool = False) -> lis
     Raises:
         UsageError: if a folder has no run.
     """
-    from jinja2 import Environment, FileSystemLoader, StrictUndefined
-
+    from lightning_decgan.cli.drawing import report_figures
     from lightning_decgan.cli.run_folder.run_facts import Run
 
     folders = list(dict.fromkeys(folder for path in paths for folder in find_runs(path)))
     common = Path(os.path.commonpath([folder.parent for folder in folders]))
     runs = [Run(folder, str(folder.relative_to(common)), max(1, MOST_GRIDS // len(folders))) for folder in folders]
     runs.sort(key=lambda run: (run.score is None, run.summary["features"] or "", run.score))
+    settings = group_by_setting(runs)
+    page = _template().render(
+        runs=[run for setting in settings for run in setting.runs],
+        settings=settings,
+        failed_jobs=[job for path in paths for job in failed_jobs(path)],
+        differing=differing_options([setting.runs[0] for setting in settings]),
+        labels=label_runs(settings),
+        figures=report_figures,
+        refresh_seconds=REFRESH_SECONDS if live else None,
+        now=time.time(),
+    )
+    write_bytes_atomically(output, page.encode(errors="backslashreplace"))  # a file's name may be no text
+    return runs
+
+
+@cache
+def _template() -> Template:
+    from jinja2 import Environment, FileSystemLoader, StrictUndefined
+
     pages = Environment(
         loader=FileSystemLoader(Path(__file__).parent),
         autoescape=True,
@@ -81,31 +99,7 @@ def write_report(paths: Sequence[Path], output: Path, live: bool = False) -> lis
         lstrip_blocks=True,
     )
     pages.filters |= {"number": number, "duration": duration, "quoted": shlex.quote, "clock": clock, "option": option}
-    settings = group_by_setting(runs)
-    page = pages.get_template("report.html").render(
-        runs=[run for setting in settings for run in setting.runs],
-        settings=settings,
-        failed_jobs=[job for path in paths for job in failed_jobs(path)],
-        differing=differing_options([setting.runs[0] for setting in settings]),
-        labels=label_runs(settings),
-        comparisons=compare(settings),
-        refresh_seconds=REFRESH_SECONDS if live else None,
-        now=time.time(),
-    )
-    write_bytes_atomically(output, page.encode(errors="backslashreplace"))  # a file's name may be no text
-    return runs
-
-
-def compare(settings: Sequence[Setting]) -> list[Chart]:
-    """A chart of the best settings' Frechet distances for each network of features."""
-    last_step = max(run.last_step for setting in settings for run in setting.runs)
-    curves: dict[str, dict[str, Series]] = {}
-    for setting in settings:
-        names = {name for run in setting.runs for name in run.metrics if name.endswith("/frechet_distance")}
-        for name in sorted(names):
-            if (curve := setting.curve(name))[0] and len(curves.setdefault(name, {})) < MOST_COMPARED:
-                curves[name][setting.name] = curve
-    return [score_chart(name, lines, last_step) for name, lines in curves.items()]
+    return pages.get_template("report.html")
 
 
 def number(value: Any) -> str:

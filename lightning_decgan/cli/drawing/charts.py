@@ -1,196 +1,120 @@
-"""The curves of a run: read from its metrics, and laid out as lines of a drawing."""
+"""The charts of a report. Matplotlib draws the axes and curves, and the page writes all names beside them as text."""
 
 from __future__ import annotations
 
-import csv
 import itertools
-import json
 import math
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from pathlib import Path
-from typing import TypeAlias
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, TypeAlias
 
-Series: TypeAlias = tuple[list[int], list[float]]
-"""Batches of training, and the values logged after them."""
+import numpy as np
+from matplotlib import style
+from matplotlib.figure import Figure
+from matplotlib.ticker import LogLocator, MaxNLocator
 
-LEFT, RIGHT, TOP, BOTTOM = 44.0, 352.0, 8.0, 160.0
-"""The sides of a chart's area, in a drawing of 360 x 180."""
+from lightning_decgan.cli.drawing.pictures import inline_svg
 
-MOST_VALUES, MEANS = 100, 50
-"""A curve of more values is drawn as so many means, before a band from the smallest value to the largest."""
+Series: TypeAlias = Mapping[int, float] | Mapping[float, float]
+"""The values of one run, in the order of their steps, seconds or bytes."""
+
+COLORS = "#3d85cf", "#dd7430", "#35a069", "#9d6fc7", "#b8921c", "#d1568f"  # legible on a light and on a dark page
+MOST_POINTS, MEANS = 100, 50
+"""A curve of more than `MOST_POINTS` points is drawn as `MEANS` means of neighbouring points."""
+
+_GREY = "#808c98"
+_STYLE = {
+    "axes.grid": True, "axes.grid.axis": "y", "axes.labelcolor": _GREY, "grid.color": _GREY, "grid.alpha": 0.25,
+    "xtick.bottom": False, "xtick.labelcolor": _GREY, "ytick.left": False, "ytick.labelcolor": _GREY,
+}  # fmt: skip
 
 
-@dataclass(frozen=True)
-class Line:
-    """A curve in the units of the drawing."""
+class Curve(NamedTuple):
+    """The mean and the range of a value at each place `x`."""
+
+    x: np.ndarray
+    mean: np.ndarray
+    low: np.ndarray
+    high: np.ndarray
+
+
+class Line(NamedTuple):
+    """An entry of a chart's legend."""
 
     name: str
-    path: str
-    band: str
-    """From the smallest to the largest of the values that a mean stands for."""
-    points: str
-    """JSON: steps, and what is read there."""
-    last: str
+    color: str
+    curve: Curve
 
 
-@dataclass(frozen=True)
-class Chart:
-    """Curves that share their axes."""
+class Chart(NamedTuple):
+    """A drawing, and what the page writes above it."""
 
     title: str
     note: str
-    text: str
-    """What the chart shows, for those who do not see it."""
+    x_label: str
     lines: list[Line]
-    columns: list[tuple[float, str]]
-    rows: list[tuple[float, str]]
+    svg: str
 
 
-def read_metrics(path: Path) -> dict[str, Series]:
-    """What a CSVLogger has written so far.
+def over_seeds(seeds: Sequence[Series]) -> Curve:
+    """Return the mean and the range of several runs, in the interval that all of them cover.
 
-    Returns:
-        By name: the number of batches after which a value was logged, and the values that are finite.
+    Runs reach their scores after different seconds and bytes, so each is interpolated between its own points.
 
     Example:
-        >>> read_metrics(Path("/nowhere/csv/metrics.csv"))
-        {}
+        >>> [part.tolist() for part in over_seeds([{0: 8.0, 4: 0.0}, {0: 4.0, 2: 2.0}])]
+        [[0.0, 2.0], [6.0, 3.0], [4.0, 2.0], [8.0, 4.0]]
     """
-    series: dict[str, Series] = {}
-    if not path.is_file():
-        return series
-    with path.open(newline="") as file:
-        # of a run that goes on the last line may be half written, and half a number is a number too
-        for row in csv.DictReader(line for line in file if line.endswith("\n")):
-            for name, text in row.items():
-                if name not in ("step", "epoch") and text and math.isfinite(float(text)):
-                    steps, values = series.setdefault(name, ([], []))
-                    steps.append(int(row["step"]) + 1)  # Lightning's step is the index of the batch
-                    values.append(float(text))
-    return series
+    first = max(min(seed, default=math.inf) for seed in seeds)
+    last = min(max(seed, default=-math.inf) for seed in seeds)
+    x = np.array(sorted({place for seed in seeds for place in seed if first <= place <= last}), dtype=float)
+    if len(x) == 0:
+        return Curve(x, x, x, x)
+    values = np.array([np.interp(x, list(seed), list(seed.values())) for seed in seeds])
+    if len(x) <= MOST_POINTS:
+        return Curve(x, values.mean(0), values.min(0), values.max(0))
+    parts = zip(np.array_split(x, MEANS), np.array_split(values, MEANS, axis=1), strict=True)
+    return Curve(*np.transpose([(places[-1], part.mean(), part.min(), part.max()) for places, part in parts]))
 
 
-def read_own_curves(path: Path) -> Iterator[tuple[str, int, float]]:
-    """The name, the step and the value of all that `OwnCurves` has written so far, if it is finite."""
-    for line in path.read_text().split("\n")[:-1] if path.is_file() else ():  # the last may be half written
-        step, values = json.loads(line)
-        yield from ((name, step, value) for name, value in values.items() if math.isfinite(value))
-
-
-def charts_of(series: dict[str, Series], last_step: int) -> tuple[list[Chart], list[Chart]]:
-    """The charts that most people look at: scores, losses, logits, the workers' distance; and all others.
-
-    Example:
-        >>> logged = {"d_loss": ([1], [0.5]), "fidelity/digits_cnn/frechet_distance": ([1], [9.0]), "own": ([1], [1.0])}
-        >>> [[(chart.title, chart.note) for chart in charts] for charts in charts_of(logged, last_step=1)]
-        [[('frechet distance', 'features: digits_cnn; lower is better'), ('losses', '')], [('own', '')]]
-    """
-    first: dict[str, tuple[str, ...]] = {
-        "losses": ("d_loss", "g_loss", "penalty"),
-        "mean logits": ("d_real", "d_fake"),
-        "workers that take part": ("gossip/workers",),
-        "workers' distance from their mean": ("gossip/relative_consensus_distance",),
-    }
-    others: dict[str, tuple[str, ...]] = {
-        "losses on validation images": ("val/d_loss", "val/g_loss"),
-        "mean logits on validation images": ("val/d_real", "val/d_fake"),
-    }
-    scores = [name for name in sorted(series) if name.startswith("fidelity/")]
-    grouped = {*scores, *(name for names in (first | others).values() for name in names)}
-    others |= {name: (name,) for name in series if name not in grouped}
-
-    def draw_all(panels: dict[str, tuple[str, ...]]) -> list[Chart]:
-        found = {title: {name: series[name] for name in names if name in series} for title, names in panels.items()}
-        return [draw(title, curves, last_step) for title, curves in found.items() if curves]
-
-    return [score_chart(name, {name: series[name]}, last_step) for name in scores] + draw_all(first), draw_all(others)
-
-
-def score_chart(name: str, curves: dict[str, Series], last_step: int) -> Chart:
-    """A chart of one score, `fidelity/FEATURES/SCORE`, of one run or several."""
-    features, _, score = name.removeprefix("fidelity/").rpartition("/")
-    better = "higher" if score == "inception_score" else "lower"
-    return draw(score.replace("_", " "), curves, last_step, note=f"features: {features}; {better} is better")
-
-
-def draw(title: str, curves: dict[str, Series], last_step: int, note: str = "") -> Chart:
-    """Lays curves out from the first step to the last.
+def draw_chart(
+    title: str,
+    curves: Mapping[str, Sequence[Series]],
+    *,
+    note: str = "",
+    x_label: str = "step",
+    x_end: float = 0,
+    marks: Sequence[float] = (),
+) -> Chart | None:
+    """Draw each curve as its mean over seeds, in front of a band for their range. Return None if all are empty.
 
     Args:
-        title: above the chart.
-        curves: by name, none of them empty. Several values at one step are drawn as their mean and range.
-        last_step: at the right side.
-        note: below the title.
+        title: the quantity on the y axis. A distance gets a logarithmic scale if it spans a wide range.
+        curves: for each name in the legend, one series for each seed.
+        note: a remark below the title.
+        x_label: the quantity on the x axis, such as "step", "seconds" or "MB sent".
+        x_end: the x axis runs from 0 to at least this value.
+        marks: the places on the x axis that get a dashed line.
     """
-    thinned = {name: _thin(*series) for name, series in curves.items()}
-    lowest = min(low for points in thinned.values() for _, _, low, _ in points)
-    highest = max(high for points in thinned.values() for _, _, _, high in points)
-    # distances fall by orders of magnitude
-    is_log = "distance" in title and 0 < 30 * lowest < highest
-    scale = math.log if is_log else float
-    ticks = _log_ticks(lowest, highest) if is_log else _ticks(lowest, highest)
-    bottom, top = scale(min(lowest, ticks[0])), scale(max(highest, ticks[-1]))
-
-    def x(step: float) -> float:
-        return round(LEFT + (RIGHT - LEFT) * step / max(last_step, 1), 1)
-
-    def y(value: float) -> float:
-        return round(BOTTOM - (BOTTOM - TOP) * (scale(value) - bottom) / (top - bottom), 1)
-
-    lines, texts = [], []
-    for name, points in thinned.items():
-        path = _path((x(step), y(mean)) for step, mean, _, _ in points)
-        upper, lower = ([(x(point[0]), y(point[side])) for point in points] for side in (3, 2))
-        band = _path([*upper, *lower[::-1]]) if len(points) < len(curves[name][0]) else ""
-        shown = [(step, f"{mean:.4g}") for step, mean, _, _ in points]
-        lines.append(Line(name, path, band, json.dumps(shown), shown[-1][1]))
-        texts.append("{0}: {1[1]} at step {1[0]}, {2[1]} at step {2[0]}".format(name, shown[0], shown[-1]))
-    return Chart(
-        title,
-        note,
-        f"{title}. {'; '.join(texts)}",
-        lines,
-        [(x(step), f"{step:,.0f}") for step in _ticks(0, last_step) if step <= last_step and step % 1 == 0],
-        [(y(value), f"{value:,.6g}") for value in ticks],
-    )
-
-
-def _thin(steps: list[int], values: list[float]) -> list[tuple[int, float, float, float]]:
-    """Steps, means, smallest and largest values; of few values, themselves."""
-    by_step = itertools.groupby(zip(steps, values, strict=True), key=lambda point: point[0])
-    columns = [(step, [value for _, value in points]) for step, points in by_step]
-    size = math.ceil(len(columns) / MEANS) if len(columns) > MOST_VALUES else 1
-    parts = [columns[start : start + size] for start in range(0, len(columns), size)]
-    groups = [(part[-1][0], [value for _, column in part for value in column]) for part in parts]
-    return [(step, sum(group) / len(group), min(group), max(group)) for step, group in groups]
-
-
-def _ticks(lowest: float, highest: float) -> list[float]:
-    """Round numbers that enclose a range.
-
-    Example:
-        >>> [float(tick) for tick in _ticks(0.1, 2.9)]
-        [0.0, 1.0, 2.0, 3.0]
-    """
-    from matplotlib.ticker import MaxNLocator
-
-    if lowest == highest:
-        lowest, highest = lowest - abs(lowest) / 2, highest + (abs(highest) / 2 or 1)
-    return list(MaxNLocator(4, steps=[1, 2, 5, 10]).tick_values(lowest, highest))
-
-
-def _log_ticks(lowest: float, highest: float) -> list[float]:
-    """Powers of ten in a range, and three times each where there are few.
-
-    Example:
-        >>> _log_ticks(8.8, 665)
-        [10.0, 30.0, 100.0, 300.0]
-    """
-    factors = (1, 3) if highest < 300 * lowest else (1,)
-    powers = range(math.floor(math.log10(lowest)), math.ceil(math.log10(highest)) + 1)
-    return [tick for power in powers for factor in factors if lowest <= (tick := factor * 10.0**power) <= highest]
-
-
-def _path(points: Iterable[tuple[float, float]]) -> str:
-    return "M" + "L".join(f"{x} {y}" for x, y in points)
+    found = {name: curve for name, seeds in curves.items() if len((curve := over_seeds(seeds)).x)}
+    lines = [Line(name, color, curve) for (name, curve), color in zip(found.items(), itertools.cycle(COLORS))]
+    if not lines:
+        return None
+    lowest = min(curve.low.min() for curve in found.values())
+    highest = max(curve.high.max() for curve in found.values())
+    with style.context(["default", _STYLE]):  # a user's matplotlibrc may ask for LaTeX
+        figure = Figure((4.4, 2.4), frameon=False)
+        axes = figure.add_axes((0.14, 0.18, 0.81, 0.78), frame_on=False, xlabel=x_label)
+        for _, color, curve in lines:
+            axes.fill_between(curve.x, curve.low, curve.high, color=color, alpha=0.18, linewidth=0)
+            axes.plot(curve.x, curve.mean, color=color, marker=".", markevery=[-1], clip_on=False)
+        axes.vlines(marks, 0, 1, transform=axes.get_xaxis_transform(), color=_GREY, linestyle="--", linewidth=0.8)
+        axes.set_xlim(0, max(x_end, *(curve.x[-1] for curve in found.values())) or 1)
+        axes.xaxis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10], integer=True))
+        axes.yaxis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10]))
+        if "distance" in title and 0 < 30 * lowest < highest:
+            axes.set_yscale("log")
+            axes.yaxis.set_major_locator(LogLocator(subs=(1, 3) if highest < 300 * lowest else (1,), numticks=8))
+            axes.minorticks_off()
+        axes.xaxis.set_major_formatter("{x:,.10g}")
+        axes.yaxis.set_major_formatter("{x:,g}")
+        return Chart(title, note, x_label, lines, inline_svg(figure))

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from matplotlib import rc_context
 from matplotlib.figure import Figure
 from PIL import Image
 
@@ -73,6 +74,15 @@ def save_figure(figure: Figure, path: Path) -> Path:
     buffer = io.BytesIO()
     figure.savefig(buffer, format=path.suffix[1:])
     return write_bytes_atomically(path, buffer.getvalue())
+
+
+def inline_svg(figure: Figure) -> str:
+    """Return a figure as an `<svg>` element for a page. Its text stays text, and it links to nothing."""
+    buffer = io.StringIO()
+    with rc_context({"svg.fonttype": "none"}):
+        figure.savefig(buffer, format="svg", metadata=dict.fromkeys(("Creator", "Date", "Format", "Type")))
+    svg = buffer.getvalue()
+    return svg[svg.index("<svg") :]
 
 
 def save_animation(frames: Sequence[Image.Image], path: Path, milliseconds: int) -> Path:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import cmath
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,14 @@ def plot_topology(topology: Topology, path: Path) -> Path:
     """
     if topology.workers > MOST_WORKERS:
         raise UsageError(f"workers must be at most {MOST_WORKERS} for a picture, found {topology.workers}")
+    figure = draw_topology(topology, range(topology.workers))
+    workers = f"{topology.workers} worker{'s' if topology.workers > 1 else ''}"
+    figure.suptitle(f"{topology.name.replace('_', ' ')}, {workers}", color=INK, fontsize=14, weight="bold")
+    return save_figure(figure, path)
+
+
+def draw_topology(topology: Topology, numbers: Sequence[int]) -> Figure:
+    """Return the drawing of `plot_topology` without its title. `numbers` are the labels of the workers."""
     rounds = min(MOST_ROUNDS, topology.period or MOST_ROUNDS)
     graphs = [topology.graph(round) for round in range(rounds)]
     edges = [{edge: float(graph.edges[edge]["weight"]) for edge in graph.edges} for graph in graphs]
@@ -41,8 +50,6 @@ def plot_topology(topology: Topology, path: Path) -> Path:
         facts.append(f"weight of every edge {_fraction(*weights)}")
     side_inches = 5.2 if rounds == 1 else 3.5
     figure = Figure((side_inches * rounds, side_inches + 0.8), dpi=150, facecolor=PAPER, layout="constrained")
-    workers = f"{topology.workers} worker{'s' if topology.workers > 1 else ''}"
-    figure.suptitle(f"{topology.name.replace('_', ' ')}, {workers}", color=INK, fontsize=14, weight="bold")
     figure.supxlabel("  ·  ".join(facts), color=MUTED, fontsize=9.5)
     places = layout(topology)
     size = min(430, 4300 / topology.workers)
@@ -55,7 +62,7 @@ def plot_topology(topology: Topology, path: Path) -> Path:
         nx.draw_networkx_nodes(graph, places, ax=axes, node_size=size, node_color=colors, edgecolors=INK)
         for worker in graph:
             color = PAPER if graph.degree[worker] else INK
-            nx.draw_networkx_labels(graph, places, {worker: worker}, min(10, size**0.5 / 2), color, ax=axes)
+            nx.draw_networkx_labels(graph, places, {worker: numbers[worker]}, min(10, size**0.5 / 2), color, ax=axes)
         if len(weights) > 1 and graph.number_of_edges() <= 20 and not bent:
             labels = {edge: _fraction(weight) for edge, weight in edges[number].items()}
             nx.draw_networkx_edge_labels(graph, places, labels, font_size=8, font_color=INK, ax=axes, rotate=False)
@@ -63,7 +70,7 @@ def plot_topology(topology: Topology, path: Path) -> Path:
         axes.set_aspect("equal")
         axes.set_axis_off()
         axes.margins(0.12)
-    return save_figure(figure, path)
+    return figure
 
 
 def layout(topology: Topology) -> dict[int, Any]:

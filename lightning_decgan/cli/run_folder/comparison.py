@@ -8,8 +8,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from lightning_decgan.cli.drawing.charts import Series
-
 if TYPE_CHECKING:
     from lightning_decgan.cli.run_folder.run_facts import Run
 
@@ -52,12 +50,9 @@ class Setting:
         values = [getattr(run, figure) for run in self.finished]
         return Spread(statistics.fmean(values), min(values), max(values)) if values and None not in values else None
 
-    def curve(self, name: str) -> Series:
-        """Return a metric of all seeds, at the steps where each of them has a value."""
-        runs = self.finished or _one_for_each_seed(self.runs)
-        curves = [dict(zip(*run.metrics.get(name, ([], [])), strict=True)) for run in runs]
-        points = [(step, curve[step]) for step in curves[0] if all(step in its for its in curves) for curve in curves]
-        return [step for step, _ in points], [value for _, value in points]
+    def curves(self, name: str) -> list[dict[int, float]]:
+        """Return a metric of each finished seed, or of every seed while none has finished."""
+        return [run.metrics.get(name, {}) for run in self.finished or _one_for_each_seed(self.runs)]
 
 
 def _one_for_each_seed(runs: Iterable[Run]) -> list[Run]:

@@ -3,37 +3,44 @@
 from __future__ import annotations
 
 import base64
+import csv
 import io
+import json
+import math
 import time
 from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 from omegaconf import OmegaConf
 from PIL import Image
 
-from lightning_decgan.cli.drawing.charts import Chart, Series, charts_of, read_metrics, read_own_curves
 from lightning_decgan.cli.run_folder.migration import read_options, with_members
 from lightning_decgan.cli.run_folder.runs import (
     CONFIG,
     OWN_CURVES,
     holds_run,
     leaves,
+    named_checkpoint,
     read_summary,
     run_folder,
     sample_grids,
     typed_options,
 )
 from lightning_decgan.engine.figures import table
-from lightning_decgan.topology import TOPOLOGIES, build_topology
+from lightning_decgan.topology import TOPOLOGIES, Topology, build_topology
+
+Metrics: TypeAlias = dict[str, dict[int, float]]
+"""Logged values, by their name and by the number of batches that were trained before them."""
 
 SILENT_SECONDS = 900.0
 """A run that has written nothing for so long is not taken to be training; a validation may last minutes."""
 
-MOST_DRAWN_WORKERS, MOST_DRAWN_ROUNDS = 32, 4
+MOST_DRAWN_WORKERS = 32
 MOST_WEBP_PIXELS = 16_383
 COUNTERS = ("share", "bytes_sent", "wait_seconds", "late_steps", "rejected")
 REPEATED = {"payload_rejected", "not_published", "network"}
@@ -65,16 +72,14 @@ class Run:
         self.summary: dict[str, Any] = defaultdict(lambda: None, with_members(read_summary(folder)))
         files = folder / CONFIG, folder / "summary.json"
         self.heard = max(file.stat().st_mtime for file in files if file.is_file())
-        self.metrics, pictures = _history(folder)
+        self.metrics, pictures = _history(folder, self.options.get("ckpt_path"))
         grids = sorted(pictures.items())
         chosen = np.linspace(len(grids) - 1, 0, min(len(grids), most_grids)).round()[::-1]  # the last one always
         self.grids = [read_grid(*grids[int(place)]) for place in chosen]
         real, legend = folder / "samples" / "real.png", folder / "samples" / "legend.txt"
         self.real = read_grid(0, real) if real.is_file() else None
         self.legend = legend.read_text("utf-8", errors="replace").splitlines() if legend.is_file() else []
-        self.last_step: int = max(
-            self.summary["steps"] or 0, *(steps[-1] for steps, _ in self.metrics.values()), *dict(grids), 0
-        )
+        self.last_step: int = max([self.summary["steps"] or 0, *map(max, self.metrics.values()), *pictures])
 
     @property
     def title(self) -> str:
@@ -115,10 +120,10 @@ class Run:
         counts = self.summary["bytes_sent_per_worker"]
         return sum(counts) / 1e6 if counts else None
 
-    @property
-    def charts(self) -> tuple[list[Chart], list[Chart]]:
-        """The curves of all that was logged: those to look at first, and the others."""
-        return charts_of(self.metrics, self.last_step)
+    def checkpoint(self, name: str) -> Path | None:
+        """Return its "last" or "best" checkpoint, if it has one."""
+        path = named_checkpoint(self.folder, name, self.summary)
+        return path if path.is_file() else None
 
     @property
     def is_open(self) -> bool:
@@ -164,58 +169,63 @@ class Run:
         return list(events.values())
 
     @property
-    def turning_points(self) -> list[tuple[float, str]]:
-        """Where, from 0 to 1, charts are marked with an event."""
-        return [
-            (event["step"] / max(self.last_step, 1), event["kind"].replace("_", " "))
-            for event in self.events
-            if event["kind"] not in REPEATED
-        ]
+    def turning_points(self) -> list[int]:
+        """The steps at which charts mark an event."""
+        return sorted({event["step"] for event in self.events if event["kind"] not in REPEATED})
 
     @property
-    def exchanges(self) -> list[dict[str, Any]]:
-        """Who averages with whom, round by round: the workers' places from 0 to 100, and the lines between them."""
-        from lightning_decgan.cli.drawing.plots import layout
-
+    def topology(self) -> Topology | None:
+        """The topology of the workers that were left at the end; None if it is too large to draw, or not known."""
         members, name = self.summary["members"] or (), self.summary["topology"]
         if name not in TOPOLOGIES or not 1 < len(members) <= MOST_DRAWN_WORKERS:
-            return []
+            return None
         if {"topology._target_", "strategy.topology._target_"} & self.options.keys():  # it may have settings of its own
-            return []
+            return None
         seed = self.options.get("strategy.seed")
         seed = seed if isinstance(seed, int) else self.options.get("seed", 0)
-        rule = build_topology(name, len(members), seed=seed, rounds=self.summary["rounds"])
-        drawn = np.array([layout(rule)[place] for place in range(len(members))])
-        places = 50 + 84 * (drawn - (drawn.max(0) + drawn.min(0)) / 2) / np.ptp(drawn, axis=0).max()
-        workers = [(*places[place], worker) for place, worker in enumerate(members)]
-        rounds = range(min(MOST_DRAWN_ROUNDS, rule.period or MOST_DRAWN_ROUNDS))
-        graphs = [rule.graph(round) for round in rounds]
-        return [{"workers": workers, "lines": [(*places[a], *places[b]) for a, b in graph.edges]} for graph in graphs]
+        return build_topology(name, len(members), seed=seed, rounds=self.summary["rounds"])
 
 
 def _options(folder: Path) -> dict[str, Any]:
     return dict(leaves(OmegaConf.to_container(read_options(folder / CONFIG))))
 
 
-def _history(folder: Path, later: tuple[Path, ...] = ()) -> tuple[dict[str, Series], dict[int, Path]]:
-    """The curves and sample grids of a run, and before them those of the runs that it goes on from."""
-    points = defaultdict[str, list[tuple[int, float]]](list)
+def read_metrics(folder: Path) -> Metrics:
+    """Return the finite values that a run has logged so far."""
+    metrics = defaultdict[str, dict[int, float]](dict)
+    for step, values in _logged(folder):
+        for name, value in values.items():
+            if math.isfinite(value):
+                metrics[name][step] = value
+    return dict(metrics)
+
+
+def _logged(folder: Path) -> Iterator[tuple[int, dict[str, float]]]:
+    """Yield each step and its values, from the files of the CSVLogger and of `OwnCurves`."""
     for path in folder.glob("csv*/metrics.csv"):  # there are several if the network had split the run, say
-        for name, series in read_metrics(path).items():
-            points[name] += zip(*series, strict=True)
-    for name, step, value in read_own_curves(folder / OWN_CURVES):
-        points[name].append((step, value))
-    grids = sample_grids(folder)
-    begin = min([*grids, *(step for own in points.values() for step, _ in own)], default=0)
-    checkpoint = _options(folder).get("ckpt_path")
+        for row in csv.DictReader(_whole_lines(path)):
+            values = {name: float(text) for name, text in row.items() if text and name not in ("step", "epoch")}
+            yield int(row["step"]) + 1, values  # Lightning's step is the index of the batch
+    if (folder / OWN_CURVES).is_file():
+        yield from map(json.loads, _whole_lines(folder / OWN_CURVES))
+
+
+def _whole_lines(path: Path) -> list[str]:
+    """While a run trains, a file's last line may be half written, and half a number is a number too."""
+    return path.read_text().split("\n")[:-1]
+
+
+def _history(folder: Path, checkpoint: str | None, later: tuple[Path, ...] = ()) -> tuple[Metrics, dict[int, Path]]:
+    """The curves and sample grids of a run, and before them those that led to the `checkpoint` it began with."""
+    metrics, grids = read_metrics(folder), sample_grids(folder)
+    begin = min([*grids, *map(min, metrics.values())], default=0)
     earlier = run_folder(Path(str(checkpoint)))
     if checkpoint and holds_run(earlier) and earlier not in later:
-        its_metrics, its_grids = _history(earlier, (*later, earlier))
+        its_metrics, its_grids = _history(earlier, _options(earlier).get("ckpt_path"), (*later, earlier))
         grids |= {step: path for step, path in its_grids.items() if step < begin}
         for name, series in its_metrics.items():
-            points[name] += [point for point in zip(*series, strict=True) if point[0] < begin]
-    ordered = {name: sorted(own) for name, own in points.items() if own}
-    return {name: ([step for step, _ in own], [value for _, value in own]) for name, own in ordered.items()}, grids
+            metrics.setdefault(name, {}).update({step: value for step, value in series.items() if step < begin})
+    return {name: dict(sorted(series.items())) for name, series in metrics.items() if series}, grids
 
 
 @lru_cache(maxsize=256)

@@ -107,12 +107,16 @@ def typed_options(folder: Path, later: tuple[Path, ...] = ()) -> dict[str, str] 
     return ((typed_options(earlier, (*later, earlier)) or {}) if goes_on else {}) | own
 
 
+def named_checkpoint(folder: Path, name: str, summary: Mapping[str, Any]) -> Path:
+    """Return the path of a run's "last" or "best" checkpoint. One saved after a network split has a suffix."""
+    newer = folder / "checkpoints" / f"{name}{summary.get('file_suffix') or ''}.ckpt"
+    return newer if newer.is_file() else newer.with_stem(name)
+
+
 def find_checkpoint(path: Path) -> Path:
     """The last checkpoint of a run's folder; a checkpoint is its own."""
     summary = read_summary(path)
-    found = path / "checkpoints" / "last.ckpt" if path.is_dir() else path
-    if (suffix := summary.get("file_suffix")) and (newer := found.with_stem(f"last{suffix}")).is_file():
-        found = newer  # else none was saved since the network has split the run
+    found = named_checkpoint(path, "last", summary) if path.is_dir() else path
     if elsewhere := summary.get("checkpoint_elsewhere"):
         older = f"; to use an older one, name {found}" if found.is_file() else ""
         raise UsageError(f"the last checkpoint of {path} is {elsewhere}{older}")
