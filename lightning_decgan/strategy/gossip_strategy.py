@@ -469,10 +469,6 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.trainer.callbacks.insert(0, rerouting.FirstHooks())
 
     @override
-    def setup_optimizers(self, trainer: Trainer) -> None:
-        super().setup_optimizers(trainer)
-
-    @override
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
         """Wait for all workers. Lightning has no hooks for some phases of its start, but names its barriers there."""
         if self._peers is None or name == "Trainer.save_checkpoint":  # saving has waited for everybody already
