@@ -10,7 +10,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_decgan.callbacks.batches import find_callback
-from lightning_decgan.callbacks.fidelity import FidelityCallback, is_mirrored
+from lightning_decgan.callbacks.fidelity import FidelityCallback, has_same_network_as_first_release, is_mirrored
 from lightning_decgan.compat.lightning_api import LightningModule, ModelCheckpoint, Trainer, TrainerFn
 from lightning_decgan.strategy.evaluation.scored_sites import Change, Marks, compare_sites, present_sites, worst_score
 from lightning_decgan.utils.checks import check_choice
@@ -102,6 +102,8 @@ class BestCheckpoint(ModelCheckpoint):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Remembers the best score of the run that is resumed, if it is of the same features."""
         is_same = state_dict.get("features") == self._features
+        if "features" not in state_dict and has_same_network_as_first_release(self._features):
+            is_same = True  # version 0.1.0 did not name them, and a worse checkpoint must not replace its best
         # Lightning forgets the scores of another folder.
         super().load_state_dict({**state_dict, "dirpath": self.dirpath if is_same else None})
         if is_same:

@@ -51,6 +51,11 @@ def is_mirrored(module: LightningModule) -> bool:
     return isinstance(module, DecentralizedGANModule) and module.mirror
 
 
+def has_same_network_as_first_release(features: str | None) -> bool:
+    """Whether scores of version 0.1.0 on these features still count. It trained another classifier than today's."""
+    return features is not None and not features.endswith("_cnn")
+
+
 class FidelityCallback(Callback):
     """Logs distances between generated and real images under `fidelity/<features>/...` at every validation.
 
@@ -352,7 +357,10 @@ class FidelityCallback(Callback):
         return trainer.num_sanity_val_steps != math.inf or bool(self.history) or self._is_resumed
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Do nothing with a checkpoint of today: `load_state_dict` gets the scores."""
+        """Finds the history of version 0.1.0, which saved it under the name of the class alone."""
+        states, name = checkpoint.get("callbacks", {}), type(self).__qualname__
+        if name in states and has_same_network_as_first_release(self.features_name):
+            states.setdefault(self.state_key, states[name])
 
 
 def _score_apart(fidelity: Fidelity, strategy: Any) -> dict[str, float]:

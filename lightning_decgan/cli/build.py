@@ -86,9 +86,9 @@ def make_run(
     """
     import_from_here()  # the user's own classes
     _refuse_epochs(config)
+    changes = None if config.ckpt_path is None else Changes(config, typed or {})  # it replaces keys that are gone
     check_keys(config)
     _check_trainer(config)
-    changes = None if config.ckpt_path is None else Changes(config, typed or {})
     datamodule = _make_data(config, offer, changes)
     model = make(config, "model")
     for_sites = _for_sites(config, model, datamodule)

@@ -24,11 +24,12 @@ from lightning_decgan.cli.options.advice import Advice, resume_command
 from lightning_decgan.cli.options.config import trained_steps
 from lightning_decgan.cli.options.presets import TRANSLATE
 from lightning_decgan.cli.options.recipe import AUGMENTED_PASSES, images_a_step
-from lightning_decgan.cli.run_folder.migration import read_options
+from lightning_decgan.cli.run_folder.migration import has_other_split, read_options, stored_classes, upgrade
 from lightning_decgan.cli.run_folder.runs import CONFIG, run_folder
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.folder.left_out import listed
+from lightning_decgan.gan.networks.r3gan import halve_as_in
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.strategy.checkpoints.format import CheckpointError, lacks_shards, verify
@@ -57,7 +58,8 @@ class Changes:
         self._record = ImageRecord.read(self._content)
         file = run_folder(Path(self._path)) / CONFIG
         self._options_file = file if file.is_file() else None
-        self.lines: list[str] = []
+        with open_dict(config):
+            self.lines = upgrade(config, self._content)
         self.has_other_images, self.earlier_split = False, ""
 
     def check_length(self) -> None:
@@ -92,7 +94,8 @@ class Changes:
 
     def follow_classes(self, data: Any) -> list[int] | None:
         """Return the `class_order` that gives the classes of this data their old numbers, if they have others now."""
-        before, now = self._content.get(CLASSES_KEY) or [], names_of_classes(data)
+        now = names_of_classes(data)
+        before = stored_classes(self._content, now if contents_of(data) else ())
         if not before or self._config.get("num_classes") is None or getattr(data, "download", False):
             return None
         if not now and contents_of(data) is None:  # a DataModule may learn its classes when it is set up
@@ -178,6 +181,7 @@ class Changes:
         if not getattr(model, "strict_loading", True):
             return
         older = version_advice(self._content)
+        halve_as_in(self._content["state_dict"], model)
         found = {name: tuple(value.shape) for name, value in self._content["state_dict"].items()}
         mine = {name: tuple(value.shape) for name, value in model.state_dict().items()}
         if other := [name for name in mine.keys() | found.keys() if mine.get(name) != found.get(name)]:
@@ -218,12 +222,13 @@ class Changes:
             return
         split, before, now = data.split_digest(), self._record, ImageRecord.of(data)
         last_split = (self._content.get(SPLIT_KEY) or split).partition(" after ")[0]
-        if last_split != split:
-            self.earlier_split = self._content[SPLIT_KEY]
-        self.has_other_images = last_split != split or bool(before and now and before.digest != now.digest)
+        is_split_anew = last_split != split or has_other_split(self._config.data, self._content)
+        if is_split_anew:
+            self.earlier_split = self._content.get(SPLIT_KEY, "")
+        self.has_other_images = is_split_anew or bool(before and now and before.digest != now.digest)
         if self.has_other_images:
             counts = f" ({before.count:,} then, {now.count:,} now)" if before and now else ""
-            doubt = ", and some validation images may have been trained on" if last_split != split else ""
+            doubt = ", and some validation images may have been trained on" if is_split_anew else ""
             self.lines.append(
                 f"the images, their names or their split have changed{counts}: scores and best.ckpt begin anew{doubt}"
             )

@@ -5,6 +5,7 @@ To add one, write a class like these and put it into :data:`LOSSES`.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Protocol, TypeAlias
@@ -141,6 +142,9 @@ def get_loss(loss: LossSpec) -> GANLoss:
     """
     if isinstance(loss, str) and loss in LOSSES:
         return LOSSES[loss]
+    if loss in ("relativistic_average", "relativistic_average_hinge"):  # `load_from_checkpoint` passes a stored name
+        warnings.warn(f"the loss {loss} is gone: relativistic_pairing takes its place", stacklevel=2)
+        return LOSSES["relativistic_pairing"]
     if isinstance(loss, tuple | list) and len(loss) == 2 and all(map(callable, loss)):
         return SimpleNamespace(discriminator=loss[0], generator=loss[1])
     if isinstance(loss, type) or not (hasattr(loss, "discriminator") and hasattr(loss, "generator")):

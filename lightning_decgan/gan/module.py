@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from typing_extensions import override
 
 from lightning_decgan.compat.lightning_api import LightningModule, OptimizerLRScheduler, show_in_progress_bar
-from lightning_decgan.data.base import ImageDataModule
+from lightning_decgan.data import ImageDataModule, ImageFolderDataModule
 from lightning_decgan.gan.augment import DiffAugment, mirror_half
 from lightning_decgan.gan.checks import check_networks, check_range, each_of, treats_samples_independently
 from lightning_decgan.gan.ema import (
@@ -560,6 +560,15 @@ class DecentralizedGANModule(LightningModule, Objective):
         self.batches_seen = int(checkpoint.get("batches_seen", 0))
         if missing := [name for name in checkpoint.get("given_as_objects", ()) if name not in self._given]:
             warnings.warn(f"a checkpoint keeps no objects: give {' and '.join(missing)} again", stacklevel=2)
+        is_of_first_release = "batches_seen" in checkpoint and "given_as_objects" not in checkpoint
+        has_folder = isinstance(getattr(self._trainer, "datamodule", None), ImageFolderDataModule)
+        # `decgan train`, whose checkpoints have the entry "decgan", adapts to the difference and says so.
+        if (is_of_first_release or checkpoint.get("folder_reader") == 1) and has_folder and "decgan" not in checkpoint:
+            warnings.warn(
+                "version 0.1.0 began this run, and held other images back: some validation images may have been trained"
+                " on. If names of classes have accents, check their order, and correct it with class_order",
+                stacklevel=2,
+            )
 
     @property
     @override

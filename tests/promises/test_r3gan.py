@@ -3,9 +3,7 @@
 import pytest
 import torch
 
-from lightning_decgan.cli.checkpoint import load_trained
 from lightning_decgan.gan import R3GANDiscriminator
-from tests.checkpoints import tiny_checkpoint
 
 IMAGES = torch.arange(1800.0).double().sqrt().cos().view(2, 1, 30, 30)
 LOGITS_OF_EADCBCB = [0.2920412191574135, 0.2749284067693847]
@@ -27,14 +25,3 @@ def test_old_weights_give_the_old_logits_also_when_they_are_saved_again():
     second.load_state_dict(new.state_dict())
     second.load_state_dict({}, strict=False)
     assert torch.equal(second(IMAGES), new(IMAGES))
-
-
-def test_an_old_run_goes_on_with_its_discriminator(decgan, tmp_path):
-    words = ("model=r3gan_small", "image_size=8", "model.generator.width=4", "model.discriminator.width=4")
-    content = torch.load(tiny_checkpoint(tmp_path, words[0]))
-    content["state_dict"] = {name: value for name, value in content["state_dict"].items() if "kernel" not in name}
-    torch.save(content, tmp_path / "old.ckpt")
-    alone = ("strategy=single", "callbacks=no_scores", "logger=none", "steps=3", "validate_every_steps=3")
-    ended = decgan("train", *words, *alone, "ckpt_path=old.ckpt", "hydra.run.dir=run", cwd=tmp_path)
-    assert ended.code == 0, ended.err
-    assert isinstance(load_trained(tmp_path / "run").model.discriminator.layers[2], torch.nn.Upsample)

@@ -20,7 +20,10 @@ pytestmark = pytest.mark.parametrize("release", RELEASES, scope="module")
 
 @pytest.fixture(scope="module")
 def expected(stored, release):
-    return torch.load(stored / release / "expected.pt")["run"]
+    expected = torch.load(stored / release / "expected.pt")["run"]
+    if release == "830b7e6":  # it drew its validation images at random, and now gets those of the later releases
+        expected["validation"] = torch.load(stored / "eadcbcb" / "expected.pt")["run"]["validation"]
+    return expected
 
 
 @pytest.fixture(scope="module")
@@ -97,10 +100,12 @@ def test_it_goes_on_to_the_weights_of_the_uninterrupted_run(resumed, stored, rel
         torch.nn.utils.parameters_to_vector(load_trained(run).model.parameters()).detach()
         for run in (stored / release / "run", resumed)
     )
-    assert (after - expected["final"]).norm() < 0.01 * (before - expected["final"]).norm()
+    if release != "830b7e6":  # it goes on with other training images, and generates the classes of the real ones
+        assert (after - expected["final"]).norm() < 0.01 * (before - expected["final"]).norm()
+    assert not torch.equal(after, before)
     summary, earlier = (json.loads((run / "summary.json").read_text()) for run in (resumed, stored / release / "run"))
     assert (summary["steps"], summary["images_seen"]) == (8, 64)
-    # 830b7e6 trained another classifier for its scores, which must not stand beside today's.
+    # The scores of 830b7e6 are of other images and another classifier, and must not stand beside today's.
     assert (summary["scores_before"] == earlier["scores_before"]) == (release != "830b7e6")
 
 

@@ -236,7 +236,9 @@ def _class_order(trained: TrainedModel, data: ImageDataModule, stored: list[int]
     is_comparable = trained.model.class_table is None and len(trained.class_names) == len(names_of_classes(data)) > 0
     if not is_comparable or contents_of(data) is None:
         return stored
-    order = [number for number in match_classes(trained.class_names, trained.images, data) if number is not None]
+    # Version 0.1.0 stored no names, and sorted them as they are written.
+    names = sorted(names_of_classes(data)) if trained.class_names[0] == "class 0" else trained.class_names
+    order = [number for number in match_classes(names, trained.images, data) if number is not None]
     if len(order) < len(trained.class_names):
         return stored
     return None if order == sorted(order) else order
@@ -253,7 +255,7 @@ def _check_held_back(arguments: argparse.Namespace, trained: TrainedModel, data:
             " here may have been trained on; give the data of the run (--data-root), use --part test where the data has"
             f" test images, or compare with all images: {shlex.join([*command, '--part', 'all'])}"
         )
-    doubt = "the run was resumed on other images, so some of those that it holds back may have been trained on"
+    doubt = "the run began with other images or another split, so some validation images may have been trained on"
     if earlier and arguments.memorization:
         raise UsageError(f"--memorization needs unseen images, but {doubt}; for the scores: {shlex.join(command)}")
     if earlier:

@@ -10,6 +10,7 @@ import yaml  # type: ignore[import-untyped]
 
 from lightning_decgan.cli.arguments import SMALL_GENERATOR, UsageError, as_usage_error, one_line
 from lightning_decgan.cli.options.trust import TRUSTED_PACKAGES, is_trusted
+from lightning_decgan.cli.run_folder.migration import upgrade
 from lightning_decgan.cli.run_folder.runs import leaves
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 
@@ -29,15 +30,17 @@ def read_checkpoint(path: Path, trust_targets: bool) -> tuple[dict[str, Any], di
         raise UsageError(f"{path} cannot be read as a checkpoint of plain tensors and values: {reason}") from error
     if not isinstance(content, dict) or not isinstance(content.get(KEY), str) or "state_dict" not in content:
         raise UsageError(f"{path} was not written by decgan train; load it in Python with load_from_checkpoint")
-    return content, _parse_config(content[KEY], path, trust_targets)
+    return content, _parse_config(content, path, trust_targets)
 
 
-def _parse_config(text: str, path: Path, trust_targets: bool) -> dict[str, Any]:
+def _parse_config(content: dict[str, Any], path: Path, trust_targets: bool) -> dict[str, Any]:
     """The options that a checkpoint carries, if they name trusted classes only and read nothing of this machine."""
     with as_usage_error(yaml.YAMLError, prefix=f"the options in {path} are not valid YAML: "):
-        config = yaml.safe_load(text)
+        config = yaml.safe_load(content[KEY])
     if not isinstance(config, dict) or not all(isinstance(config.get(key), dict) for key in ("model", "data")):
         raise UsageError(f"the options in {path} must have the sections 'model' and 'data'")
+    with as_usage_error(TypeError, ValueError, prefix=f"the options in {path} are not valid: "):
+        upgrade(config, content)
     for where, value in leaves(config):
         if where == "data.root" and isinstance(value, str) and "${" in value:  # a folder may be called so
             config["data"]["root"] = Path(value)

@@ -24,6 +24,7 @@ from lightning_decgan.cli.run_folder.runs import find_checkpoint, leaves
 from lightning_decgan.data.class_table import ClassTable
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.networks.layers import ConditionalBatchNorm2d
+from lightning_decgan.gan.networks.r3gan import halve_as_in
 from lightning_decgan.strategy.checkpoints.format import CheckpointError, verify
 
 PLAYERS = "generator", "discriminator"
@@ -133,6 +134,7 @@ class Pretrained:
     @torch.no_grad()
     def _load(self, network: nn.Module, stored: dict[str, Tensor], classes: int | None, label: str) -> None:
         """Load all of a network but its class tables."""
+        halve_as_in(stored, network)
         own = network.state_dict()
         tables = _class_tables(network, classes)
         weights = stored | {name: value for name, value in own.items() if name.startswith(tables) and name in stored}

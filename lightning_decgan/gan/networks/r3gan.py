@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -123,8 +124,27 @@ class R3GANDiscriminator(ImageDiscriminator):
         self.head = ProjectionHead(widths[-1], num_classes)
         initialize(self)
 
-    def _load_from_state_dict(self, *args: Any, **kwargs: Any) -> None:
-        super()._load_from_state_dict(*args, **kwargs)
+    @override
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
+        halve_as_in(state_dict, self, prefix)
+        super()._load_from_state_dict(state_dict, prefix, *args, **kwargs)
+
+
+def halve_as_in(weights: Mapping[str, Any], network: nn.Module, prefix: str = "") -> None:
+    """Let each `R3GANDiscriminator` in a network halve its maps in the way that these weights were trained with.
+
+    Version 0.2.0 halved them by bilinear resizing, so its weights come without the kernel of `Halve`.
+    """
+    for name, module in list(network.named_modules()):
+        layers = f"{prefix}{name}.layers" if name else f"{prefix}layers"
+        if not isinstance(module, R3GANDiscriminator) or f"{layers}.0.weight" not in weights:
+            continue
+        places = [place for place, layer in enumerate(module.layers) if isinstance(layer, Halve | nn.Upsample)]
+        for place, size in zip(places, halved_sizes(module.image_size)[1:], strict=False):
+            if f"{layers}.{place}.kernel" not in weights:
+                module.layers[place] = nn.Upsample(size, mode="bilinear")
+            elif not isinstance(module.layers[place], Halve):
+                module.layers[place] = Halve().to(next(module.parameters()))
 
 
 class AppendClass(LabelledModule):
