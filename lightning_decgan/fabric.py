@@ -27,7 +27,7 @@ from lightning_decgan.compat.ddp_options import OPTIONS_OF_DDP, follow_options, 
 from lightning_decgan.compat.exits import watch_exits
 from lightning_decgan.compat.lightning_api import PACKAGE, ClusterEnvironment, set_rank_zero
 from lightning_decgan.compat.patches import patch
-from lightning_decgan.engine.connection import connect
+from lightning_decgan.engine.connection import connect, refuse_to_join
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.engine.plain_loop import PlainLoop
@@ -40,10 +40,11 @@ from lightning_decgan.gossip.run.seeds import RandomNumbers, draw_own_random_num
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import describe_error
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.membership.status import Status
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
-from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse, report_refusal
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.assignable import AssignableSettings
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
@@ -391,8 +392,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
 
     def _refuse_if_late(self, peers: Peers) -> None:
         if peers.world.is_outside:
-            report_refusal(peers.mesh, _TOO_LATE)
-            refuse(_TOO_LATE)
+            refuse_to_join(peers, _TOO_LATE)
 
     def _seed(self, engine: Engine, is_late: bool) -> None:
         """Leave the script's seeds as DDP would, unless workers skip steps: then seed them as a `Node` does."""

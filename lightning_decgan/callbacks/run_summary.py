@@ -17,7 +17,7 @@ from lightning_decgan.callbacks.class_histogram import ClassHistogram
 from lightning_decgan.callbacks.fidelity import FidelityCallback, images_of
 from lightning_decgan.callbacks.sample_grid import SampleGrid
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, SIGTERMException, Trainer, TrainerFn
-from lightning_decgan.launch.exit_codes import JOINS_AGAIN
+from lightning_decgan.launch.exits import JOINS_AGAIN
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.files import write_json_atomically
 

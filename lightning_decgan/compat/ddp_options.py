@@ -1,4 +1,4 @@
-"""The options of DDP that a script may keep. This module imports no library, as `ddp/wrapper.py` needs it early."""
+"""The options of DDP that a script may keep. This module imports no library, as `torchrun/` needs it early."""
 
 from __future__ import annotations
 

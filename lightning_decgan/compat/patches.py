@@ -2,7 +2,7 @@
 
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
-Python's code is not compared: `exits.py` replaces `sys.exit`, and `strategy/requeue.py` wraps `Process.start`.
+Python's code is not compared: `exits.py` replaces `sys.exit`, and `strategy/signals/requeue.py` wraps `Process.start`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _ACCELERATOR = f"{_CONNECTORS}.accelerator_connector"
 _SIGNALS = f"{_CONNECTORS}.signal_connector:_SignalConnector"
 
 PATCHES = {
-    # ---- on one Trainer, by strategy/routes.py and strategy/rerouting.py ----
+    # ---- on one Trainer, by strategy/replaced_methods.py and strategy/added_hooks.py ----
     f"{_LOOPS}:_TrainingEpochLoop.advance": "skips batches, and avoids a broadcast in each",
     f"{_LOOPS}:_TrainingEpochLoop.on_advance_end": "chooses the model and the data to validate",
     f"{_LOOPS}:_FitLoop.on_advance_start": "takes over the seeds that hooks have set",
@@ -39,7 +39,7 @@ PATCHES = {
     "lightning.pytorch.callbacks:ModelCheckpoint.on_train_batch_end": "avoids comparing clocks in each batch",
     "lightning.pytorch.callbacks:ModelCheckpoint.file_exists": "shares its collective with the save that follows",
     "lightning.pytorch.callbacks:Timer.on_train_batch_end": "avoids comparing clocks in each batch",
-    # ---- on Lightning and torch, by strategy/rerouting.py ----
+    # ---- on Lightning and torch, by strategy/added_hooks.py ----
     "lightning.pytorch.trainer.call:_call_lightning_module_hook": "sees whether on_train_batch_start ends the epoch",
     f"{_ACCELERATOR}:_AcceleratorConnector._check_config_and_set_final_flags": "accepts the strategy on Apple's GPU",
     f"{_ACCELERATOR}:ParallelStrategy": "is hidden during that check",
@@ -47,7 +47,7 @@ PATCHES = {
     # ---- by fabric.py and strategy/sync_batchnorm.py ----
     "torch.nn.parallel:DistributedDataParallel.register_comm_hook": "is given to Fabric's wrapper, and does nothing",
     "torch.nn.modules.batchnorm:_BatchNorm.forward": "normalizes over the batches of a machine's devices",
-    # ---- by strategy/like_ddp.py, strategy/rerouting.py and strategy/launchers.py ----
+    # ---- by like_ddp.py, added_hooks.py, signals/ and worker_processes.py of strategy/ ----
     "lightning.pytorch:Trainer.model": "is a proxy with DDP's attributes",
     f"{_LOOPS}.fetchers:_PrefetchDataFetcher.__next__": "is behind a proxy that yields this worker's share",
     f"{_SIGNALS}._sigterm_notifier_fn": "does not wait in a broadcast",
@@ -68,7 +68,7 @@ PATCHES = {
     "torchmetrics:Metric.sync": "gathers states only within a site",
     "torchmetrics:Metric._wrap_compute": "averages the sites' values",
     "torchmetrics:Metric.compute": "does the same for the metrics that exist already",
-    # ---- only under `decgan run`, by strategy/autoload.py and ddp/hooks.py ----
+    # ---- only under `decgan run`, by strategy/autoload.py and torchrun/hooks.py ----
     f"{_ACCELERATOR}:_AcceleratorConnector.__init__": "puts gossip in the place of DDP",
     "lightning.fabric.connector:_Connector.__init__": "puts gossip in the place of DDP",
     "lightning.pytorch.tuner:Tuner.scale_batch_size": "searches without gossip on a Trainer for one device",

@@ -14,10 +14,10 @@ from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.tensors.codebooks import correct_means
+from lightning_decgan.launch.activity import Activity
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.peers.transport.waits import Wait, waiting
 
 _log = logging.getLogger("lightning_decgan")

@@ -26,13 +26,13 @@ from lightning_decgan.gossip.model.layout import Layout
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import token_for, without_rest_of_storage
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.group import Group
-from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Share, as_tensor
 from lightning_decgan.peers.protocols.objects import pack, unpack
-from lightning_decgan.peers.rendezvous.elastic import refuse
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.link import Lane
+from lightning_decgan.utils.checksum import checksum
 
 _PERIOD_STEPS = 16
 _BYTES_IN_A_STEP = 1 << 15  # on average, for one buffer; a larger one gets a longer period

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from typing import NoReturn
 
 from lightning_decgan.gossip.run import metric_states
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.tensors.codebooks import keep_default_local
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.backend import make_default_group
 from lightning_decgan.peers.rendezvous import meeting
-from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher, current_launcher
+from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher, current_launcher, report_refusal
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.utils.terminal import show_log
@@ -51,3 +53,9 @@ def connect(
     make_default_group(peers)  # each time, as the user's code may have destroyed it
     keep_default_local()
     return peers
+
+
+def refuse_to_join(peers: Peers, reason: str) -> NoReturn:
+    """Tell the run why this worker cannot take part, log that, and exit."""
+    report_refusal(peers.mesh, reason)
+    refuse(reason)

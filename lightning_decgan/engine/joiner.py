@@ -32,14 +32,14 @@ from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.run.pacing import Pacing
 from lightning_decgan.gossip.run.roster import Roster
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
+from lightning_decgan.launch.activity import Activity
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import State
-from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.peers.transport.waits import Wait, waiting
 
 _log = logging.getLogger("lightning_decgan")
@@ -92,7 +92,7 @@ class Joiner:
         freshness = self._worker.freshness
         # Hooks that save a checkpoint may have collectives. Right after a validation a checkpoint would hold the mean,
         # but only the model's own tensors can be rounded or left out.
-        with self._worker.peers.world.among(Participants.SOLO), self._worker.consensus.set_aside():
+        with self._worker.peers.world.solo(), self._worker.consensus.set_aside():
             self._server.serve(Age(self._steps, freshness.amount, freshness.is_stale))
 
     @waiting(Wait.JOINING)

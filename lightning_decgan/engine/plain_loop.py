@@ -19,7 +19,7 @@ from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed
-from lightning_decgan.peers.rendezvous.elastic import refuse
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.utils.local_state import without_local_state

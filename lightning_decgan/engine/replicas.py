@@ -28,8 +28,8 @@ from lightning_decgan.gossip.run.freshness import Freshness
 from lightning_decgan.gossip.tensors.fragments import Blocks, Span
 from lightning_decgan.gossip.tensors.views import as_real, sample
 from lightning_decgan.peers.group import NEXT_BATCH, Group
-from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.utils.casting import as_bytes
+from lightning_decgan.utils.checksum import checksum
 
 _log = logging.getLogger("lightning_decgan")
 _T = TypeVar("_T")

@@ -14,6 +14,6 @@ A worker has three identifiers. Its *name* is a random integer that identifies i
 see in the log. Its *rank* is its index among the workers that are present. A variable called `worker` holds a number.
 """
 
-from lightning_decgan.peers.errors import GivenUp, PeerError, RunEnded, WorkerFailed, WorkerLost
+from lightning_decgan.peers.errors import GivenUp, GroupBroken, PeerError, RunEnded, WorkerFailed, WorkerLost
 
-__all__ = ["GivenUp", "PeerError", "RunEnded", "WorkerFailed", "WorkerLost"]
+__all__ = ["GivenUp", "GroupBroken", "PeerError", "RunEnded", "WorkerFailed", "WorkerLost"]

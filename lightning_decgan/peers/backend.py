@@ -25,7 +25,6 @@ from torch.futures import Future
 
 from lightning_decgan.compat.patches import check_torch, patch
 from lightning_decgan.peers.errors import WorkerLost
-from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Share, as_tensor, widened
 from lightning_decgan.peers.protocols.objects import Objects
 from lightning_decgan.peers.protocols.tensor_lists import TensorLists, gather_lists
@@ -33,6 +32,7 @@ from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.link import Lane
 from lightning_decgan.utils.casting import as_bytes
+from lightning_decgan.utils.checksum import checksum
 
 _log = logging.getLogger("lightning_decgan")
 

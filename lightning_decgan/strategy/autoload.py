@@ -7,7 +7,7 @@ must not fail. `TORCH_DEVICE_BACKEND_AUTOLOAD=0` turns it off; `import lightning
 
 In a worker of `decgan run`, the same import hook does two more things. It passes the arguments of each Trainer and
 Fabric through `takeover.py`, and it gives Hydra the time at which `decgan run` began, so that all workers choose the
-same output folder. There `install` also prepares torch for scripts without Lightning (`ddp/hooks.py`).
+same output folder. There `install` also prepares torch for scripts without Lightning (`torchrun/hooks.py`).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _CONNECTORS = {  # for each module, the class that reads the arguments of a Trai
 }
 _HYDRA = "hydra.core.utils"
 _SHARDING = "torch.distributed.fsdp", "deepspeed"
-_DDP_HOOKS = "lightning_decgan.ddp.hooks"
+_DDP_HOOKS = "lightning_decgan.torchrun.hooks"
 _START_METHODS = {
     "decentralized_gossip": "popen",
     "decentralized_gossip_spawn": "spawn",

@@ -16,14 +16,13 @@ from lightning_decgan.compat.lightning_api import (
     DDPStrategy,
     LightningModule,
 )
+from lightning_decgan.engine import collective_calls
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.sharing.policy import STAYS, describe_error, is_single_number, without_rest_of_storage
 from lightning_decgan.peers import PeerError, WorkerLost
-from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous import meeting
-from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher, current_launcher
+from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.strategy import like_ddp
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
@@ -224,7 +223,7 @@ class WorkerStrategy(DDPStrategy):
     @property
     @override
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        is_solo = self._peers is not None and self._peers.world.participants is Participants.SOLO
+        is_solo = self._peers is not None and self._peers.world.is_solo
         if (self.is_outside or is_solo) and not self.trainer.training:
             return {"num_replicas": 1, "rank": 0}
         if self._peers is None or self.settings.mode.has_rounds:
@@ -263,7 +262,7 @@ class WorkerStrategy(DDPStrategy):
 
     @override
     def set_world_ranks(self) -> None:
-        if isinstance(current_launcher(), ElasticLauncher) and not isinstance(
+        if isinstance(self.run.launcher, ElasticLauncher) and not isinstance(
             self.cluster_environment, start.OpenEnvironment
         ):
             self.cluster_environment = start.OpenEnvironment()
@@ -298,7 +297,7 @@ class WorkerStrategy(DDPStrategy):
         raise WorkerLost(f"the worker of rank {src} was lost before its broadcast")
 
     def _broadcast(self, own: Any, source: int) -> Any:
-        received = like_ddp.broadcast(self.peers, own, source)
+        received = collective_calls.broadcast(self.peers, own, source)
         self.run.update_members()
         return received
 
@@ -322,7 +321,8 @@ class WorkerStrategy(DDPStrategy):
     def reduce(self, tensor: Any, group: Any | None = None, reduce_op: Any = "mean") -> Any:
         if self._peers is None or group is not None or not isinstance(tensor, Tensor):
             return super().reduce(tensor, group, reduce_op)
-        like_ddp.reduce(self.run, tensor, reduce_op)
+        collective_calls.reduce(self.peers, tensor, reduce_op)
+        self.run.update_members()
         return tensor
 
     @override
@@ -343,14 +343,14 @@ class WorkerStrategy(DDPStrategy):
         is_own_error = isinstance(error, Exception) and not isinstance(error, PeerError)
         self._peers.swaps.close()  # this process may wait for the others to exit while they wait for its next message
         if is_own_error and self.is_open:  # the script may catch the error, and the others would keep waiting
-            self._peers.world.participants = Participants.ECHO
+            self._peers.world.begin_echoing()
             self._peers.mesh.error_name = type(error).__name__
             meeting.disconnect()
         elif is_own_error and self.world_size > 1:  # a single worker may still save a checkpoint
             self._peers.mesh.fail(describe_error(error, self.run.sites.is_private))
         if self.engine is not None:
             self.engine.optimizers.close()  # a step that has failed has left its learning rates scaled
-        self._until_handled.enter_context(self._peers.world.among(Participants.ECHO))
+        self._until_handled.enter_context(self._peers.world.echoing())
 
     @override
     def on_exception(self, exception: BaseException) -> None:

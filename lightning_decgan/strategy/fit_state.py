@@ -15,8 +15,9 @@ from lightning_decgan.gossip.run.seeds import RandomNumbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
-from lightning_decgan.peers.protocols.world import Participants
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
+from lightning_decgan.peers.rendezvous.launcher import Launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.data.resume import DataOrder
@@ -38,6 +39,10 @@ class Stage(enum.Enum):
 
 class Run:
     """One worker's shared state across the runs of a Trainer. Pickling it leaves out connections and threads.
+
+    The strategy itself sets the attributes, in the phases of `gossip_strategy.py`, and its parts read them. Only three
+    parts write too: the training loop ends the `stage` and gives a joining worker the run's `traits`, `checkpoints/`
+    sets `read_own_checkpoint`, and `signals/requeue.py` sets `before_batch`, `may_requeue` and `is_training`.
 
     Attributes:
         settings: the gossip settings.
@@ -100,6 +105,11 @@ class Run:
         return self.connection
 
     @property
+    def launcher(self) -> Launcher:
+        """The launcher that has started this process."""
+        return current_launcher()
+
+    @property
     def sites(self) -> Sites:
         """The grouping of the workers into sites, each of which has the same data on all its workers."""
         return Sites(self.peers, self.settings)
@@ -135,6 +145,11 @@ class Run:
         mesh = self.peers.mesh
         return is_first_of_machine(mesh.members.own, [*mesh.view.rows.values()])
 
+    @property
+    def is_first_of_command(self) -> bool:
+        """Whether this worker keeps files for the `decgan run` that has started it."""
+        return self.launcher.is_first_of_command(self.peers)
+
     def tell_rank(self) -> None:
         """Give Lightning's rank-zero decorators this worker's rank."""
         world = self.peers.world
@@ -143,7 +158,7 @@ class Run:
     def update_members(self) -> None:
         """Drop lost workers and update the ranks. The first of the remaining workers then logs and saves."""
         world = self.peers.world
-        if world.participants is not Participants.ALL or self.trainer.state.finished:
+        if not world.is_with_others or self.trainer.state.finished:
             return
         engine = self.engine if self.stage else None
         is_report_due = engine is not None and engine.roster.is_due

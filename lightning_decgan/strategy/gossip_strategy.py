@@ -44,30 +44,30 @@ from lightning_decgan.gossip.optimizers.optimizer_state import on_this_machine
 from lightning_decgan.gossip.run.seeds import RandomNumbers
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
+from lightning_decgan.launch.activity import Activity
 from lightning_decgan.peers.backend import BACKEND
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
-from lightning_decgan.peers.protocols.world import LAST, Participants
-from lightning_decgan.peers.rendezvous.elastic import current_launcher
-from lightning_decgan.peers.transport.activity import Activity
-from lightning_decgan.strategy import internals, like_ddp, rerouting, routes, sync_batchnorm
+from lightning_decgan.strategy import added_hooks, internals, replaced_methods, sync_batchnorm
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints import best_model, loading
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.data import resume
-from lightning_decgan.strategy.elastic.own_pace import OwnSteps
 from lightning_decgan.strategy.evaluation.scored_sites import ScoredSites
 from lightning_decgan.strategy.evaluation.setup import EVALUATIONS, Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.access_tracking import AccessTracker
-from lightning_decgan.strategy.launchers import ScriptLauncher, SpawnLauncher
+from lightning_decgan.strategy.like_ddp import Unwrapped
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
-from lightning_decgan.strategy.loop.equal_pace import EqualSteps
+from lightning_decgan.strategy.loop.asynchronous import AsynchronousSteps
+from lightning_decgan.strategy.loop.rounds import RoundSteps
 from lightning_decgan.strategy.loop.steps import Steps
 from lightning_decgan.strategy.outputs.gossip_stats import Monitoring
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
+from lightning_decgan.strategy.signals.handlers import wrap_signal_handlers
 from lightning_decgan.strategy.startup import finished_fits, start
+from lightning_decgan.strategy.worker_processes import ScriptLauncher, SpawnLauncher
 from lightning_decgan.utils.checks import check_choice
 from lightning_decgan.utils.temporary import changed
 
@@ -278,7 +278,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self._planned_workers = 0  # until a Trainer has this strategy
         plugins = accelerator, parallel_devices, cluster_environment, checkpoint_io, precision_plugin
         super().__init__(run, workers_per_device, *plugins, process_group_backend=BACKEND, start_method=start_method)
-        rerouting.allow_apples_gpu()
+        added_hooks.allow_apples_gpu()
 
     def __repr__(self) -> str:
         # A Trainer from the other Lightning package quotes this text when it refuses the object.
@@ -303,11 +303,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         model = super().model
         if self.steps is None or self.engine is None:
             return model
-        return like_ddp.Unwrapped(model, self.determine_ddp_device_ids(), self.engine.gradients.sync)  # type: ignore[return-value]
+        return Unwrapped(model, self.determine_ddp_device_ids(), self.engine.gradients.sync)  # type: ignore[return-value]
 
     @model.setter
     def model(self, model: Module | None) -> None:
-        if type(model) is like_ddp.Unwrapped:
+        if type(model) is Unwrapped:
             model = model.module
         self._model = model
 
@@ -349,7 +349,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def setup_environment(self) -> None:
         trainer = self.trainer
-        routes.install(trainer)
+        replaced_methods.install(trainer)
         # Tensors that are created in inference mode cannot be changed in place later. That matters only on the CPU:
         # when Lightning moves a model back from a GPU, it replaces them with ordinary copies.
         if self.root_device.type == "cpu":
@@ -361,12 +361,12 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             best_model.restore_paths(trainer)
             self.run.reported_length = None
             if not self.settings.mode.has_rounds:
-                rerouting.watch_length(trainer)
+                added_hooks.watch_length(trainer)
         super().setup_environment()
         if self.is_fitting:
             self.run.draws = RandomNumbers(self.peers, self.root_device)
-        self._until_setup.enter_context(rerouting.no_group_for_preparing())
-        prepares = self._until_setup.enter_context(current_launcher().preparing(self.peers))
+        self._until_setup.enter_context(added_hooks.no_group_for_preparing())
+        prepares = self._until_setup.enter_context(self.run.launcher.preparing(self.peers))
         if prepares is not None:
             self._until_setup.enter_context(changed(self.cluster_environment, prepares=prepares))
 
@@ -388,7 +388,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.evaluate = self.settings.flags.get("evaluate", self.evaluate)
         mesh, world, collectives, _ = self.peers
         mesh.members.timeout, mesh.world_timeout = timeouts  # replaces the timeouts of an earlier Trainer
-        world.participants = Participants.ALL
+        world.meet_others()
         collectives.outlive_losses = self.is_open
         collectives.prepare = self.logs.reduce
         world.on_rank_read = lambda: self.run.accesses.note_rank()  # each `fit` has another tracker
@@ -460,13 +460,13 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         adapter = TrainerAdapter(run, self.files, self.evaluate)
         engine = Engine(adapter, self.peers, self.settings, interrupt=run.check_signal)
         run.engine = engine
-        steps_class: type[EqualSteps | OwnSteps] = OwnSteps
+        steps_class: type[RoundSteps | AsynchronousSteps] = AsynchronousSteps
         if self.settings.mode.has_rounds:
-            steps_class = EqualSteps
+            steps_class = RoundSteps
         run.stage = Stage.SETUP
         self._adapter = adapter
         self.steps = steps_class(run, engine, adapter, self.logs, self.evaluations, self.checkpoints)
-        self.trainer.callbacks.insert(0, rerouting.FirstHooks())
+        self.trainer.callbacks.insert(0, added_hooks.FirstHooks())
 
     @override
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
@@ -484,7 +484,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         elif name == "train_dataloader()":
             self.run.data_order.forget_loaders()
         elif name == "run-stage":
-            like_ddp.wrap_signal_handlers(self.run)
+            wrap_signal_handlers(self.run)
             if self.steps:
                 self.run.stage = Stage.TRAINING
                 internals.complete_saved_batch(self.trainer)
@@ -690,7 +690,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
                 with Activity("ending the training"):
                     finished_fits.keep_result(run)
             trainer.callbacks = [
-                callback for callback in trainer.callbacks if not isinstance(callback, rerouting.FirstHooks)
+                callback for callback in trainer.callbacks if not isinstance(callback, added_hooks.FirstHooks)
             ]
             self.evaluations.end_fit()
             self.steps = None
@@ -709,7 +709,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if self._peers is not None:
             self._peers.collectives.outlive_losses = self.is_open
             # Collectives are matched by their position in the training. Those that follow get one after the last epoch.
-            self._peers.world.enter_after_training((LAST, LAST, 1))
+            self._peers.world.enter_after_training()
         super().teardown()
         if self.engine is not None:
             self.engine.consensus.follow()

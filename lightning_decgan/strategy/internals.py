@@ -1,4 +1,4 @@
-"""Reads and sets the private state of Lightning's loops and callbacks. `routes.py` replaces their methods."""
+"""Reads and sets the private state of Lightning's loops and callbacks. `replaced_methods.py` replaces their methods."""
 
 from __future__ import annotations
 

@@ -33,25 +33,31 @@ FORMS = {
 
 
 class Climber(LightningModule):
-    """The workers' mean grows by 1 in each step, whatever they exchange; the workers themselves move apart."""
+    """The workers' mean grows by `slope` in each step, whatever they exchange; the workers themselves move apart."""
 
-    def __init__(self):
+    def __init__(self, slope=1.0):
         super().__init__()
+        self.slope = slope
         self.weight = torch.nn.Parameter(torch.zeros(600, dtype=torch.float64))
         self.register_buffer("statistic", torch.ones(3))
 
     def training_step(self, batch, batch_idx):
-        return -self.weight.sum() * (0.9 + 0.2 * self.global_rank)
+        return -self.slope * self.weight.sum() * (0.9 + 0.2 * self.global_rank)
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=1.0)
 
 
-def climb(folder, form, steps, resumed=None, **settings):
+def slope_of(form):
+    """At their own pace workers skip steps by the clock, so only a mean that does not climb is known in advance."""
+    return 0.0 if form == "own pace" else 1.0
+
+
+def climb(folder, form, steps, resumed=None, slope=1.0, **settings):
     """The last step, by how much the mean has grown, and the lines about what starts afresh."""
     saver = ModelCheckpoint(folder, "last", every_n_train_steps=3, enable_version_counter=False)
     settings = {"callbacks": [saver, *settings.pop("callbacks", ())], "enable_checkpointing": True, **settings}
-    module, trainer = Climber(), make_trainer(DecentralizedGossipStrategy(**form), 2, max_steps=steps, **settings)
+    module, trainer = Climber(slope), make_trainer(DecentralizedGossipStrategy(**form), 2, max_steps=steps, **settings)
     lines = []
     handler = logging.Handler()
     handler.emit = lambda record: lines.append(record.getMessage())
@@ -68,7 +74,8 @@ def pairs(tmp_path_factory):
     folder = tmp_path_factory.mktemp("pairs")
     cases = {saved: (climb, folder / saved, FORMS[saved], 6) for saved in FORMS}
     for saved, resumed in itertools.permutations(FORMS, 2):
-        cases[f"{saved} > {resumed}"] = climb, folder / "again", FORMS[resumed], 10, folder / saved / "last.ckpt"
+        file = folder / saved / "last.ckpt"
+        cases[f"{saved} > {resumed}"] = climb, folder / "again", FORMS[resumed], 10, file, slope_of(resumed)
     return run_cases(2, cases)
 
 
@@ -76,7 +83,7 @@ def pairs(tmp_path_factory):
 def test_a_run_goes_on_under_other_settings_and_keeps_its_mean(pairs, saved, resumed):
     (steps, mean, lines), (its_steps, its_mean, its_lines) = pairs[f"{saved} > {resumed}"]
     assert (steps, its_steps, its_mean) == (10, 10, mean)
-    assert mean > 0 if resumed == "own pace" else mean == pytest.approx(4)
+    assert mean == pytest.approx(4 * slope_of(resumed), abs=1e-6)
     has_other_links = saved != "own pace" and (saved, resumed) != ("auto", "own pace")
     assert (len(lines), its_lines) == (has_other_links, [])
 

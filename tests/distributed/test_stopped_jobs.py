@@ -15,7 +15,7 @@ import psutil
 import pytest
 import torch
 
-from lightning_decgan.strategy.requeue import _blocked_in_new_processes
+from lightning_decgan.strategy.signals.requeue import _blocked_in_new_processes
 from tests import seeds
 from tests.distributed.stopped_script import BATCHES
 from tests.distributed.workers import free_port

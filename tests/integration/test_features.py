@@ -13,7 +13,6 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from lightning_decgan.data import DigitsDataModule, ImageDataModule, InMemoryImages
-from lightning_decgan.ddp.watch import Watch
 from lightning_decgan.metrics import (
     ClassifierFeatures,
     ExtractorFeatures,
@@ -26,6 +25,7 @@ from lightning_decgan.metrics import (
     train_classifier_features,
 )
 from lightning_decgan.metrics import features as features_module
+from lightning_decgan.torchrun.watch import Watch
 
 
 class Squares(ImageDataModule):

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from lightning_decgan.engine import join_state
 from lightning_decgan.gossip.joining import entry
 from lightning_decgan.gossip.run.clock import BatchRecord, Clock
 from lightning_decgan.peers.group import Group
@@ -14,7 +15,6 @@ from lightning_decgan.peers.membership.members import Members, Row, State
 from lightning_decgan.peers.protocols.objects import pack
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.mesh import Mesh
-from lightning_decgan.strategy.elastic import join_state
 
 
 class Newcomer:

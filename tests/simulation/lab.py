@@ -31,7 +31,6 @@ from lightning.pytorch.trainer.connectors import checkpoint_connector
 from lightning.pytorch.utilities import rank_zero_only
 from torch.distributed import distributed_c10d as c10d
 
-from lightning_decgan.ddp import worker as ddp_worker
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.run import clock
 from lightning_decgan.gossip.run.site_metrics import SiteMetrics
@@ -40,10 +39,13 @@ from lightning_decgan.peers import backend
 from lightning_decgan.peers.rendezvous import elastic, meeting
 from lightning_decgan.peers.transport import dial, mesh, place, security
 from lightning_decgan.peers.transport.local import LocalBackend
-from lightning_decgan.strategy import gossip_strategy  # noqa: F401  # loads what is changed
-from lightning_decgan.strategy import launchers as launcher  # loads what is changed
+from lightning_decgan.strategy import (
+    gossip_strategy,  # noqa: F401  # loads what is changed
+    worker_processes,
+)
 from lightning_decgan.strategy.checkpoints import each_machine  # loads what is changed
 from lightning_decgan.strategy.startup import takeover
+from lightning_decgan.torchrun import worker as ddp_worker
 from tests.simulation import kernel, local
 from tests.simulation.network import Network
 
@@ -245,7 +247,7 @@ class Lab:
         separate(backend, "_store")
         separate(SiteMetrics, "current")
         separate(ddp_worker, "current")
-        separate(launcher, "_launches")
+        separate(worker_processes, "_launches")
         separate(takeover, "_has_named_one")
         separate(each_machine, "_saved", dict)
         separate(rank_zero_only, "rank")

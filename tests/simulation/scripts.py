@@ -6,7 +6,7 @@ from functools import partial
 
 import torch.distributed as dist
 
-from lightning_decgan.ddp import hooks, worker
+from lightning_decgan.torchrun import hooks, worker
 
 
 def launch(script, rank, workers, options):

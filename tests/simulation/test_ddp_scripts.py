@@ -13,11 +13,11 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils.data import DistributedSampler
 
 from lightning_decgan import Node
-from lightning_decgan.ddp import hooks
-from lightning_decgan.ddp.lag_limit import LEAD_STEPS
-from lightning_decgan.ddp.watch import Watch
-from lightning_decgan.ddp.wrapper import DistributedDataParallel
 from lightning_decgan.peers import PeerError
+from lightning_decgan.torchrun import hooks
+from lightning_decgan.torchrun.lag_limit import LEAD_STEPS
+from lightning_decgan.torchrun.watch import Watch
+from lightning_decgan.torchrun.wrapper import DistributedDataParallel
 from tests.simulation.runners import simulated
 from tests.simulation.scripts import launch, start
 
@@ -365,7 +365,7 @@ def test_a_torch_that_no_longer_fits_a_patch_is_named(lab, name):
     elif name == "pg_options":
         dist.new_group = c10d.new_group = lambda backend=None, options=None, device_id=None: None
     elif name == "_to_kwargs":
-        del dist.utils._to_kwargs, sys.modules["lightning_decgan.ddp.wrapper"]
+        del dist.utils._to_kwargs, sys.modules["lightning_decgan.torchrun.wrapper"]
     elif name == "monitored_barrier":
         del dist.monitored_barrier
     else:

@@ -14,12 +14,12 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node, OptimisticSOAP
-from lightning_decgan.ddp import hooks, worker
-from lightning_decgan.ddp.wrapper import DistributedDataParallel
 from lightning_decgan.engine.replicas import END_OF_STEP
 from lightning_decgan.peers.errors import GroupBroken
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.transport import limits
+from lightning_decgan.torchrun import hooks, worker
+from lightning_decgan.torchrun.wrapper import DistributedDataParallel
 from lightning_decgan.utils.temporary import changed
 from tests.distributed.models import make_trainer
 from tests.simulation.groups import GROUPED, on_machines, start_machine

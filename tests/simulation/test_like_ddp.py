@@ -21,9 +21,9 @@ from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.compat import ddp_options
-from lightning_decgan.ddp.wrapper import DistributedDataParallel
 from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
 from lightning_decgan.strategy import autoload
+from lightning_decgan.torchrun.wrapper import DistributedDataParallel
 from tests.distributed.models import make_trainer
 from tests.simulation import commands, scripts
 from tests.simulation.groups import on_machines

@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from lightning_decgan.ddp.wrapper import DistributedDataParallel
 from lightning_decgan.engine.core import Engine
+from lightning_decgan.torchrun.wrapper import DistributedDataParallel
 from tests.simulation.commands import results_of
 from tests.simulation.runners import simulated
 from tests.simulation.scripts import launch, start

@@ -12,10 +12,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
-from lightning_decgan.ddp import hooks, worker
-from lightning_decgan.ddp.wrapper import DistributedDataParallel
 from lightning_decgan.engine import gradients
 from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
+from lightning_decgan.torchrun import hooks, worker
+from lightning_decgan.torchrun.wrapper import DistributedDataParallel
 from tests.distributed.models import make_trainer
 from tests.simulation.runners import simulated
 

@@ -14,9 +14,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
-from lightning_decgan.ddp.wrapper import DistributedDataParallel
 from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
 from lightning_decgan.gossip.outer import OuterNesterov
+from lightning_decgan.torchrun.wrapper import DistributedDataParallel
 from tests.distributed.models import make_trainer
 from tests.simulation import scripts
 from tests.simulation.runners import simulated

@@ -7,7 +7,7 @@ from lightning_decgan.gossip.averaging.edits import Edits
 from lightning_decgan.gossip.model.inventory import Inventory
 from lightning_decgan.gossip.sharing.declarations import Declarations
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
-from lightning_decgan.peers.protocols.checksum import checksum
+from lightning_decgan.utils.checksum import checksum
 
 DTYPES = [torch.bool, torch.uint8, torch.bfloat16, torch.float32, torch.float64, torch.int64, torch.complex128]
 

@@ -14,9 +14,9 @@ from torch.nn.utils.parametrize import register_parametrization
 
 from lightning_decgan.compat.lightning_api import LightningEnvironment
 from lightning_decgan.gan.networks import DCGANDiscriminator
-from lightning_decgan.strategy.launchers import _end, let_parametrized_layers_travel
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
+from lightning_decgan.strategy.worker_processes import _end, let_parametrized_layers_travel
 
 
 def _through_a_process_boundary(module: nn.Module) -> nn.Module:

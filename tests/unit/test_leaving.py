@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lightning_decgan.strategy.leaving import Leaving
+from lightning_decgan.strategy.signals.leaving import Leaving
 
 
 @pytest.mark.parametrize("moment", [("__enter__", "return"), ("__exit__", "call")], ids=["taken", "to be released"])

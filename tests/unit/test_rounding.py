@@ -8,7 +8,7 @@ import torch
 from lightning_decgan.gossip.joining import packing
 from lightning_decgan.gossip.joining.roles import Role
 from lightning_decgan.gossip.tensors.rounding import MOST_LEVELS, expected_bytes, restore_blocks, round_blocks
-from lightning_decgan.peers.transport.activity import Activity
+from lightning_decgan.launch.activity import Activity
 
 
 @pytest.mark.parametrize("levels", [1, 2.5, 31, 126, 128, 1000, MOST_LEVELS])

@@ -16,9 +16,8 @@ from lightning_decgan.compat.lightning_api import Callback, LightningModule, Tra
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
 from lightning_decgan.data.folder.left_out import listed
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.protocols.transfer import check_not_over
-from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.elastic import refuse
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 
@@ -201,7 +200,7 @@ class OwnResults(Callback):
     def on_fit_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Draws this machine's real images."""
         if _is_follower(trainer) and (grid := find_callback(trainer, SampleGrid)):
-            with trainer.strategy.peers.world.among(Participants.SOLO):
+            with trainer.strategy.peers.world.solo():
                 grid.on_fit_start(trainer, pl_module)
 
     def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
@@ -212,7 +211,7 @@ class OwnResults(Callback):
     def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
         """Draws samples as a worker that is alone would."""
         if _is_follower(trainer) and (grid := find_callback(trainer, SampleGrid)):
-            with trainer.strategy.peers.world.among(Participants.SOLO):
+            with trainer.strategy.peers.world.solo():
                 grid.on_validation_end(trainer, pl_module)
 
 

@@ -23,7 +23,7 @@ from lightning_decgan.cli.launch.inviting import hide_key, invite, own_address, 
 from lightning_decgan.cli.launch.misplaced import check_flags
 from lightning_decgan.cli.launch.supervisor import RETURN_SECONDS, SIBLING_SECONDS, Supervisor, say
 from lightning_decgan.launch.description import Launch
-from lightning_decgan.launch.exit_codes import WORKERS_LOST
+from lightning_decgan.launch.exits import WORKERS_LOST
 from lightning_decgan.launch.invitation import (
     MACHINE_OPTIONS,
     MOST_WORKERS,

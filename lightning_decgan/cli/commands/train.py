@@ -51,7 +51,7 @@ from lightning_decgan.cli.run_folder.runs import (
     runs_below,
 )
 from lightning_decgan.launch.description import Launch
-from lightning_decgan.launch.exit_codes import WORKERS_LOST
+from lightning_decgan.launch.exits import WORKERS_LOST
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.utils.temporary import changed, restored_environment
@@ -331,7 +331,7 @@ def _fit(
     from lightning_decgan.cli.callbacks.log_file import warnings_in_file
     from lightning_decgan.cli.callbacks.stopping import SaveAndStop, StopOnSignals
     from lightning_decgan.compat.lightning_api import call_loading
-    from lightning_decgan.strategy.launchers import let_parametrized_layers_travel
+    from lightning_decgan.strategy.worker_processes import let_parametrized_layers_travel
 
     # The gossip strategy's launcher does so too; those of Lightning, which strategy=ddp has, do not.
     let_parametrized_layers_travel(model)

@@ -18,13 +18,13 @@ from lightning_decgan.gossip.averaging.weighing import Lag, Report, Weighing
 from lightning_decgan.gossip.averaging.zeros import Zeros
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.model.inventory import Inventory, is_mask_or_spectral_vector
+from lightning_decgan.launch.activity import Activity
 from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.protocols.all_reduce import Weights, squared_norm
 from lightning_decgan.peers.protocols.averages import average
-from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Collectives
-from lightning_decgan.peers.transport.activity import Activity
+from lightning_decgan.utils.checksum import checksum
 from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")

@@ -16,7 +16,7 @@ from torch.nn import Module
 
 from lightning_decgan.gossip.model.inventory import statistics
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, without_rest_of_storage
-from lightning_decgan.peers.protocols.checksum import checksum
+from lightning_decgan.utils.checksum import checksum
 
 
 class Edits:

@@ -37,9 +37,9 @@ from lightning_decgan.gossip.tensors.rounding import (
 )
 from lightning_decgan.gossip.tensors.views import sample
 from lightning_decgan.peers.protocols.all_reduce import Encoder, Weights, all_reduce, senders, squared_norm
-from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Collectives, Share
 from lightning_decgan.utils.casting import convert
+from lightning_decgan.utils.checksum import checksum
 
 References = Mapping[str, Mapping[str, Tensor]]
 """Tensors in main memory that the other workers may have too, by their kind and then by their name."""

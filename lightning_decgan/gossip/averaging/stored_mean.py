@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_map_only
 
 from lightning_decgan.gossip.model.inventory import Inventory
 from lightning_decgan.gossip.tensors.views import as_real, memory_of
-from lightning_decgan.peers.protocols.checksum import checksum
+from lightning_decgan.utils.checksum import checksum
 from lightning_decgan.utils.temporary import changed
 
 

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from lightning_decgan.gossip.tensors.device import CPU, DeviceEvent, has_streams
 from lightning_decgan.gossip.tensors.views import sample
-from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Collectives, Share
+from lightning_decgan.utils.checksum import checksum
 
 _SAMPLED_NUMBERS = 256
 _LOOK_STEPS = 256  # sparse tensors are looked for after so many steps, and at the powers of two before

@@ -11,10 +11,11 @@ from typing import Any
 from lightning_decgan.gossip.model.consistency import explain_differences, explain_other_code
 from lightning_decgan.gossip.run.clock import Clock
 from lightning_decgan.gossip.run.grouping import leaders_of
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import TICK_SECONDS, State
 from lightning_decgan.peers.protocols.transfer import BREAK_TIMEOUTS, check_not_over
-from lightning_decgan.peers.rendezvous.elastic import refuse, report_refusal
+from lightning_decgan.peers.rendezvous.elastic import report_refusal
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.mesh import Mesh
 

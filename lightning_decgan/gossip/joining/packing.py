@@ -27,7 +27,7 @@ from lightning_decgan.gossip.joining.roles import Role, is_large
 from lightning_decgan.gossip.tensors.fragments import BLOCK
 from lightning_decgan.gossip.tensors.rounding import restore_blocks, round_blocks
 from lightning_decgan.gossip.tensors.views import memory_of
-from lightning_decgan.peers.protocols.checksum import checksum
+from lightning_decgan.utils.checksum import checksum
 
 Form = Literal["exact", "small", "without weights"]
 

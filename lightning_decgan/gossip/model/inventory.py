@@ -19,8 +19,8 @@ from torch.nn.parameter import is_lazy
 from torch.nn.utils.parametrizations import _SpectralNorm
 
 from lightning_decgan.gossip.tensors.views import as_real, sample
-from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.utils.casting import convert
+from lightning_decgan.utils.checksum import checksum
 
 _SAMPLED_NUMBERS = 256
 _RECENT_SAMPLES = 3

@@ -16,8 +16,8 @@ from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Span
 from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.gossip.tensors.views import as_real
-from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.utils.casting import convert
+from lightning_decgan.utils.checksum import checksum
 
 _BLOCKS_AT_A_TIME = 1 << 14
 

@@ -31,7 +31,7 @@ class Status(TypedDict, total=False):
     #: Whether other machines see this worker under another address than its own.
     is_behind_router: bool
 
-    # ---- what the worker trains: engine/core.py, gossip/run/sites.py, strategy/elastic/loaders.py ----
+    # ---- what the worker trains: engine/core.py, gossip/run/sites.py, strategy/loop/loaders.py ----
     #: A hash of the model's description and the settings.
     work: str
     #: The fields of `gossip.run.sites.Data`, which describe the worker's training data.
@@ -70,7 +70,7 @@ class Status(TypedDict, total=False):
     #: The fields of `Figures`: what it has trained and sent, and how long it has waited.
     figures: Sequence[Any]
 
-    # ---- its progress: gossip/run/, gossip/joining/entry.py, strategy/elastic/, strategy/loop/ ----
+    # ---- its progress: gossip/run/, gossip/joining/entry.py, engine/epoch_ends.py, strategy/loop/ ----
     #: The session, and the furthest batch record (`BatchRecord`) that the worker knows of.
     furthest: Sequence[Any]
     #: The session, the epoch and the number of its last batch, and its learning rates after that batch.
@@ -83,7 +83,7 @@ class Status(TypedDict, total=False):
     fetched: Sequence[Any]
     #: As `fetched`, but for the last batch that it has begun, where `on_train_batch_start` may end the epoch.
     begun: Sequence[Any]
-    #: The session, and the plan of an epoch whose share it will finish in time (`strategy/elastic/promises.py`).
+    #: The session, and the plan of an epoch whose share it will finish in time (`strategy/loop/promises.py`).
     promise: Sequence[int]
     #: The session and the epoch in which it has run out of data, at equal pace.
     idle: Sequence[int]

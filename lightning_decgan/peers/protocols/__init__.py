@@ -4,6 +4,5 @@ swaps.py                  exchanges messages between two neighbours
 world.py, collectives.py  provide ranks and collectives
 all_reduce.py             takes the mean of many numbers with them; averages.py applies that to models
 transfer.py, objects.py   send a large file so that it outlives a break, and serialise objects
-checksum.py               lets workers compare tensors without sending them
 results.py                keeps the results of finished trainings for workers that join a later one
 """

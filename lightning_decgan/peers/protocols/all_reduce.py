@@ -22,8 +22,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from lightning_decgan.launch.activity import count_bytes
 from lightning_decgan.peers.protocols.collectives import Attempt, Collectives, Share, Shares
-from lightning_decgan.peers.transport.activity import count_bytes
 
 Weights = Mapping[int, float] | None
 """Each worker's weight in a mean, which is 0 if it is not listed. None takes the numbers of the first worker alone."""

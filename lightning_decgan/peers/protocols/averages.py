@@ -10,11 +10,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from lightning_decgan.launch.activity import Activity, count_bytes
 from lightning_decgan.peers.protocols.all_reduce import Encoder, Weights, all_reduce
-from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.peers.protocols.collectives import Attempt, Collectives, Share
-from lightning_decgan.peers.transport.activity import Activity, count_bytes
 from lightning_decgan.utils.casting import as_bytes
+from lightning_decgan.utils.checksum import checksum
 
 _LEAST_PASSED_BYTES, _MOST_PIECES = 1 << 17, 256  # limits on the pieces in which `_spread` sends the weights
 _FIRST_FREE_PHASE = 2  # `Collectives` uses the phases 0 and 1 of a call itself

@@ -23,9 +23,9 @@ from typing import IO, NamedTuple
 
 import numpy as np
 
+from lightning_decgan.launch.activity import Activity
 from lightning_decgan.peers.errors import RunEnded, WorkerLost
 from lightning_decgan.peers.membership.members import ENDED, TICK_SECONDS, State
-from lightning_decgan.peers.transport.activity import Activity
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import NOTHING, Lane
 from lightning_decgan.peers.transport.mesh import Mesh

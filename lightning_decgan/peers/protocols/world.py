@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from lightning_decgan.peers.membership.members import State
 from lightning_decgan.peers.transport.mesh import Mesh
@@ -64,12 +64,27 @@ class World:
     def size(self) -> int:
         """The number of workers, or 1 while this worker is solo."""
         self.asked.add("size")
-        return 1 if self.participants is Participants.SOLO else len(self.workers)
+        return 1 if self.is_solo else len(self.workers)
 
     @property
     def is_first(self) -> bool:
         """Whether this worker has rank 0."""
-        return self.participants is Participants.SOLO or self.workers[0] == self._mesh.worker
+        return self.is_solo or self.workers[0] == self._mesh.worker
+
+    @property
+    def is_solo(self) -> bool:
+        """Whether this worker acts as rank 0 of 1."""
+        return self.participants is Participants.SOLO
+
+    @property
+    def is_with_others(self) -> bool:
+        """Whether collectives reach the other workers, as this one is neither solo nor echoing."""
+        return self.participants is Participants.ALL
+
+    @property
+    def is_after_training(self) -> bool:
+        """Whether the program is past the last batch of its training."""
+        return self.moment[:1] == (LAST,)
 
     @property
     def is_outside(self) -> bool:
@@ -96,10 +111,10 @@ class World:
             self.refresh()
             self.on_enter()
 
-    def enter_after_training(self, moment: Moment) -> None:
-        """Advance to a moment after the training. Ranks stay, since finished workers may leave at any time."""
+    def enter_after_training(self) -> None:
+        """Advance to the moment after the training. Ranks stay, since finished workers may leave at any time."""
         with self._mesh.changed:
-            self.moment = moment
+            self.moment = LAST, LAST, 1
             self.on_enter()
 
     def refresh(self) -> None:
@@ -112,8 +127,24 @@ class World:
         self._tell_ranks()
 
     def _tell_ranks(self) -> None:
-        workers = [self._mesh.worker] if self.participants is Participants.SOLO else self.workers
+        workers = [self._mesh.worker] if self.is_solo else self.workers
         self.on_ranks(workers.index(self._mesh.worker), len(workers))
+
+    def solo(self) -> AbstractContextManager[None]:
+        """Return a context within which this worker is rank 0 of 1, and its collectives reach nobody."""
+        return self.among(Participants.SOLO)
+
+    def echoing(self) -> AbstractContextManager[None]:
+        """Return a context within which collectives reach nobody, and give this worker's value for every rank."""
+        return self.among(Participants.ECHO)
+
+    def begin_echoing(self) -> None:
+        """Echo from now on, because the workers can no longer meet."""
+        self.participants = Participants.ECHO
+
+    def meet_others(self) -> None:
+        """Let collectives reach the other workers again."""
+        self.participants = Participants.ALL
 
     @contextmanager
     def among(self, participants: Participants) -> Iterator[None]:

@@ -6,17 +6,13 @@ import functools
 import logging
 import math
 import os
-import signal
 import socket
-import sys
-import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import NoReturn
 
 from lightning_decgan.launch.description import Launch
-from lightning_decgan.launch.exit_codes import BAD_INPUT
+from lightning_decgan.launch.exits import end_after, refuse
 from lightning_decgan.launch.invitation import (
     Invitation,
     WrongKey,
@@ -311,27 +307,3 @@ def _hear_refusal(mesh: Mesh, message: Message) -> bool:
     host, reason = message.head
     mesh.board.door.refusals.note(f"a worker on {host}", reason)
     return True  # the acknowledgement
-
-
-def refuse(reason: str) -> NoReturn:
-    """Log the reason and exit with `BAD_INPUT`. After any other error, `decgan run` would restart this process."""
-    _log.error("%s", reason)
-    raise SystemExit(BAD_INPUT)
-
-
-def end_after(parent: int, is_free: Callable[[], bool] = lambda: False) -> None:
-    """Kill this process when its parent is gone, unless `is_free` has reported by then that it can go on alone."""
-    # On Windows the parent's ID stays after it has exited, and may belong to a virtual environment's launcher.
-    if sys.platform == "win32":
-        return
-
-    def watch() -> None:
-        while os.getppid() == parent:
-            if is_free():
-                return
-            time.sleep(TICK_SECONDS)
-        with suppress(OSError):  # the terminal may be gone too
-            print("The process that started this worker is gone, so the worker ends too.", file=sys.stderr, flush=True)
-        os.kill(os.getpid(), getattr(signal, "SIGKILL", signal.SIGTERM))
-
-    threading.Thread(target=watch, name="parent", daemon=True).start()

@@ -12,7 +12,7 @@ import os
 import time
 from typing import NoReturn
 
-from lightning_decgan.launch.exit_codes import BAD_INPUT
+from lightning_decgan.launch.exits import BAD_INPUT
 from lightning_decgan.launch.journal import Journal, Note, Training
 
 _log = logging.getLogger("lightning_decgan")

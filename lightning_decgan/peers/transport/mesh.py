@@ -24,9 +24,9 @@ import numpy as np
 import psutil
 from typing_extensions import override
 
+from lightning_decgan.launch.activity import current_transfer
 from lightning_decgan.peers.errors import GivenUp, PeerError, WorkerFailed, name_of_failure
 from lightning_decgan.peers.membership.members import FAILED, FINISHED, TICK_SECONDS, Endpoint, Members, Row, State
-from lightning_decgan.peers.transport.activity import current_transfer
 from lightning_decgan.peers.transport.dispatcher import Dispatcher, Message
 from lightning_decgan.peers.transport.link import NOTHING, Lane, Link
 from lightning_decgan.peers.transport.place import Place, machine_name

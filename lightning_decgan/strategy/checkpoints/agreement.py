@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from lightning_decgan.peers import WorkerLost
-from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy.evaluation import means
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run
@@ -73,7 +72,7 @@ def agree(run: Run, evaluations: Evaluations, path: str | Path, inquiry: Inquiry
     engine, trainer, world = run.engine, run.trainer, run.peers.world
     # The workers cannot meet after an interrupt, so the first one saves its own state.
     if trainer.interrupted and world.size > 1:
-        world.participants = Participants.ECHO
+        world.begin_echoing()
     if run.peers.collectives.is_alone:
         return None
     try:
@@ -85,7 +84,7 @@ def agree(run: Run, evaluations: Evaluations, path: str | Path, inquiry: Inquiry
         if not trainer.state.finished:
             raise
         # Many scripts save on the main worker only. The other workers have then reached the end of the script.
-        world.participants = Participants.ECHO
+        world.begin_echoing()
         world.refresh()  # if the first worker is gone, the next one writes
         return None
     names, tokens, are_recent, votes = zip(*offers, strict=True)

@@ -13,7 +13,6 @@ import secrets
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
-from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy.checkpoints.catalog import Catalog, Record
 from lightning_decgan.strategy.checkpoints.sending import ensure_local
 from lightning_decgan.strategy.fit_state import Run
@@ -83,7 +82,7 @@ def bring_to_each_machine(run: Run, catalog: Catalog) -> None:
 def _bring(run: Run, catalog: Catalog, file: str, stamp: list[int]) -> str:
     """Return this machine's file for the first worker's, which has this stamp; "" if it could not get one."""
     found = file if stamp_of(file) == stamp else catalog.own_file_like(file)
-    is_wanted = bool(file) and not found and current_launcher().is_first_of_command(run.peers)
+    is_wanted = bool(file) and not found and run.is_first_of_command
     target = file if run.peers.world.is_first else _free_name(file)
     if ensure_local(target, run, is_wanted):
         found = target

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.gossip.averaging.edits import fingerprints
-from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.utils.files import stamp_of
@@ -135,7 +134,7 @@ class Catalog:
 
     def is_own(self, path: str) -> bool:
         """Whether this machine has saved a checkpoint under this name, in this run or in the one that it resumes."""
-        in_journal = {saved.path for saved in current_launcher().journal.checkpoints()}
+        in_journal = {saved.path for saved in self._run.launcher.journal.checkpoints()}
         return path in self.saved_as or path in self.resumed_paths or self._files.place(path) in in_journal
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from lightning_decgan.peers.transport.activity import Activity
+from lightning_decgan.launch.activity import Activity
 from lightning_decgan.strategy.fit_state import Run
 
 

@@ -8,7 +8,6 @@ from collections.abc import Callable
 
 from lightning_decgan.compat.lightning_api import CheckpointIO
 from lightning_decgan.gossip.sharing.policy import token_for
-from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy import internals
@@ -37,7 +36,7 @@ def save_on_each_machine(peers: Peers, path: str, step: int, write: Callable[[],
     if launcher.is_first_of_command(peers):
         try:
             if "://" not in path and stamp_of(path) != first_stamp:
-                with peers.world.among(Participants.SOLO):
+                with peers.world.solo():
                     write()
                 internals.wait_until_written(plugin)
                 for old, stamp in _saved.items():

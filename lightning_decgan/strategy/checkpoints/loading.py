@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, rank_zero_info, rank_zero_warn
-from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints import own_files, own_state, site_filter
@@ -51,7 +50,7 @@ class Loader:
                 weights_only = is_weights_only(args[0] if args else kwargs.get("weights_only"))
                 run.read_own_checkpoint = partial(own_state.read, str(path), run, weights_only)
             return
-        restart = current_launcher().restart
+        restart = self._run.launcher.restart
         is_tuning = any(getattr(callback, "_early_exit", False) for callback in run.trainer.callbacks)
         if restart.must_resume and run.is_fitting and not is_tuning:
             try:
@@ -91,7 +90,7 @@ class Loader:
         if not all(are_own_copies):
             path = self._catalog.find(first_id, path)
         source = nullcontext(path) if all(are_own_copies) else local_copy(path, run, completes=not is_private)
-        trusted_digests = own_files.of_all_workers(run.peers) if run.connection else own_files.digests
+        trusted_digests = own_files.of_all_workers(run)
         with stored.explain_unpickling_error(path), source as file:
             is_of_other_site = file != path and (is_private or run.peers.collectives.is_between_sites())
             is_trusted = not is_of_other_site and (not weights_only or own_files.is_among(file, trusted_digests))

@@ -13,8 +13,8 @@ from collections.abc import Collection
 from fsspec.core import url_to_fs
 
 from lightning_decgan.compat.lightning_api import Trainer, takes
-from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.checkpoints.format import unsafe_objects
+from lightning_decgan.strategy.fit_state import Run
 
 _READ_BYTES = 1 << 20
 _IS_NEEDED = not takes(Trainer.fit, "weights_only")
@@ -29,11 +29,11 @@ def remember(path: str | os.PathLike) -> None:
         digests.add(_digest(path))
 
 
-def of_all_workers(peers: Peers) -> set[str]:
+def of_all_workers(run: Run) -> set[str]:
     """Return the digests of all workers if their objects may be unpickled, else this worker's. All must call this."""
-    if not _IS_NEEDED or not peers.collectives.may_unpickle():
+    if not _IS_NEEDED or run.connection is None or not run.peers.collectives.may_unpickle():
         return digests
-    return digests.union(*peers.collectives.gather_values("load_checkpoint", sorted(digests)).values())
+    return digests.union(*run.peers.collectives.gather_values("load_checkpoint", sorted(digests)).values())
 
 
 def is_among(path: str | os.PathLike, written: Collection[str]) -> bool:

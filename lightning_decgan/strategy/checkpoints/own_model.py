@@ -15,9 +15,7 @@ from contextlib import contextmanager
 from torch import Tensor
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
-from lightning_decgan.peers.errors import GroupBroken, RunEnded
-from lightning_decgan.peers.protocols.world import LAST
-from lightning_decgan.peers.rendezvous.elastic import current_launcher
+from lightning_decgan.peers import GroupBroken, RunEnded
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
@@ -39,7 +37,7 @@ class OwnModel:
 
     def __init__(self, run: Run, checkpoints: Checkpoints) -> None:
         self._run, self._checkpoints = run, checkpoints
-        self._launcher, self._is_needed = current_launcher(), run.settings.mode.is_open
+        self._launcher, self._is_needed = run.launcher, run.settings.mode.is_open
         self.path: str | None = None
         self.has_trained = False
         self._before_validation: dict[Tensor, Tensor] = {}
@@ -125,7 +123,7 @@ class OwnModel:
         if self._checkpoints.last_saved is not None:
             path, _ = self._checkpoints.last_saved
             folders.append(os.path.dirname(path) or os.curdir)
-        if self._run.trainer.interrupted and self._run.peers.world.moment[:1] == (LAST,):
+        if self._run.trainer.interrupted and self._run.peers.world.is_after_training:
             folders.append(self._run.trainer.default_root_dir)  # the script may have been about to save after `fit`
         return next(iter(folders), None)
 

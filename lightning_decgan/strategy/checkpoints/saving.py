@@ -14,9 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import rank_zero_warn
-from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.elastic import current_launcher
-from lightning_decgan.peers.transport.activity import Activity
+from lightning_decgan.launch.activity import Activity
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model, own_files, own_state, site_filter
 from lightning_decgan.strategy.checkpoints import format as stored
@@ -95,7 +93,7 @@ class Checkpoints:
         With `is_last=False` it is an additional file, and the run's last checkpoint stays the one that it was.
         """
         before = self.written, self.last_saved
-        with self._run.peers.world.among(Participants.SOLO), changed(self, _together=None):
+        with self._run.peers.world.solo(), changed(self, _together=None):
             self.write(internals.dump_checkpoint(self._run.trainer), path, None)
         self.finish()
         if is_last:
@@ -249,7 +247,7 @@ class Checkpoints:
     def _note_on_disk(self, checkpoint: dict[str, Any], file: str) -> None:
         """Tell `decgan run` that this machine has a checkpoint."""
         if self._run.stage is not Stage.SETUP:
-            current_launcher().journal.note_checkpoint(file, self._step, can_resume="optimizer_states" in checkpoint)
+            self._run.launcher.journal.note_checkpoint(file, self._step, can_resume="optimizer_states" in checkpoint)
 
     @property
     def _plugin(self) -> Any:

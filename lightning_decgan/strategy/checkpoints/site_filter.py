@@ -14,7 +14,6 @@ from typing import Any
 from lightning_decgan.compat.lightning_api import PACKAGE, ModelCheckpoint
 from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.gossip.sharing.policy import STAYS, SharingPolicy, completed, is_incomplete
-from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_paths
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, with_plain_settings
@@ -65,7 +64,7 @@ def from_other(checkpoint: dict[str, Any], run: Run) -> dict[str, Any]:
     if (datamodule := type(run.trainer.datamodule).__qualname__) in saved:
         checkpoint.setdefault(datamodule, saved[datamodule])
     if is_incomplete(checkpoint):
-        with run.peers.world.among(Participants.SOLO):  # hooks that save a checkpoint may have collectives
+        with run.peers.world.solo():  # hooks that save a checkpoint may have collectives
             own = saved or _own_entries(run)
         never_own = (*_OF_THE_TRAINER, "callbacks", MANIFEST_KEY)
         completed(checkpoint, {key: value for key, value in own.items() if key not in never_own})
@@ -91,7 +90,7 @@ def callback_state_from_other(callback: Any, state: Any, run: Run, saved: Any = 
     if saved is not None:
         return completed(state, saved) if isinstance(saved, Mapping) else saved
     try:
-        with run.peers.world.among(Participants.SOLO):
+        with run.peers.world.solo():
             own = callback.state_dict()
     except Exception as error:  # it may need a batch first
         _log.warning("%s keeps its own state, which it cannot save yet: %r", type(callback).__name__, error)

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from lightning_decgan.gossip.averaging.weighing import Lag
-from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.utils.temporary import changed
@@ -85,7 +84,7 @@ class Means:
         """Compute the mean; all workers must call this. `is_evaluated` says whether `fit` ends with the mean model."""
         run, engine = self._run, self._run.engine
         assert engine is not None
-        is_last = run.peers.world.moment[:1] == (LAST,) or (
+        is_last = run.peers.world.is_after_training or (
             run.stage is Stage.TRAINING and internals.is_ending(run.trainer)
         )
         # With rounds a checkpoint also holds each worker's own weights.

@@ -18,7 +18,6 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lightning_decgan.compat.lightning_api import EarlyStopping, ModelCheckpoint
 from lightning_decgan.gossip.run.sites import data_of, do_digests_match
-from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 from lightning_decgan.strategy.fit_state import Run
@@ -173,7 +172,7 @@ class ScoredSites:
         self.have_changed = True
         consequences = [*self._start_anew()]
         is_open = run.settings.mode.is_open
-        if current_launcher().is_first_of_command(run.peers) if is_open else run.is_first_of_machine:
+        if run.is_first_of_command if is_open else run.is_first_of_machine:
             what = "a site has joined" if change is Change.NEW else "a site is absent"
             step = run.trainer.fit_loop.epoch_loop.batch_progress.total.processed
             text = f"{what}, so the scores from step {step} on cannot be compared with those before"

@@ -9,7 +9,6 @@ from typing import Any
 
 from lightning_decgan.compat.lightning_api import MisconfigurationException
 from lightning_decgan.gossip.run.generators import get_random_state, go_on_from
-from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.evaluation.means import Means, Vote
 from lightning_decgan.strategy.fit_state import Run
@@ -151,7 +150,7 @@ class Evaluations:
                     "the script's Trainer is for one device, so each worker predicts all samples. To give each a"
                     " share, say Trainer(strategy='ddp')"
                 )
-            self._until_predicted.enter_context(world.among(Participants.SOLO))
+            self._until_predicted.enter_context(world.solo())
 
     def end_predictions(self) -> None:
         """Undo `choose_predictions`."""
@@ -202,7 +201,7 @@ class Evaluations:
             return False
         loop = internals.validation_loop(trainer)
         # The other workers may not be creating loaders at this point, so collectives must stay local.
-        with world.among(Participants.ECHO), changed(trainer.state, stage=trainer.state.stage):
+        with world.echoing(), changed(trainer.state, stage=trainer.state.stage):
             trainer.validating = True
             try:
                 internals.make_loaders(loop, anew=is_outdated)

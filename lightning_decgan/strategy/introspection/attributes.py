@@ -32,11 +32,11 @@ from lightning_decgan.gossip.optimizers.lr_scale import GROUP_KEY
 from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, is_single_number
 from lightning_decgan.gossip.tensors.views import sample
-from lightning_decgan.peers.protocols.checksum import checksum
 from lightning_decgan.strategy.introspection import snapshots
 from lightning_decgan.strategy.introspection.hooks import is_library, named_callbacks
 from lightning_decgan.strategy.introspection.snapshots import PLAIN
 from lightning_decgan.utils.casting import as_bytes
+from lightning_decgan.utils.checksum import checksum
 
 DATA_PATHS = ("trainer.datamodule", "trainer.train_dataloader.dataset")
 """The paths of the data, whose attributes are sent only if they are declared shared."""

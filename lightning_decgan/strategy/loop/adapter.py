@@ -14,12 +14,11 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from lightning_decgan.compat.lightning_api import BaseFinetuning, ModelCheckpoint, Timer, move_data_to_device
 from lightning_decgan.compat.patches import patch
+from lightning_decgan.engine.connection import refuse_to_join
 from lightning_decgan.gossip.model.inventory import shadow_weights
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules, set_rates
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, token_for, without_rest_of_storage
-from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.elastic import refuse, report_refusal
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_filter, site_paths
 from lightning_decgan.strategy.checkpoints.format import with_plain_settings
@@ -71,8 +70,7 @@ class TrainerAdapter:
         try:
             yield
         except StateLacking as error:
-            report_refusal(self._run.peers.mesh, str(error))
-            refuse(f"this worker cannot join: {error}")
+            refuse_to_join(self._run.peers, f"this worker cannot join: {error}")
 
     def modules(self) -> list[Module]:
         """Return the LightningModule, followed by the moving averages that are kept outside it."""
@@ -236,7 +234,7 @@ class TrainerAdapter:
         The replay stops once their class or function names match those on the worker that has sent `program`.
         """
         trainer = self._trainer
-        with self._run.peers.world.among(Participants.ECHO), self.ignoring_known_parameters():
+        with self._run.peers.world.echoing(), self.ignoring_known_parameters():
             for epoch in epochs:
                 if not self.state_transfer.differing(program["state"]["kinds"]):
                     break

@@ -1,14 +1,14 @@
-"""The part of the training loop that is the same whether or not slower workers skip batches.
+"""The part of the training loop that all runs have in common.
 
-`routes.py` routes three methods of Lightning's loop to `Steps`. Each runs at a moment: a tuple that names a point in
-the training. Collectives of different workers are paired if they are called at the same moment.
+`replaced_methods.py` hands three methods of Lightning's loop to `Steps`. Each runs at a moment: a tuple that names a
+point in the training. Collectives of different workers are paired if they are called at the same moment.
 
     advance       a batch               moment (epoch, batch, 0)
     after_batch   perhaps a validation  moment (epoch, batch, 1)
     end_epoch     the hooks at its end  moment (epoch, LAST, 2), then (epoch + 1, 0, 0) for the next one's start
 
-Two subclasses add the rest. In `equal_pace.py` all workers train every batch. In `own_pace.py` a slower worker may skip
-batches, and the collectives that divide the data among the workers run before a batch, at (epoch, batch, -1).
+Two subclasses add the rest. In `rounds.py` all workers go through the same batches. In `asynchronous.py` they may come
+and go, and the collectives that divide the data among them run before a batch, at (epoch, batch, -1).
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from collections.abc import Callable
 from typing import Any
 
 from lightning_decgan.engine.core import Engine
+from lightning_decgan.engine.edit_notices import Notices
+from lightning_decgan.engine.epoch_ends import Ends
+from lightning_decgan.engine.step_counts import StepCounts
 from lightning_decgan.gossip.averaging.edits import Edits
+from lightning_decgan.launch.activity import Activity
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.stop import Stop
-from lightning_decgan.peers.transport.activity import Activity
-from lightning_decgan.strategy import internals, rerouting
+from lightning_decgan.strategy import added_hooks, internals
 from lightning_decgan.strategy.checkpoints.own_model import OwnModel
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.hooks import has_hook, is_users_hook
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
-from lightning_decgan.strategy.loop.hook_edits import Notices
-from lightning_decgan.strategy.loop.step_counts import StepCounts
 from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
-from lightning_decgan.strategy.loop.uneven_inputs import Ends
 from lightning_decgan.strategy.outputs.metric_sync import Logs
-from lightning_decgan.strategy.outputs.progress import show_progress
+from lightning_decgan.strategy.outputs.progress import TrainerDetails
 from lightning_decgan.utils.temporary import changed
 
 
@@ -79,20 +79,23 @@ class Steps:
         assert run.draws is not None
         self.draws = run.draws
         self.edits = Edits(run.module)
-        self._notices = Notices(engine, self.edits, self._trainer)
+        self._notices = Notices(engine, self.edits, self._has_epoch_hooks)
         self.edits.open()
-        show_progress(self._trainer)
+        run.launcher.progress.details = TrainerDetails(self._trainer)
 
     def close(self) -> None:
         """Stop watching the other workers and reporting progress, at the end of `fit`."""
         for part in (self._stop, self._stream_ends, self._early_ends):
             part.close()
-        show_progress(None)
+        self._run.launcher.progress.details = None
 
     @property
     def _is_at_epoch_start(self) -> bool:
         """Whether this worker is at the moment (epoch, 0, 0): it has entered an epoch, but none of its batches."""
         return self._world.moment[1:] == (0, 0)
+
+    def _has_epoch_hooks(self) -> bool:
+        return has_hook(self._trainer, "on_train_epoch_start", "on_train_epoch_end")
 
     # ---- what differs with the pace ----
 
@@ -105,7 +108,7 @@ class Steps:
         """Start the timers and enter the first epoch. Call this after `Engine.begin` has started or joined the run."""
         module = self._run.module
         if not module.automatic_optimization and is_users_hook(module, "training_step"):
-            self._step_counts = StepCounts(self._trainer, self._engine)
+            self._step_counts = StepCounts(self._engine)
         self._time_limits.begin_timing()
         self._evaluations.begin_training()
         if not getattr(self._run.module, "_draws_own_latents", False):
@@ -163,9 +166,9 @@ class Steps:
             self._world.participants = Participants.SOLO
             try:
                 see_batch_start = self._see_batch_start if is_training and self._may_end_early else None
-                with rerouting.seeing_batch_start(see_batch_start):
+                with added_hooks.seeing_batch_start(see_batch_start):
                     original(
-                        rerouting.Batches(internals.fetcher(self._trainer), lambda: self._begin_batch(participants))
+                        added_hooks.Batches(internals.fetcher(self._trainer), lambda: self._begin_batch(participants))
                     )
             finally:
                 self.draws.restore(keeps_new_seed=True)
@@ -224,7 +227,7 @@ class Steps:
         """Share the changes that hooks have made to the model, once the hooks before a batch have run."""
         if self._run.stage is Stage.TRAINING:
             self.edits.close()
-            self._notices.exchange()
+            self._notices.exchange(self._trainer.current_epoch)
             self.own_model.has_trained = True
             self._global_step_before = self._trainer.global_step
             # An optimizer such as L-BFGS calls `training_step` several times.
@@ -237,7 +240,8 @@ class Steps:
         if self._step_counts is not None:
             position = self._trainer.current_epoch, self._batches.current.ready
             steps = self._trainer.global_step - self._global_step_before
-            self._step_counts.after_training_step(position, steps, self._workers_with_data)
+            if missing := self._step_counts.count_missing(position, steps, self._workers_with_data):
+                internals.set_global_step(self._trainer, self._trainer.global_step + missing)
 
     @property
     def _may_only_follow(self) -> bool:
@@ -316,8 +320,9 @@ class Steps:
         with self._evaluations.ending_epoch():
             self._logs.end_epoch()
             original()
-        if self._step_counts is not None and not 0 <= self._trainer.max_steps <= self._trainer.global_step:
-            self._step_counts.end_epoch()
+        has_all_steps = 0 <= self._trainer.max_steps <= self._trainer.global_step
+        if self._step_counts is not None and not has_all_steps and (skipped := self._step_counts.end_epoch()):
+            internals.set_global_step(self._trainer, self._trainer.global_step - skipped)
         self._notices.is_due = True
         self.follow_stop()
         self._enter_epoch()

@@ -17,11 +17,11 @@ import torch
 from torch import Tensor
 from torchmetrics import Metric
 
+from lightning_decgan.engine.collective_calls import combine_values, reduce
+from lightning_decgan.engine.step_values import StepValues
 from lightning_decgan.gossip.sharing.policy import token_for
-from lightning_decgan.peers.backend import reduction
-from lightning_decgan.strategy import internals, like_ddp
+from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.fit_state import Run
-from lightning_decgan.strategy.outputs.step_values import StepValues
 from lightning_decgan.strategy.traits import monitored_names
 from lightning_decgan.utils.temporary import changed
 
@@ -63,7 +63,8 @@ class Logs:
         if self._logged is not None:
             self._reduced.discard(self._logged)
             if self._run.connection is not None and self._is_monitored(self._logged):
-                like_ddp.reduce(self._run, value, reduce_op)
+                reduce(self._run.peers, value, reduce_op)
+                self._run.update_members()
                 self._reduced.add(self._logged)
             return value
         # This is the second call for a mean. The first has returned the finished mean, so Lightning must divide by one.
@@ -192,6 +193,5 @@ def _combine(metric: Any, parts: list[list[float]]) -> Tensor:
     if metric.meta.is_mean_reduction:
         result = values.sum() / samples.sum()
     else:
-        _, combine = reduction(metric.meta.sync.op)
-        result = combine(values)
+        result = combine_values(values, metric.meta.sync.op)
     return result.to(metric.value)

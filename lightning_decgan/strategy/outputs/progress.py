@@ -7,16 +7,10 @@ from typing import Any
 
 import torch
 
-from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.strategy import internals
 
 _MOST_VALUES = 6  # how many logged values the line shows
 _STDOUT = 1  # the file descriptor
-
-
-def show_progress(trainer: Any | None) -> None:
-    """Make the progress line report on this Trainer; with None, on no Trainer."""
-    current_launcher().progress.details = None if trainer is None else TrainerDetails(trainer)
 
 
 class TrainerDetails:

@@ -19,14 +19,12 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
+from lightning_decgan.engine.connection import refuse_to_join
 from lightning_decgan.gossip.run.sites import Data, data_of
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed, is_single_number
 from lightning_decgan.peers.protocols import results
 from lightning_decgan.peers.protocols.objects import pack
 from lightning_decgan.peers.protocols.transfer import is_over
-from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse, report_refusal
-from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints.best_model import PATHS, redirect, savers_of
 from lightning_decgan.strategy.checkpoints.format import is_plain
@@ -49,11 +47,11 @@ class _QuietSharingPolicy(SharingPolicy):
 def keep_result(run: Run) -> None:
     """Keep the result of the `fit` that has just ended, once on each machine."""
     trainer, mesh = run.trainer, run.peers.mesh
-    if run.is_outside or not current_launcher().is_first_of_command(run.peers):
+    if run.is_outside or not run.is_first_of_command:
         return
     try:
         sharing = _QuietSharingPolicy(run.sharing.declarations, lambda: True, set())
-        with run.peers.world.among(Participants.SOLO):  # the user's `state_dict` may have collectives
+        with run.peers.world.solo():  # the user's `state_dict` may have collectives
             weights = sharing.select(run.module.state_dict())
         savers = savers_of(trainer)
         monitors = [saver.monitor for saver in savers]
@@ -76,7 +74,7 @@ def keep_result(run: Run) -> None:
 
 def _keep(result: dict[str, Any], run: Run) -> None:
     """Write a result, if it fits into the space that is left for results."""
-    kept, session = current_launcher().results, run.peers.mesh.session
+    kept, session = run.launcher.results, run.peers.mesh.session
     tensors = {leaf for leaf in tree_leaves(result) if isinstance(leaf, Tensor)}
     if sum(tensor.numel() * tensor.element_size() for tensor in tensors) > kept.free_bytes:
         return
@@ -126,16 +124,16 @@ def take_result(run: Run) -> bool:
     Raises:
         SystemExit: the run has no such result; the log says why.
     """
-    launcher, mesh = current_launcher(), run.peers.mesh
-    if not run.is_outside or not is_over(mesh) or not (later := _wait_for_later_fit(mesh)):
+    launcher, mesh = run.launcher, run.peers.mesh
+    if not run.is_outside or not is_over(mesh) or not (later := _wait_for_later_fit(run)):
         return False
     _log.info("the run has finished this fit and is in a later one, so this worker copies the finished model")
     if (result := results.fetch(mesh)) is None:
-        _refuse(mesh, f"no machine has sent its model (each keeps {results.MOST_BYTES / 1e9:g} GB of such models)")
+        _refuse(run, f"no machine has sent its model (each keeps {results.MOST_BYTES / 1e9:g} GB of such models)")
     digests = [*data_of(mesh.members.own).digests]
     has_later_data = digests and digests != result["digests"] and any(digests == [*data.digests] for data in later)
     if result["work"] != mesh.members.own.status["work"] or has_later_data:
-        _refuse(mesh, "it had another model, other settings or other data. All scripts must make the same calls of fit")
+        _refuse(run, "it had another model, other settings or other data. All scripts must make the same calls of fit")
     with suppress(OSError, RuntimeError):  # the disk may be full
         _keep(result, run)  # for later machines, and before this one's own buffers complete it
     _load(result, run, os.path.join(launcher.journal.folder, f"fit-{mesh.session}-of-worker-{mesh.worker}"))
@@ -144,8 +142,9 @@ def take_result(run: Run) -> bool:
     return True
 
 
-def _wait_for_later_fit(mesh: Mesh) -> list[Data]:
+def _wait_for_later_fit(run: Run) -> list[Data]:
     """Return the data of the workers that are in a later `fit`; nothing if the run does not begin one soon."""
+    mesh = run.peers.mesh
 
     def later() -> list[Data]:
         rows = (row for row in mesh.members.living if row.number in mesh.view.workers)
@@ -179,7 +178,5 @@ def _load(result: dict[str, Any], run: Run, folder: str) -> None:
     )
 
 
-def _refuse(mesh: Mesh, why: str) -> NoReturn:
-    reason = f"the run is in a later fit, and this worker cannot pass over the finished one: {why}"
-    report_refusal(mesh, reason)
-    refuse(reason)
+def _refuse(run: Run, why: str) -> NoReturn:
+    refuse_to_join(run.peers, f"the run is in a later fit, and this worker cannot pass over the finished one: {why}")

@@ -15,7 +15,8 @@ from typing import Any
 import torch
 
 from lightning_decgan.compat.ddp_options import OPTIONS_OF_DDP, follow_options
-from lightning_decgan.peers.rendezvous.elastic import current_launcher, refuse
+from lightning_decgan.launch.exits import refuse
+from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.meeting import is_connected
 from lightning_decgan.strategy.startup.devices import choose_gpu
 from lightning_decgan.utils.terminal import show_log

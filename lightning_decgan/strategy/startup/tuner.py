@@ -15,8 +15,8 @@ from typing import Any
 
 from lightning_decgan.compat.lightning_api import PACKAGE
 from lightning_decgan.compat.patches import patch
+from lightning_decgan.strategy.added_hooks import FirstHooks
 from lightning_decgan.strategy.introspection.hooks import is_library
-from lightning_decgan.strategy.rerouting import FirstHooks
 from lightning_decgan.utils.temporary import changed
 
 

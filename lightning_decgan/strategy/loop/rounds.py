@@ -1,4 +1,4 @@
-"""The training loop at equal pace, where all workers go through the same batch numbers.
+"""The training loop of a run with rounds, where all workers go through the same batch numbers.
 
 The workers' data may still differ in length. The epoch then lasts until the longest data has ended. A worker that has
 run out of data trains nothing, but follows the others' batch records (their counters after each batch): it counts their
@@ -23,8 +23,8 @@ from lightning_decgan.strategy.fit_state import Stage
 from lightning_decgan.strategy.loop.steps import NotTrained, Steps
 
 
-class EqualSteps(Steps):
-    """The training loop of one `fit` at equal pace. `Steps` describes the methods."""
+class RoundSteps(Steps):
+    """The training loop of one `fit` with rounds. `Steps` describes the methods."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)

@@ -20,11 +20,9 @@ from typing import Any
 
 from lightning_decgan.gossip.sharing.policy import token_for
 from lightning_decgan.launch.journal import Note
-from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.stop import Stop
-from lightning_decgan.strategy import interruptions
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.signals import interruptions
 from lightning_decgan.utils.temporary import changed
 
 _BATCH_SECONDS = 2.5  # how long the first worker waits for the next batch
@@ -56,7 +54,7 @@ class Requeue:
     @contextmanager
     def listening(self) -> Iterator[None]:
         """Handle the signal within the block. One that is left at its end is handled then, unless there is an error."""
-        run, journal = self._run, current_launcher().journal
+        run, journal = self._run, self._run.launcher.journal
         local_rank = os.environ.get("LOCAL_RANK", "0")
         with ExitStack() as stack:
             if self._is_lightnings and run.settings.mode.has_rounds and run.stage is not None:
@@ -118,7 +116,7 @@ class Requeue:
         elif self._is_first_of_job():
             steps = run.trainer.strategy.steps
             weights = steps.own_model.holding_trained_weights() if steps else nullcontext()
-            with self._handling(), run.peers.world.among(Participants.SOLO), weights:
+            with self._handling(), run.peers.world.solo(), weights:
                 self._has_saved_alone = True
                 self._handler(self._number, None)
         elif self._agreement is None:

@@ -13,11 +13,11 @@ from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.elastic.epochs import Epochs
-from lightning_decgan.strategy.elastic.waiting import Reason, Waiting
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.step_changes import StepChanges
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
+from lightning_decgan.strategy.loop.epochs import Epochs
+from lightning_decgan.strategy.loop.waiting import Reason, Waiting
 
 _MOST_ACCUMULATED = 256  # after this many batches without any optimizer step, a step counts as complete
 _DECLARE = (

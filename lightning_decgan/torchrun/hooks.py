@@ -16,7 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from lightning_decgan.compat.exits import watch_exits
 from lightning_decgan.compat.patches import check_torch, misfit, patch
-from lightning_decgan.ddp.watch import Watch
+from lightning_decgan.torchrun.watch import Watch
 
 # The first process of a worker that imports torch sets this variable, and the processes that it starts inherit it.
 _WORKER_PID = "DECGAN_WORKER_PID"
@@ -30,7 +30,7 @@ def install() -> None:
     os.environ.setdefault(_WORKER_PID, str(os.getpid()))
     failure = None
     try:
-        from lightning_decgan.ddp.wrapper import DistributedDataParallel
+        from lightning_decgan.torchrun.wrapper import DistributedDataParallel
 
         for module in (torch.nn.parallel, torch.nn.parallel.distributed):
             patch(module, DistributedDataParallel=DistributedDataParallel)
@@ -62,10 +62,10 @@ def _replace(name: str, replacement: Callable[..., Any]) -> None:
 
 def _init_process_group(failure: Exception | None, original: Callable[..., None], **arguments: Any) -> None:
     """Connect to the run, whatever backend and rendezvous the script names; or raise the `failure` of a patch."""
-    from lightning_decgan.ddp import worker
+    from lightning_decgan.launch.exits import refuse
     from lightning_decgan.launch.invitation import ONE_MACHINE
     from lightning_decgan.peers.backend import BACKEND
-    from lightning_decgan.peers.rendezvous.elastic import refuse
+    from lightning_decgan.torchrun import worker
 
     if arguments.get("backend") == BACKEND or dist.is_initialized():  # torch refuses a second default group
         original(**arguments)
@@ -83,7 +83,7 @@ def _init_process_group(failure: Exception | None, original: Callable[..., None]
 
 def _new_group(original: Callable[..., Any], **arguments: Any) -> Any:
     """Make a group over the run's connections, because gloo and NCCL would open ports of their own, without a key."""
-    from lightning_decgan.ddp import worker
+    from lightning_decgan.torchrun import worker
 
     if worker.current is not None:
         arguments.update(backend=None, pg_options=None, device_id=None)
@@ -111,7 +111,7 @@ def refuse_sharding(module: ModuleType) -> None:
 
 def _forbid(owner: Any, name: str, library: str) -> None:
     def end(*_: Any, **__: Any) -> NoReturn:
-        from lightning_decgan.peers.rendezvous.elastic import refuse
+        from lightning_decgan.launch.exits import refuse
 
         refuse(
             f"decgan run cannot use {library}: each of its workers holds the whole model. Wrap the model in"

@@ -17,7 +17,7 @@ from lightning_decgan.compat.ddp_options import ignore_comm_hook
 from lightning_decgan.compat.patches import misfit
 
 if TYPE_CHECKING:
-    from lightning_decgan.ddp.worker import Worker
+    from lightning_decgan.torchrun.worker import Worker
 
 
 # The arguments of torch's class that are read here, and the others that are known.
@@ -114,7 +114,7 @@ class _Average(JoinHook):
 
 
 def _worker() -> Worker:
-    from lightning_decgan.ddp import worker
+    from lightning_decgan.torchrun import worker
 
     if worker.current is None:
         raise RuntimeError(

@@ -28,9 +28,9 @@ from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.sharding import Capacity, Share
-from lightning_decgan.strategy.elastic.loaders import GOLDEN, Loaders
-from lightning_decgan.strategy.elastic.promises import LEAD_STEPS, Promises
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.loop.loaders import GOLDEN, Loaders
+from lightning_decgan.strategy.loop.promises import LEAD_STEPS, Promises
 
 _MEETING = "the division of the epoch's data"
 _MEETING_STEPS = 16  # after a change, workers can meet only at every multiple of this many steps

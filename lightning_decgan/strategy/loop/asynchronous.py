@@ -20,24 +20,23 @@ from typing import Any
 
 from typing_extensions import override
 
+from lightning_decgan.engine.join_state import JoinStates
 from lightning_decgan.gossip.run.clock import BatchRecord
 from lightning_decgan.peers import RunEnded
-from lightning_decgan.peers.protocols.world import Participants
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.elastic.epochs import Epochs
-from lightning_decgan.strategy.elastic.join_state import JoinStates
-from lightning_decgan.strategy.elastic.loaders import Loaders
-from lightning_decgan.strategy.elastic.rates import RunsRates
-from lightning_decgan.strategy.elastic.skipping import Skipping
 from lightning_decgan.strategy.evaluation.shares import Validations
 from lightning_decgan.strategy.fit_state import Stage
 from lightning_decgan.strategy.introspection import snapshots
 from lightning_decgan.strategy.introspection.state_transfer import JOIN_STATE_BYTES, summarize
+from lightning_decgan.strategy.loop.epochs import Epochs
+from lightning_decgan.strategy.loop.loaders import Loaders
+from lightning_decgan.strategy.loop.rates import RunsRates
+from lightning_decgan.strategy.loop.skipping import Skipping
 from lightning_decgan.strategy.loop.steps import NotTrained, Steps
 from lightning_decgan.strategy.traits import Traits
 
 
-class OwnSteps(Steps):
+class AsynchronousSteps(Steps):
     """The training loop of one `fit` where workers may skip batches, join and leave. `Steps` describes the methods."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -334,7 +333,7 @@ class OwnSteps(Steps):
         join_state = self._join_state = self._join_state or self._wait_for_join_state()
         record = BatchRecord(*join_state["record"])
         self._adapter.take_over_program(join_state["program"], range(first_missed, record.epoch))
-        with self._world.among(Participants.ECHO):
+        with self._world.echoing():
             internals.load_as_in_epoch(trainer, join_state["loaded_in"])
         internals.set_epoch(trainer, record.epoch)
         self._adapter.move_to(record)

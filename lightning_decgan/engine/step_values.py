@@ -10,10 +10,8 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-import torch
-
+from lightning_decgan.engine.collective_calls import combine_values
 from lightning_decgan.gossip.sharing.policy import token_for
-from lightning_decgan.peers.backend import reduction
 from lightning_decgan.peers.rendezvous.meeting import Peers
 
 _TOPIC = "logged values"
@@ -32,7 +30,7 @@ class _Row(NamedTuple):
 
 
 class StepValues:
-    """One worker's part in that."""
+    """Sends this worker's values to the first worker, or on that worker reduces and writes them."""
 
     def __init__(self, peers: Peers) -> None:
         self._mesh, self._world = peers.mesh, peers.world
@@ -67,8 +65,7 @@ class StepValues:
             for name, operation in row.operations.items():
                 key = token_for(name)
                 parts = [float(row.values[name]), *(each[key] for each in theirs if key in each)]
-                _, combine = reduction(operation)
-                row.values[name] = float(combine(torch.tensor(parts, dtype=torch.float64, device="cpu")))
+                row.values[name] = float(combine_values(parts, operation))
             row.write(row.values)
             for outdated in [when for when in self._received if when < row.when]:
                 del self._received[outdated]

@@ -35,7 +35,7 @@ class Watch:
 
         place = os.environ.get("LOCAL_RANK", "0")
         if Launch.read().journal.has(Note.CONNECTED, place):
-            from lightning_decgan.ddp import worker
+            from lightning_decgan.torchrun import worker
 
             self._is_over = True
             if worker.current is not None:

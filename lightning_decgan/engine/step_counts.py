@@ -13,13 +13,11 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.run.clock import Position
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.transport.dispatcher import Message
-from lightning_decgan.strategy import internals
 
 _KEPT_BATCHES = 128
 _QUESTION, _ANSWER = "optimizer steps?", "optimizer steps"
@@ -38,32 +36,32 @@ def predict(history: Sequence[int]) -> int:
 
 
 class StepCounts:
-    """One worker's part in that, for a module with manual optimization.
+    """Records this worker's optimizer steps in each batch, and compares them with the others' when one is missing.
 
     Attributes:
         asked_in: the first epoch in which any worker has asked since the counts were last corrected, or infinity.
     """
 
-    def __init__(self, trainer: Any, engine: Engine) -> None:
-        self._trainer, self._engine, self._mesh = trainer, engine, engine.peers.mesh
+    def __init__(self, engine: Engine) -> None:
+        self._engine, self._mesh = engine, engine.peers.mesh
         self._history = deque[tuple[Position, int]](maxlen=_KEPT_BATCHES)  # the steps of each recent batch
         self._questions: list[Message] = []
         self._skipped: dict[str, int] = {}  # by the batch's position
         self.asked_in = math.inf
         self._mesh.on(_QUESTION, self._hear)
 
-    def after_training_step(self, position: Position, steps: int, others: Callable[[], Iterable[int]]) -> None:
-        """Note that a batch has had so many optimizer steps here. `others` returns the workers that train it."""
+    def count_missing(self, position: Position, steps: int, others: Callable[[], Iterable[int]]) -> int:
+        """Record a batch's optimizer steps, and return how many more the `others`, who train it too, have taken."""
         is_short = steps < max([1, *(count for _, count in self._history)])
         expected = predict([count for _, count in self._history]) if is_short else steps
         self.note(position, steps)
         if steps >= expected:
-            return
-        missing = self._ask(position, others) - steps
-        if missing > 0:
+            return 0
+        missing = max(self._ask(position, others) - steps, 0)
+        if missing:
             self._history[-1] = position, steps + missing
             self._skipped[str(position)] = missing
-            internals.set_global_step(self._trainer, self._trainer.global_step + missing)
+        return missing
 
     def note(self, position: Position, steps: int) -> None:
         """Record the steps of a batch, and answer those who have asked for them."""
@@ -73,17 +71,17 @@ class StepCounts:
             for question in questions:
                 self._hear(question)
 
-    def end_epoch(self) -> None:
-        """Take the steps that any worker has skipped off the count, if they have just met. All must call this."""
+    def end_epoch(self) -> int:
+        """If the workers have just met, return the skipped steps to take off the count. All must call this."""
         collectives, (epoch, *_) = self._engine.peers.collectives, self._engine.peers.world.moment
         _, last_meeting = collectives.last
         if last_meeting[:2] != (epoch, LAST) or self.asked_in > epoch:  # after a meeting, all have heard each question
-            return
+            return 0
         self.asked_in = math.inf
         reports = collectives.gather_values("a count of skipped steps", self._skipped).values()
         skipped = {batch: steps for report in reports for batch, steps in report.items()}
         self._skipped = {}
-        internals.set_global_step(self._trainer, self._trainer.global_step - sum(skipped.values()))
+        return sum(skipped.values())
 
     def _hear(self, question: Message) -> None:
         session, *position = question.head

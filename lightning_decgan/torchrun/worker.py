@@ -31,10 +31,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from lightning_decgan.ddp.lag_limit import ScriptLagLimit
-from lightning_decgan.ddp.means import ScriptMeans
-from lightning_decgan.ddp.uses import Uses
 from lightning_decgan.engine import plain_loop
+from lightning_decgan.engine.connection import refuse_to_join
 from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.engine.same_start import SameStart, digest_weights, refuse_start
 from lightning_decgan.engine.step_boundary import StepBoundary
@@ -45,10 +43,13 @@ from lightning_decgan.gossip.run.mode import TORCHRUN_POLICY
 from lightning_decgan.gossip.run.settings import Settings
 from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.launch.description import Launch
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers import PeerError, WorkerLost
-from lightning_decgan.peers.rendezvous.elastic import refuse, report_refusal
 from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.torchrun.lag_limit import ScriptLagLimit
+from lightning_decgan.torchrun.means import ScriptMeans
+from lightning_decgan.torchrun.uses import Uses
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -171,11 +172,9 @@ class Worker:
         """Close the run to other workers, and say so. `connect` does not, as a Trainer or a `Node` may follow it."""
         if self._is_fixed:
             return
-        mesh, world = self._peers.mesh, self._peers.world
+        world = self._peers.world
         if world.is_outside:
-            reason = f"nobody can join a script for torchrun after it has begun. {_TOGETHER}"
-            report_refusal(mesh, reason)
-            refuse(reason)
+            refuse_to_join(self._peers, f"nobody can join a script for torchrun after it has begun. {_TOGETHER}")
         launch = Launch.read()
         launch.journal.add(Note.FIXED)
         if (world.rank, world.size) != self._planned:

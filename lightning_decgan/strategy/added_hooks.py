@@ -1,4 +1,4 @@
-"""Adds the hooks and proxies that Lightning lacks. `routes.py` replaces its methods; `compat/patches.py` lists all."""
+"""Adds the hooks and proxies that Lightning lacks. `compat/patches.py` lists all that the package replaces."""
 
 from __future__ import annotations
 

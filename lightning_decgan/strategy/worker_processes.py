@@ -42,9 +42,8 @@ from lightning_decgan.compat.lightning_api import (
     move_data_to_device,
 )
 from lightning_decgan.compat.patches import patch_pickling
-from lightning_decgan.launch.exit_codes import JOINS_AGAIN
+from lightning_decgan.launch.exits import JOINS_AGAIN, end_after
 from lightning_decgan.peers import GivenUp, PeerError
-from lightning_decgan.peers.rendezvous.elastic import end_after
 from lightning_decgan.peers.rendezvous.meeting import is_connected
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints import own_files

@@ -19,10 +19,9 @@ from types import FrameType
 
 from lightning_decgan.compat.lightning_api import SIGTERMException
 from lightning_decgan.launch.journal import Note
-from lightning_decgan.peers.errors import GivenUp
-from lightning_decgan.peers.rendezvous.elastic import current_launcher
-from lightning_decgan.strategy import interruptions
+from lightning_decgan.peers import GivenUp
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.signals import interruptions
 from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
@@ -63,7 +62,7 @@ class Leaving:
             self._waiting, self._waiting_since = waiting, time.perf_counter()
         has_waited_long = waiting is not None and time.perf_counter() - self._waiting_since > _LONG_WAIT_SECONDS
         if not was_asked:
-            current_launcher().journal.add(Note.LEAVING, os.environ.get("LOCAL_RANK", "0"), str(time.time()))
+            self._run.launcher.journal.add(Note.LEAVING, os.environ.get("LOCAL_RANK", "0"), str(time.time()))
             interruptions.repeat(signal.SIGTERM, lambda: not self._run.trainer.interrupted)
         if self._expects_signal or interruptions.is_at_edge_of_lock(frame):
             return  # the signal comes again

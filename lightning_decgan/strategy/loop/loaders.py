@@ -18,14 +18,13 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.compat.lightning_api import MisconfigurationException, extract_batch_size
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.peers.protocols.checksum import checksum
-from lightning_decgan.peers.protocols.world import Participants
-from lightning_decgan.peers.rendezvous.elastic import refuse
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
 from lightning_decgan.strategy.data.sharding import Share
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.utils.checksum import checksum
 
 _COMPARED_BATCHES = 64  # for this many batches, a worker checks whether another began with the same batch
 _COMPARED_TENSORS = 4  # how many tensors of a batch are compared
@@ -160,7 +159,7 @@ class Loaders:
         # With fewer batches than before, Lightning may refuse `val_check_interval`, but only after it has created the
         # loaders.
         ignored_errors = [ValueError] if math.isfinite(length) else []
-        with self._world.among(Participants.ECHO), suppress(*ignored_errors):
+        with self._world.echoing(), suppress(*ignored_errors):
             internals.remake_training_loaders(self._trainer)
         self._inspect_loaders()
         self._trainer.fit_loop.max_batches, self._trainer.val_check_batch = length, interval

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any
+from functools import partial
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.averaging.edits import Edits
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import Lane
-from lightning_decgan.strategy.introspection.hooks import has_hook
 
 _BULK_BYTES = 1 << 16  # a larger notice is sent at low priority, so that it does not delay control messages
 _UNPROMISED_SECONDS = 10.0  # the wait for a notice that was not promised, once another worker has begun the epoch
@@ -27,10 +26,10 @@ class Notices:
         is_due: whether the next batch is the first of an epoch.
     """
 
-    def __init__(self, engine: Engine, edits: Edits, trainer: Any) -> None:
+    def __init__(self, engine: Engine, edits: Edits, has_epoch_hooks: Callable[[], bool]) -> None:
         self._mesh, self._world = engine.peers.mesh, engine.peers.world
         self._clock, self._policy = engine.clock, engine.policy
-        self._edits, self._trainer, self._sharing = edits, trainer, engine.sharing
+        self._edits, self._has_epoch_hooks, self._sharing = edits, has_epoch_hooks, engine.sharing
         self._may_wait = engine.settings.mode.has_rounds and engine.settings.max_delay == 0
         # The worker that has promised a notice for the next epoch, if any.
         self._promised_by = None if self._world.is_outside else self._world.workers[0]
@@ -40,13 +39,13 @@ class Notices:
     @property
     def is_due_each_epoch(self) -> bool:
         """Whether the model has buffers or the user has written epoch hooks, so that any epoch may bring changes."""
-        return self._edits.has_buffers or has_hook(self._trainer, "on_train_epoch_start", "on_train_epoch_end")
+        return self._edits.has_buffers or self._has_epoch_hooks()
 
-    def exchange(self) -> None:
+    def exchange(self, epoch: int) -> None:
         """Before each batch, send a notice if this is the first worker and one is due, and apply those received."""
         mesh = self._mesh
         inbox = mesh.inbox["edits"]
-        this_epoch = [mesh.session, self._trainer.current_epoch]
+        this_epoch = [mesh.session, epoch]
         is_due, self.is_due = self.is_due, False
         is_joining, self._is_joining = self._is_joining, False
         if is_due and self._world.is_first and len(mesh.view.rows) > 1:
@@ -60,7 +59,7 @@ class Notices:
         elif is_due and (first := self._promised_by) is not None and first != mesh.worker:
             self._wait_for(first, this_epoch, lambda _: False)
         elif is_due and self._edits.has_edits and not (self._world.is_first or is_joining):
-            self._wait_for(self._world.workers[0], this_epoch, self._is_overdue)
+            self._wait_for(self._world.workers[0], this_epoch, partial(self._is_overdue, epoch))
         while inbox and _epoch_of(inbox[0]) <= this_epoch:
             message = inbox.popleft()
             (session, _), promises_next = message.head
@@ -68,9 +67,9 @@ class Notices:
                 self._promised_by = message.worker if promises_next else None
                 self._edits.follow(unpack(message.body), self._sharing)
 
-    def _is_overdue(self, seconds: float) -> bool:
+    def _is_overdue(self, epoch: int, seconds: float) -> bool:
         """Whether a notice that was not promised may be lost. At equal pace, the first worker's hooks may take long."""
-        has_begun = self._policy.may_skip or self._clock.furthest.epoch >= self._trainer.current_epoch
+        has_begun = self._policy.may_skip or self._clock.furthest.epoch >= epoch
         return seconds > self._mesh.world_timeout / 2 or (has_begun and seconds > _UNPROMISED_SECONDS)
 
     def _wait_for(self, first: int, epoch: list[int], is_overdue: Callable[[float], bool]) -> None:

@@ -1,1 +1,0 @@
-"""The training loop for workers that differ in speed, or that come and go."""
