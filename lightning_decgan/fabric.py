@@ -35,11 +35,11 @@ from lightning_decgan.engine.same_start import SameStart
 from lightning_decgan.engine.step_boundary import StepBoundary
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
 from lightning_decgan.gossip.optimizers.optimizers import held
-from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules
-from lightning_decgan.gossip.run.seeds import RandomNumbers, draw_own_random_numbers
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.progress.clock import BatchRecord, move_schedules
+from lightning_decgan.gossip.seeding.seeds import RandomNumbers, draw_own_random_numbers
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.policy import describe_error
+from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.membership.status import Status

@@ -11,9 +11,9 @@ from torch.optim import Optimizer
 from lightning_decgan.engine import plain_loop
 from lightning_decgan.engine.driver import LoopDriver
 from lightning_decgan.engine.same_start import SameStart
-from lightning_decgan.gossip.run.seeds import draw_own_random_numbers
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.seeding.seeds import draw_own_random_numbers
+from lightning_decgan.gossip.settings import Settings
+from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.peers.errors import name_of_failure
 
 

@@ -26,8 +26,8 @@ from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale, Setting
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
-from lightning_decgan.gossip.run.weighting import Weighting
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks
+from lightning_decgan.gossip.workers.weighting import Weighting
 from lightning_decgan.peers.protocols.swaps import Arrived
 from lightning_decgan.topology import build_topology
 from lightning_decgan.utils.temporary import changed

@@ -8,8 +8,8 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, Trainer, TrainerFn
-from lightning_decgan.gossip.run.generators import get_random_state, go_on_from
-from lightning_decgan.gossip.run.seeds import draw_own_random_numbers
+from lightning_decgan.gossip.seeding.generators import get_random_state, go_on_from
+from lightning_decgan.gossip.seeding.seeds import draw_own_random_numbers
 from lightning_decgan.malloc import keep_freed_memory
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.data.resume import draw_alike

@@ -61,7 +61,7 @@ PATCHES = {
     "torch.utils.data:DistributedSampler.__iter__": "yields a share that fits the worker's pace",
     "lightning.fabric.utilities.distributed:_DatasetSamplerWrapper.reset": "draws the same order on all workers",
     "torch.optim:Optimizer.add_param_group": "lets a joining worker run the hooks that it has missed",
-    # ---- by peers/backend.py, gossip/run/metric_states.py and gossip/run/site_metrics.py ----
+    # ---- by peers/backend.py, gossip/metrics/metric_states.py and gossip/metrics/site_metrics.py ----
     "torch.distributed.distributed_c10d:_pickler": "sends no pickle to another site",
     "torch.distributed.distributed_c10d:_unpickler": "unpickles nothing from strangers",
     "torchmetrics:Metric._sync_dist": "gathers all states at once, also lists of unequal lengths",

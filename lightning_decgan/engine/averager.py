@@ -9,11 +9,11 @@ from lightning_decgan.gossip.averaging.consensus import Consensus
 from lightning_decgan.gossip.averaging.weighing import Lag
 from lightning_decgan.gossip.exchange.drift import FAR, Drift
 from lightning_decgan.gossip.model.inventory import find_sources
-from lightning_decgan.gossip.run.freshness import STALE_MASS, FreshnessWatch
-from lightning_decgan.gossip.run.pacing import Pacing
-from lightning_decgan.gossip.run.roster import Roster
-from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.progress.freshness import STALE_MASS, FreshnessWatch
+from lightning_decgan.gossip.progress.pacing import Pacing
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.tensors.codebooks import correct_means
+from lightning_decgan.gossip.workers.roster import Roster
 from lightning_decgan.launch.activity import Activity
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.protocols.world import LAST

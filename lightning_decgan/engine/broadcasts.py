@@ -23,9 +23,9 @@ from torch.nn import Module
 from lightning_decgan.gossip.exchange.drift import FAR
 from lightning_decgan.gossip.model.inventory import find_sources, statistics
 from lightning_decgan.gossip.model.layout import Layout
-from lightning_decgan.gossip.run.roster import Roster
-from lightning_decgan.gossip.run.sites import Sites
 from lightning_decgan.gossip.sharing.policy import token_for, without_rest_of_storage
+from lightning_decgan.gossip.workers.roster import Roster
+from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.protocols.collectives import Share, as_tensor

@@ -6,11 +6,11 @@ import sys
 from collections.abc import Callable
 from typing import NoReturn
 
-from lightning_decgan.gossip.run import metric_states
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.site_metrics import SiteMetrics
-from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.metrics import metric_states
+from lightning_decgan.gossip.metrics.site_metrics import SiteMetrics
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.tensors.codebooks import keep_default_local
+from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.backend import make_default_group
 from lightning_decgan.peers.rendezvous import meeting

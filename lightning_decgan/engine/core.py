@@ -2,12 +2,12 @@
 
 A front end makes these calls:
 
-    form_group       find the workers of this machine that train as one with this  gossip/run/grouping.py
+    form_group       find the workers of this machine that train as one with this  gossip/workers/grouping.py
     begin            start the run, or join it                                       joiner.py
     between_batches  send the state to joining workers, and rejoin after an eviction
-    begin_batch      update the list of workers, and weight them by their speed      gossip/run/roster.py
+    begin_batch      update the list of workers, and weight them by their speed      gossip/workers/roster.py
     gossip           apply the last exchange, and send the neighbours a snapshot     gossip/exchange/gossiper.py
-    end_batch        publish this worker's progress                                  gossip/run/clock.py
+    end_batch        publish this worker's progress                                  gossip/progress/clock.py
     end              announce that the last batch is done
     take_average     compute the average of all workers                              averager.py
     release          stop the gossip
@@ -19,7 +19,7 @@ In a group every member makes all these calls. They have the same gradients (`gr
 (`replicas.py`), and their leader gossips and decides for all. A worker that is alone leads a group of one.
 
 A run "has rounds" if all workers exchange parameters after the same batches. With `pace="own"`, `data="own"` or `decgan
-run` it is asynchronous instead: two neighbours exchange whenever both are ready (`gossip/run/mode.py`).
+run` it is asynchronous instead: two neighbours exchange whenever both are ready (`gossip/mode.py`).
 """
 
 from __future__ import annotations
@@ -48,20 +48,20 @@ from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.isolation import Isolation
 from lightning_decgan.gossip.exchange.stall import StallWarning
 from lightning_decgan.gossip.joining.front_end import Training
+from lightning_decgan.gossip.mode import PacePolicy
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.model.layout import Layout
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.optimizers.weight_copies import moving_along
-from lightning_decgan.gossip.run.clock import BatchRecord, Clock, Position
-from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
-from lightning_decgan.gossip.run.grouping import Grouping
-from lightning_decgan.gossip.run.mode import PacePolicy
-from lightning_decgan.gossip.run.pacing import Pacing
-from lightning_decgan.gossip.run.roster import Roster
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.progress.clock import BatchRecord, Clock, Position
+from lightning_decgan.gossip.progress.freshness import Freshness, FreshnessWatch
+from lightning_decgan.gossip.progress.pacing import Pacing
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.tensors.codebooks import start_together
+from lightning_decgan.gossip.workers.grouping import Grouping
+from lightning_decgan.gossip.workers.roster import Roster
+from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.group import NEXT_BATCH, Group
 from lightning_decgan.peers.membership.members import FAILED, State

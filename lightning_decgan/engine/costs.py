@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from lightning_decgan.engine.figures import Figures, Machine, by_machine, describe, figures_of
 from lightning_decgan.gossip.events import EventLog
-from lightning_decgan.gossip.run.weighting import is_clearly_slower
+from lightning_decgan.gossip.workers.weighting import is_clearly_slower
 from lightning_decgan.peers.errors import GroupBroken
 from lightning_decgan.peers.membership.members import Row
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine

@@ -12,9 +12,9 @@ from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.plain_loop import PlainLoop
 from lightning_decgan.engine.replicas import END_OF_STEP
 from lightning_decgan.engine.same_start import SameStart
-from lightning_decgan.gossip.run.mode import PacePolicy
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.sites import Data, Sites
+from lightning_decgan.gossip.mode import PacePolicy
+from lightning_decgan.gossip.settings import Settings
+from lightning_decgan.gossip.workers.sites import Data, Sites
 from lightning_decgan.peers.group import COLLECTIVE, Call
 from lightning_decgan.peers.rendezvous.meeting import Peers
 

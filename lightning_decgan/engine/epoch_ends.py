@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Literal, NamedTuple
 
-from lightning_decgan.gossip.run.clock import Clock
+from lightning_decgan.gossip.progress.clock import Clock
 from lightning_decgan.peers.membership.status import Status
 from lightning_decgan.peers.rendezvous.meeting import Peers
 

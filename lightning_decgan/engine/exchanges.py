@@ -13,9 +13,9 @@ from lightning_decgan.gossip import Exchange, FlatVector, Gossiper, Neighborhood
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.correction.corrected import CorrectedExchange, CorrectedRounds
 from lightning_decgan.gossip.correction.correction import Correction
+from lightning_decgan.gossip.exchange.asynchronous import AsynchronousGossiper
 from lightning_decgan.gossip.exchange.bandwidth_check import BandwidthCheck
 from lightning_decgan.gossip.exchange.drift import Drift
-from lightning_decgan.gossip.exchange.own_pace import OwnPaceGossiper
 from lightning_decgan.gossip.exchange.rounds import uses_fragments
 from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.model.layout import Layout, caches
@@ -23,10 +23,10 @@ from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, 
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.damping import Damping
 from lightning_decgan.gossip.optimizers.momentum import Momentum
-from lightning_decgan.gossip.run.freshness import Freshness
-from lightning_decgan.gossip.run.grouping import Sharers
-from lightning_decgan.gossip.run.roster import Roster
-from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.progress.freshness import Freshness
+from lightning_decgan.gossip.settings import Settings
+from lightning_decgan.gossip.workers.grouping import Sharers
+from lightning_decgan.gossip.workers.roster import Roster
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.topology import PowerTopology, merges_well
@@ -90,7 +90,7 @@ class Exchanges:
         self._check_memory(vector, Sharers(), Sharers())  # before the buffers take it
         gossiper_class = Gossiper
         if not settings.mode.has_rounds:
-            gossiper_class = OwnPaceGossiper
+            gossiper_class = AsynchronousGossiper
         self.gossiper = gossiper_class(
             vector, self._make_exchange(vector), settings.overlap, settings.gossip_every, settings.max_delay
         )

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lightning_decgan.gossip.run.roster import Roster
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.weighting import share_of
+from lightning_decgan.gossip.settings import Settings
+from lightning_decgan.gossip.workers.roster import Roster
+from lightning_decgan.gossip.workers.weighting import share_of
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.rendezvous.meeting import Peers
 

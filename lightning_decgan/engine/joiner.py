@@ -5,7 +5,7 @@
    rounded, or has no weights if the worker's own are recent.
 3. It announces a batch that the run will reach shortly, and is a member from that batch on.
 4. Unless its weights are exact and fresh, they count for nothing until gossip has replaced them
-(`gossip/run/freshness.py`).
+(`gossip/progress/freshness.py`).
 
 The members of a group go through these steps together. Their leader downloads one copy, and passes it on.
 """
@@ -27,11 +27,11 @@ from lightning_decgan.gossip.joining.fetching import Copy, Fetcher
 from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.joining.server import Age, CopyServer
 from lightning_decgan.gossip.model.inventory import named_tensors
-from lightning_decgan.gossip.run.clock import Clock
-from lightning_decgan.gossip.run.freshness import Freshness, FreshnessWatch
-from lightning_decgan.gossip.run.pacing import Pacing
-from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.gossip.progress.clock import Clock
+from lightning_decgan.gossip.progress.freshness import Freshness, FreshnessWatch
+from lightning_decgan.gossip.progress.pacing import Pacing
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
+from lightning_decgan.gossip.workers.roster import Roster
 from lightning_decgan.launch.activity import Activity
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.malloc import release_freed_memory

@@ -13,12 +13,12 @@ from torch.optim import Optimizer
 
 from lightning_decgan.engine import connection
 from lightning_decgan.gossip.averaging.edits import fingerprints
+from lightning_decgan.gossip.metrics.site_metrics import SiteMetrics
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
-from lightning_decgan.gossip.run.clock import BatchRecord, move_schedules, read_schedules
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.site_metrics import SiteMetrics
-from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.progress.clock import BatchRecord, move_schedules, read_schedules
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed
+from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.place import Place

@@ -24,7 +24,7 @@ from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.gradients import Gradients
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
-from lightning_decgan.gossip.run.freshness import Freshness
+from lightning_decgan.gossip.progress.freshness import Freshness
 from lightning_decgan.gossip.tensors.fragments import Blocks, Span
 from lightning_decgan.gossip.tensors.views import as_real, sample
 from lightning_decgan.peers.group import NEXT_BATCH, Group

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.run.clock import Position
+from lightning_decgan.gossip.progress.clock import Position
 from lightning_decgan.peers.protocols.world import LAST
 from lightning_decgan.peers.transport.dispatcher import Message
 

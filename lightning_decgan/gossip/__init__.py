@@ -3,7 +3,11 @@
 joining/       how a worker joins a run that has begun
 correction/    what sites with their own data subtract from their gradients
 exchange/      when neighbours swap their parameters, and what each of them adds. Read this first
-run/           who takes part, how fast each worker is, and how far the training has come
+progress/      how far the training has come, and who skips or waits
+metrics/       how torchmetrics are computed across workers
+seeding/       which random numbers a worker draws
+workers/       who takes part, and how fast each worker is
+settings.py    the user's settings; mode.py has the mode of the run that follows from them
 compression/   how a message is encoded
 outer.py       momentum on what has changed between two exchanges
 averaging/     the average of all workers

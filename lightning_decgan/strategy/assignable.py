@@ -6,7 +6,7 @@ import warnings
 from dataclasses import fields
 from typing import Any
 
-from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.utils.checks import check_integer
 
 

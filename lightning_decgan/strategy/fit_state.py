@@ -10,11 +10,11 @@ from typing import Any
 
 from lightning_decgan.compat.lightning_api import SIGTERMException, TrainerFn, set_rank_zero
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.run.generators import drawing_from
-from lightning_decgan.gossip.run.seeds import RandomNumbers
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.seeding.generators import drawing_from
+from lightning_decgan.gossip.seeding.seeds import RandomNumbers
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
+from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.peers.rendezvous.launcher import Launcher

@@ -39,11 +39,11 @@ from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip import OuterNesterov
 from lightning_decgan.gossip.compression import Compression
 from lightning_decgan.gossip.exchange.rounds import Tamper
+from lightning_decgan.gossip.metrics.site_metrics import SiteMetrics
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.optimizer_state import on_this_machine
-from lightning_decgan.gossip.run.seeds import RandomNumbers
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.site_metrics import SiteMetrics
+from lightning_decgan.gossip.seeding.seeds import RandomNumbers
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.launch.activity import Activity
 from lightning_decgan.peers.backend import BACKEND
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch

@@ -37,11 +37,11 @@ from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
 from lightning_decgan.engine.same_start import SameStart, digest_weights, refuse_start
 from lightning_decgan.engine.step_boundary import StepBoundary
 from lightning_decgan.gossip.averaging.edits import fingerprints
+from lightning_decgan.gossip.mode import TORCHRUN_POLICY
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.optimizers import held
-from lightning_decgan.gossip.run.mode import TORCHRUN_POLICY
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.settings import Settings
+from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.launch.journal import Note

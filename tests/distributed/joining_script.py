@@ -112,7 +112,7 @@ def main(folder: str, steps: int, width: int, least: int) -> None:
 
         strategy = DecentralizedGossipStrategy(timeout=timedelta(seconds=6), pace="own", evaluate="fast")
         # Workers meet if a pace changes, so only STEP_SECONDS may make one slower, and not a busy machine.
-        mock.patch("lightning_decgan.gossip.run.weighting._LEAST_DIFFERENCE_SECONDS", 0.1).start()
+        mock.patch("lightning_decgan.gossip.workers.weighting._LEAST_DIFFERENCE_SECONDS", 0.1).start()
     trainer = Trainer(
         strategy=strategy, accelerator="cpu", devices=4, max_steps=steps, default_root_dir=disk,
         enable_progress_bar=False, enable_model_summary=False, callbacks=callbacks,

@@ -148,7 +148,7 @@ for name in HOOKS:
 def main(folder, strategy, slow, dies_at, *seeds):
     if slow != "in turn" and "DECGAN_INVITATIONS" in os.environ:
         # Equal workers stay equal, also if one of them shares its core with another process.
-        mock.patch("lightning_decgan.gossip.run.weighting._LEAST_DIFFERENCE_SECONDS", math.inf).start()
+        mock.patch("lightning_decgan.gossip.workers.weighting._LEAST_DIFFERENCE_SECONDS", math.inf).start()
     for seed in map(int, seeds):
         script, settings = choose(seed, is_long=dies_at != "0")
         saved, checkpoint = Path(folder, f"saved-{seed}"), None

@@ -21,13 +21,13 @@ from lightning_decgan.gossip import EventLog, Exchange, FlatVector, Gossiper, Ne
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.compression.line import Line, Size, choose, choose_streamed
 from lightning_decgan.gossip.exchange import budget
+from lightning_decgan.gossip.exchange.asynchronous import AsynchronousExchange
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.link import Head, Link
-from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
 from lightning_decgan.gossip.model.origin import Origin
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.weighting import Weight, Weighting
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Fragments
+from lightning_decgan.gossip.workers.weighting import Weight, Weighting
 from lightning_decgan.peers.transport.speed import Speed, Speedometer
 from lightning_decgan.topology import build_topology
 from tests.simulated_swaps import SimulatedSwaps
@@ -410,7 +410,7 @@ def test_open_swaps_share_a_workers_mass_only_if_they_carry_the_same_numbers(siz
     vector, everybody = FlatVector([("x", torch.zeros(size))]), Neighborhood(0, build_topology("complete", 4))
     swaps = SimulatedSwaps(0, {})
     swaps.waiting = lambda: [1, 2, 3]
-    exchange = OwnPaceExchange(Weighting, everybody, vector, everybody, swaps, 1, Auto())
+    exchange = AsynchronousExchange(Weighting, everybody, vector, everybody, swaps, 1, Auto())
     assert exchange.plan(is_due=True)
     assert [*exchange._planned.values()] == stakes
 
@@ -419,7 +419,7 @@ def test_a_worker_may_find_itself_behind_between_a_snapshot_and_its_message() ->
     vector, everybody = FlatVector([("x", torch.ones(SIZE))]), Neighborhood(0, build_topology("complete", 2))
     swaps = SimulatedSwaps(0, {})
     swaps.waiting, swaps.wait_for_any = lambda: [1], lambda *_: []
-    exchange = OwnPaceExchange(Weighting, everybody, vector, everybody, swaps, 1, Auto())
+    exchange = AsynchronousExchange(Weighting, everybody, vector, everybody, swaps, 1, Auto())
     exchange._link(1).auto._first += 7  # as after some swaps
     exchange.plan(is_due=True)
     exchange.prepare(0)
@@ -456,7 +456,7 @@ def test_a_worker_with_many_neighbours_keeps_few_public_points_and_all_still_agr
 def test_a_link_lasts_while_a_swap_is_open_and_for_many_steps_of_its_slower_end(is_open, pace, is_kept) -> None:
     vector, everybody = FlatVector([("x", torch.ones(8))]), Neighborhood(0, build_topology("complete", 2))
     weighting = Weighting({0: Weight(), 1: Weight(pace)})
-    exchange = OwnPaceExchange(lambda: weighting, everybody, vector, everybody, SimulatedSwaps(0, {}), 1, Auto())
+    exchange = AsynchronousExchange(lambda: weighting, everybody, vector, everybody, SimulatedSwaps(0, {}), 1, Auto())
     link, exchange._open = exchange._link(1), {1: [1.0]} if is_open else {}
     for _ in range(3000):
         exchange.plan(is_due=False)

@@ -30,9 +30,9 @@ import numpy as np
 import torch
 
 from lightning_decgan.gossip import EventLog, FlatVector, Neighborhood
-from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
-from lightning_decgan.gossip.run.roster import Roster
-from lightning_decgan.gossip.run.weighting import Work
+from lightning_decgan.gossip.exchange.asynchronous import AsynchronousExchange
+from lightning_decgan.gossip.workers.roster import Roster
+from lightning_decgan.gossip.workers.weighting import Work
 from lightning_decgan.peers.membership.members import TICK_SECONDS, State
 from lightning_decgan.peers.membership.tables import TableStream
 from lightning_decgan.peers.rendezvous.meeting import Peers
@@ -116,7 +116,7 @@ class Worker:
         roster.stopwatch = SimpleNamespace(**timed, count_anew=lambda: None)
         rule, vector = build_topology("one_peer_exponential", 1), FlatVector([("x", torch.ones(1) + number)])
         fast, everybody = (Neighborhood(number, rule, who) for who in (roster.fast, roster.everybody))
-        self.exchange = OwnPaceExchange(lambda: roster.weighting, fast, vector, everybody, self.swaps)
+        self.exchange = AsynchronousExchange(lambda: roster.weighting, fast, vector, everybody, self.swaps)
         self._add, self.exchange._add = self.exchange._add, self._add_and_record
 
     def _add_and_record(self, link: Any, *arguments: Any) -> bool:
@@ -143,7 +143,7 @@ class Worker:
         self._network.later(TICK_SECONDS, partial(self.when_awake, self.tick))
 
     def train(self) -> None:
-        """What `OwnPaceGossiper` does after a batch: add the answers that have come, and begin the next swaps."""
+        """What `AsynchronousGossiper` does after a batch: add the answers that have come, and begin the next swaps."""
         self.batches += 1
         if self.batches % max(1, round(TICK_SECONDS / self.step_seconds)) == 0:
             self.roster.report(self.batches)

@@ -9,7 +9,7 @@ import pytest
 
 from lightning_decgan.engine import join_state
 from lightning_decgan.gossip.joining import entry
-from lightning_decgan.gossip.run.clock import BatchRecord, Clock
+from lightning_decgan.gossip.progress.clock import BatchRecord, Clock
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import Members, Row, State
 from lightning_decgan.peers.protocols.objects import pack

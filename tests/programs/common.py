@@ -14,7 +14,9 @@ from tests.programs import modules
 from tests.programs.catalogue import STRATEGY, expect, pl
 
 SAMPLES = 320
-AVERAGE_SECONDS = "lightning_decgan.gossip.run.roster.Roster.average_seconds"  # a program patches it to get a slow line
+AVERAGE_SECONDS = (
+    "lightning_decgan.gossip.workers.roster.Roster.average_seconds"  # a program patches it to get a slow line
+)
 _QUIET = {
     "accelerator": "cpu", "devices": 2, "logger": False, "enable_checkpointing": False, "enable_progress_bar": False,
     "enable_model_summary": False,

@@ -31,9 +31,9 @@ from lightning.pytorch.trainer.connectors import checkpoint_connector
 from lightning.pytorch.utilities import rank_zero_only
 from torch.distributed import distributed_c10d as c10d
 
+from lightning_decgan.gossip.metrics.site_metrics import SiteMetrics
 from lightning_decgan.gossip.model import consistency
-from lightning_decgan.gossip.run import clock
-from lightning_decgan.gossip.run.site_metrics import SiteMetrics
+from lightning_decgan.gossip.progress import clock
 from lightning_decgan.launch import invitation
 from lightning_decgan.peers import backend
 from lightning_decgan.peers.rendezvous import elastic, meeting

@@ -27,7 +27,7 @@ from datetime import timedelta
 
 import torch
 
-from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
+from lightning_decgan.gossip.exchange.asynchronous import AsynchronousExchange
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.errors import GroupBroken
 from tests.simulation.climbers import Climber
@@ -126,7 +126,7 @@ class Storm:
     # ---- what must hold ----
 
     def _watch_swaps(self):
-        complete, halves = OwnPaceExchange._complete, self._halves
+        complete, halves = AsynchronousExchange._complete, self._halves
 
         def total(exchange, tally):
             return 0.0 if tally.is_empty else sum(float(values.sum()) for _, values in exchange.increments.parts)
@@ -137,7 +137,7 @@ class Storm:
             ends = (exchange.neighborhood.worker, *link.sent), (link.neighbor, *arrived.head)
             halves[frozenset(map(json.dumps, ends))].append(mass * (total(exchange, tally) - before))
 
-        OwnPaceExchange._complete = complete_and_note
+        AsynchronousExchange._complete = complete_and_note
 
     def check(self):
         for climber in self.climbers:

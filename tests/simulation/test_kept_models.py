@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.gossip.workers.roster import Roster
 from tests.distributed.models import make_trainer
 from tests.simulation.runners import simulated
 

@@ -14,7 +14,7 @@ from torch import nn
 
 from lightning_decgan import Node
 from lightning_decgan.gossip import OuterNesterov
-from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.settings import Settings
 from tests.simulation.climbers import Climber
 from tests.simulation.runners import simulate, simulated
 

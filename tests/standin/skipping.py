@@ -3,7 +3,7 @@
 import torch.distributed as dist
 from support import harness
 
-from lightning_decgan.gossip.run import roster
+from lightning_decgan.gossip.workers import roster
 from tests.distributed.workers import begin_alone
 
 SKIPPED = range(11, 30)

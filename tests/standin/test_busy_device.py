@@ -20,9 +20,9 @@ from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.budget import Budget
 from lightning_decgan.gossip.model import memory
-from lightning_decgan.gossip.run.weighting import Stopwatch
 from lightning_decgan.gossip.tensors import device
 from lightning_decgan.gossip.tensors.fragments import Fragments, Span
+from lightning_decgan.gossip.workers.weighting import Stopwatch
 from lightning_decgan.peers.transport.speed import Speed
 from tests import standin
 from tests.distributed.models import make_trainer

@@ -5,7 +5,7 @@ import torch
 import torch.distributed as dist
 
 from lightning_decgan import Node
-from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.gossip.workers.roster import Roster
 from tests import standin
 from tests.distributed.workers import run_workers
 

@@ -9,9 +9,9 @@ from torch import nn
 
 from lightning_decgan.gossip import Exchange, FlatVector, Neighborhood
 from lightning_decgan.gossip.compression import Auto
-from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
-from lightning_decgan.gossip.run.weighting import Weight, Weighting
+from lightning_decgan.gossip.exchange.asynchronous import AsynchronousExchange
 from lightning_decgan.gossip.tensors.codebooks import Codebook
+from lightning_decgan.gossip.workers.weighting import Weight, Weighting
 from lightning_decgan.topology import build_topology
 from tests.simulated_swaps import SimulatedSwaps
 
@@ -50,7 +50,7 @@ def connect(workers, masses, compression=None):
     queues, weighting = {}, Weighting({number: Weight(mass=mass) for number, mass in enumerate(masses)})
     for number, worker in enumerate(workers):
         around, swaps = Neighborhood(number, build_topology("complete", len(workers))), Swaps(number, queues)
-        worker.exchange = OwnPaceExchange(lambda: weighting, around, worker.vector, around, swaps, 1, compression)
+        worker.exchange = AsynchronousExchange(lambda: weighting, around, worker.vector, around, swaps, 1, compression)
     return workers
 
 

@@ -9,7 +9,7 @@ import torch
 from lightning.pytorch.core.optimizer import LightningOptimizer
 
 from lightning_decgan import DecentralizedGossipStrategy, OptimisticAdam
-from lightning_decgan.gossip.run.weighting import Work, weigh
+from lightning_decgan.gossip.workers.weighting import Work, weigh
 from lightning_decgan.optim import ExtraAdam, ExtraSGD
 from tests.unit.scaled_optimizers import (
     RATE,

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from lightning_decgan.gossip.exchange.asynchronous import AsynchronousExchange
 from lightning_decgan.gossip.exchange.link import Head
-from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
 from lightning_decgan.peers.membership.members import Row, State
 from lightning_decgan.peers.transport.mesh import Mesh
 
@@ -15,7 +15,7 @@ def test_only_the_older_end_of_a_refused_swap_accepts_its_gap(own, theirs, accep
     head = Head(version=0, norm=1.0, stake=1.0, tolerance=5.0)
     link = SimpleNamespace(sent=head._replace(amount=own), gap=0.0)
     arrived = SimpleNamespace(head=head._replace(amount=theirs))
-    OwnPaceExchange._complete(SimpleNamespace(_least_fresh_amount=0.0), link, arrived, mass=1.0, tally=None)
+    AsynchronousExchange._complete(SimpleNamespace(_least_fresh_amount=0.0), link, arrived, mass=1.0, tally=None)
     assert link.gap == accepted_gap
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
-from lightning_decgan.gossip.run.generators import get_random_state, set_random_state
+from lightning_decgan.gossip.seeding.generators import get_random_state, set_random_state
 from lightning_decgan.strategy.data.resume import DataOrder
 
 

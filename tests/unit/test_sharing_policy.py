@@ -11,9 +11,9 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.nn.utils import parametrizations, prune
 
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.policy import completed
+from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.peers.rendezvous.meeting import alone
 from lightning_decgan.strategy.checkpoints import site_paths
 from lightning_decgan.strategy.introspection.attributes import Attributes

@@ -11,8 +11,8 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset, ra
 
 from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.cli.commands import status
-from lightning_decgan.gossip.run.sites import Data, find_sites
-from lightning_decgan.gossip.run.weighting import Work, effective_workers, weigh, weigh_sites
+from lightning_decgan.gossip.workers.sites import Data, find_sites
+from lightning_decgan.gossip.workers.weighting import Work, effective_workers, weigh, weigh_sites
 from lightning_decgan.peers.membership.members import Endpoint, Row, State
 from lightning_decgan.strategy.data.own_data import describe, digest_sample
 

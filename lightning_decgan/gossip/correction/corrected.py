@@ -1,7 +1,7 @@
 """Connects gossip with the correction for sites (`correction.py`), which learns from its swaps.
 
 Every run uses one of these exchanges, because a site may join at any time. While all workers have the same data, they
-do just what their base classes do: read `exchange/rounds.py` and `exchange/own_pace.py` for the mixing itself.
+do just what their base classes do: read `exchange/rounds.py` and `exchange/asynchronous.py` for the mixing itself.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing_extensions import override
 
 from lightning_decgan.gossip.correction.correction import Correction, CorrectionOffer
 from lightning_decgan.gossip.correction.ledger import Stamp
+from lightning_decgan.gossip.exchange.asynchronous import AsynchronousExchange
 from lightning_decgan.gossip.exchange.link import Head, Link
-from lightning_decgan.gossip.exchange.own_pace import OwnPaceExchange
 from lightning_decgan.gossip.exchange.report import Tally
 from lightning_decgan.gossip.exchange.rounds import Exchange
 from lightning_decgan.gossip.tensors.fragments import Buffer
@@ -104,7 +104,7 @@ class _Correcting(Exchange, ABC):
         super().add_increments()
 
 
-class CorrectedExchange(_Correcting, OwnPaceExchange):
+class CorrectedExchange(_Correcting, AsynchronousExchange):
     """The exchange of an asynchronous run."""
 
     @override

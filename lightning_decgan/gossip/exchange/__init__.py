@@ -2,7 +2,7 @@
 
 gossiper.py                when a worker gossips. Read this first
 rounds.py                  one exchange at equal pace, in rounds that all workers share
-own_pace.py                exchanges between workers that run at different speeds
+asynchronous.py            exchanges whenever two workers are ready
 neighborhood.py, link.py   a worker's neighbours, and the messages to one of them
 budget.py                  how large the messages may be; bandwidth_check.py tests whether exact ones fit
 forecast.py                on a slow line, messages hold the weights that a worker will soon have

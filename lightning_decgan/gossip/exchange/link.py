@@ -34,9 +34,10 @@ class Head(NamedTuple):
         norm: the norm of the snapshot. If it is not finite, the message is empty.
         stake: the mixing weight of the swap. In an asynchronous run it is the sender's weight in the mean of all
             workers, divided among its simultaneous swaps; both ends compute their mixing weights from the two stakes
-            (`own_pace.py`).
+            (`asynchronous.py`).
         swaps: how many swaps the sender has counted on this link. If the two ends differ, both reset the link.
-        amount, tolerance, is_stale: how much training the snapshot holds, in an asynchronous run (`run/freshness.py`).
+        amount, tolerance, is_stale: how much training the snapshot holds, in an asynchronous run
+            (`progress/freshness.py`).
         is_ahead: whether the sender's previous swap was still open. `swaps` then counts that one too.
         step: the step after which the snapshot was taken, by `Exchange.step`.
         damping: the sender's factor of `optimizers/damping.py`.

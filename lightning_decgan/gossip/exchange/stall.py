@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
-from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.peers.transport.mesh import Mesh
 
 _TOLERATED = 0.4  # the fraction by which waiting may lengthen the steps

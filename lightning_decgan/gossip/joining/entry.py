@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any
 
 from lightning_decgan.gossip.model.consistency import explain_differences, explain_other_code
-from lightning_decgan.gossip.run.clock import Clock
-from lightning_decgan.gossip.run.grouping import leaders_of
+from lightning_decgan.gossip.progress.clock import Clock
+from lightning_decgan.gossip.workers.grouping import leaders_of
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import TICK_SECONDS, State

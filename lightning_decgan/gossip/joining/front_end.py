@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.run.clock import BatchRecord
+from lightning_decgan.gossip.progress.clock import BatchRecord
 
 
 class Training(Protocol):

@@ -69,7 +69,7 @@ class Endpoint(NamedTuple):
 
 
 class Trained(NamedTuple):
-    """How much training a worker's weights hold in a `session`. `gossip/run/freshness.py` describes the fields."""
+    """How much training a worker's weights hold in a `session`. `gossip/progress/freshness.py` describes the fields."""
 
     session: int = 0
     amount: float = 0.0

@@ -31,16 +31,16 @@ class Status(TypedDict, total=False):
     #: Whether other machines see this worker under another address than its own.
     is_behind_router: bool
 
-    # ---- what the worker trains: engine/core.py, gossip/run/sites.py, strategy/loop/loaders.py ----
+    # ---- what the worker trains: engine/core.py, gossip/workers/sites.py, strategy/loop/loaders.py ----
     #: A hash of the model's description and the settings.
     work: str
-    #: The fields of `gossip.run.sites.Data`, which describe the worker's training data.
+    #: The fields of `gossip.workers.sites.Data`, which describe the worker's training data.
     data: Sequence[Any]
     #: A hash of the worker's first batch, which shows if workers do not split their data.
     first_batch: str
     #: A short checksum of the buffers that would stay at a site, as the training began (`engine/broadcasts.py`).
     buffers: str
-    #: A short checksum of each random generator's seed, which shows if workers draw alike (`gossip/run/seeds.py`).
+    #: A short checksum of each random generator's seed, which shows if workers draw alike (`gossip/seeding/seeds.py`).
     seeds: dict[str, list[Any]]
     #: Whether it runs a Fabric loop that reads its step from the strategy. Nobody can join any other.
     reads_progress: bool
@@ -50,7 +50,7 @@ class Status(TypedDict, total=False):
     #: Only the leader swaps. Missing or None for a worker that is alone.
     group: Sequence[int] | None
 
-    # ---- its speed: gossip/run/roster.py ----
+    # ---- its speed: gossip/workers/roster.py ----
     #: The seconds and the samples of one of its steps.
     speed: Sequence[float]
     #: The fraction of the run's recent steps that it has trained.
@@ -70,7 +70,7 @@ class Status(TypedDict, total=False):
     #: The fields of `Figures`: what it has trained and sent, and how long it has waited.
     figures: Sequence[Any]
 
-    # ---- its progress: gossip/run/, gossip/joining/entry.py, engine/epoch_ends.py, strategy/loop/ ----
+    # ---- its progress: gossip/progress/, gossip/joining/entry.py, engine/epoch_ends.py, strategy/loop/ ----
     #: The session, and the furthest batch record (`BatchRecord`) that the worker knows of.
     furthest: Sequence[Any]
     #: The session, the epoch and the number of its last batch, and its learning rates after that batch.
@@ -88,7 +88,7 @@ class Status(TypedDict, total=False):
     #: The session and the epoch in which it has run out of data, at equal pace.
     idle: Sequence[int]
 
-    # ---- its group: gossip/run/grouping.py, peers/group.py ----
+    # ---- its group: gossip/workers/grouping.py, peers/group.py ----
     #: The session, and the fields of the `GroupOffer` by which the workers of a machine choose their groups.
     offer: Sequence[Any]
     #: The last session for which it has published its `group`.

@@ -1,4 +1,4 @@
-"""Supports sites, which are groups of workers with data of their own (`gossip/run/sites.py`), in a Trainer.
+"""Supports sites, which are groups of workers with data of their own (`gossip/workers/sites.py`), in a Trainer.
 
 The functions here describe a loader to the other workers, and give the epochs of all sites the same length.
 """
@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Subset, get_worker_info
 
-from lightning_decgan.gossip.run.generators import drawing_from
-from lightning_decgan.gossip.run.sites import Data, Sites
+from lightning_decgan.gossip.seeding.generators import drawing_from
+from lightning_decgan.gossip.workers.sites import Data, Sites
 from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
 

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 from lightning_decgan.compat.lightning_api import _Stateful
 from lightning_decgan.compat.patches import patch, patch_class
-from lightning_decgan.gossip.run.generators import drawing_from, get_random_state, set_random_state
+from lightning_decgan.gossip.seeding.generators import drawing_from, get_random_state, set_random_state
 
 
 class DataOrder:

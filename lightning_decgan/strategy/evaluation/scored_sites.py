@@ -17,7 +17,7 @@ import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lightning_decgan.compat.lightning_api import EarlyStopping, ModelCheckpoint
-from lightning_decgan.gossip.run.sites import data_of, do_digests_match
+from lightning_decgan.gossip.workers.sites import data_of, do_digests_match
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 from lightning_decgan.strategy.fit_state import Run

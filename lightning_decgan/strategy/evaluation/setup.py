@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import MisconfigurationException
-from lightning_decgan.gossip.run.generators import get_random_state, go_on_from
+from lightning_decgan.gossip.seeding.generators import get_random_state, go_on_from
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.evaluation.means import Means, Vote
 from lightning_decgan.strategy.fit_state import Run

@@ -1,10 +1,10 @@
 """The training loop for workers without common rounds, which may come and go.
 
 Every worker runs every hook of every epoch and validation. By default it runs every batch too. Under `pace="own"` a
-clearly slower one skips training batches (`gossip/run/pacing.py`).
+clearly slower one skips training batches (`gossip/progress/pacing.py`).
 
 To skip, it moves its counters forward to another worker's batch record, which holds the counters after a batch
-(`gossip/run/clock.py`). It also adopts the shared values that have changed in those batches
+(`gossip/progress/clock.py`). It also adopts the shared values that have changed in those batches
 (`introspection/step_changes.py`), and then trains the next batch.
 
 The members of a group must train the same batches. So wherever the next step depends on what has been heard of other
@@ -21,7 +21,7 @@ from typing import Any
 from typing_extensions import override
 
 from lightning_decgan.engine.join_state import JoinStates
-from lightning_decgan.gossip.run.clock import BatchRecord
+from lightning_decgan.gossip.progress.clock import BatchRecord
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.evaluation.shares import Validations

@@ -24,7 +24,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.run.clock import BatchRecord
+from lightning_decgan.gossip.progress.clock import BatchRecord
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.sharding import Capacity, Share

@@ -11,7 +11,7 @@ import math
 from collections.abc import Sequence
 
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.run.clock import BatchRecord, Position, set_rates
+from lightning_decgan.gossip.progress.clock import BatchRecord, Position, set_rates
 
 _KEPT_BATCHES = 256
 _TOLERANCE = 1e-4

@@ -11,7 +11,7 @@ from typing import Any
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.optimizers.profile import profiles
-from lightning_decgan.gossip.run.clock import BatchRecord
+from lightning_decgan.gossip.progress.clock import BatchRecord
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.step_changes import StepChanges

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.gossip.run.weighting import is_clearly_slower
+from lightning_decgan.gossip.workers.weighting import is_clearly_slower
 
 _RECENT_STEPS, _MOST_FORCED = 8, 0.75  # a worker that must train a larger part of its recent steps trains all
 _COUNTED_STEPS, _LOOK_STEPS = 128, 16  # the cost is estimated over the first number of steps, as often as the second

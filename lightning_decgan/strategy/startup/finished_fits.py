@@ -20,8 +20,8 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.engine.connection import refuse_to_join
-from lightning_decgan.gossip.run.sites import Data, data_of
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed, is_single_number
+from lightning_decgan.gossip.workers.sites import Data, data_of
 from lightning_decgan.peers.protocols import results
 from lightning_decgan.peers.protocols.objects import pack
 from lightning_decgan.peers.protocols.transfer import is_over

@@ -6,8 +6,8 @@ swap averages it. A step adds the square root of the samples that the workers tr
 about √N times as far as one (`optimizers/lr_scale.py`).
 
 Weights that hold clearly less than the others' are *stale*. They count neither in swaps nor in a mean, until gossip has
-replaced them (`exchange/own_pace.py`). The same number decides which of two parts of a run goes on when they meet again
-(`peers/membership/members.py`).
+replaced them (`exchange/asynchronous.py`). The same number decides which of two parts of a run goes on when they meet
+again (`peers/membership/members.py`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import math
 import time
 
 from lightning_decgan.gossip.events import EventLog
-from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.gossip.workers.roster import Roster
 from lightning_decgan.peers.membership.members import TICK_SECONDS, Row, State, Trained
 from lightning_decgan.peers.transport.mesh import Mesh
 

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from lightning_decgan.gossip.run.generators import global_generators, short_hash
+from lightning_decgan.gossip.seeding.generators import global_generators, short_hash
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.utils.random_state import RandomState

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from torch.nn import Module
 
 from lightning_decgan.gossip.model import consistency
-from lightning_decgan.gossip.run.settings import Settings
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.declarations import Declarations, Declared
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.launch.description import Launch

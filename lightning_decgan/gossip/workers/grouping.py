@@ -19,8 +19,8 @@ import torch
 import torch.distributed as dist
 
 from lightning_decgan.gossip.model.consistency import digest_lines
-from lightning_decgan.gossip.run.settings import DEFAULT_TOPOLOGY, Settings
-from lightning_decgan.gossip.run.sites import Sites, data_of
+from lightning_decgan.gossip.settings import DEFAULT_TOPOLOGY, Settings
+from lightning_decgan.gossip.workers.sites import Sites, data_of
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.group import Group

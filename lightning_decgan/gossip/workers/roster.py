@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Literal, NamedTuple
 
 from lightning_decgan.gossip.events import EventLog
-from lightning_decgan.gossip.run.grouping import leaders_of
-from lightning_decgan.gossip.run.member_changes import report_changes
-from lightning_decgan.gossip.run.sites import Site
-from lightning_decgan.gossip.run.weighting import (
+from lightning_decgan.gossip.workers.grouping import leaders_of
+from lightning_decgan.gossip.workers.member_changes import report_changes
+from lightning_decgan.gossip.workers.sites import Site
+from lightning_decgan.gossip.workers.weighting import (
     Stopwatch,
     Weight,
     Weighting,

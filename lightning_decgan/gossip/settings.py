@@ -10,9 +10,9 @@ from datetime import timedelta
 from typing import Any, Literal
 
 from lightning_decgan.gossip.compression import Auto, BFloat16, Exact, build_compression
+from lightning_decgan.gossip.mode import Mode, PacePolicy
 from lightning_decgan.gossip.optimizers.lr_scale import Setting
 from lightning_decgan.gossip.outer import OuterNesterov
-from lightning_decgan.gossip.run.mode import Mode, PacePolicy
 from lightning_decgan.gossip.sharing.declarations import Declared, check_names
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import RUN_OPTIONS, check_workers, is_open_run

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 
-from lightning_decgan.gossip.run.clock import Clock
+from lightning_decgan.gossip.progress.clock import Clock
 from lightning_decgan.peers.transport.mesh import Mesh
 
 _LAG_SECONDS = 1.0  # workers may differ by the steps that fit into this time,

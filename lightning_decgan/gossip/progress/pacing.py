@@ -10,9 +10,9 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 
-from lightning_decgan.gossip.run.clock import CHOICES, BatchRecord, Clock, Position
-from lightning_decgan.gossip.run.lag_limit import LagLimit, allowed_lag_steps
-from lightning_decgan.gossip.run.roster import Roster
+from lightning_decgan.gossip.progress.clock import CHOICES, BatchRecord, Clock, Position
+from lightning_decgan.gossip.progress.lag_limit import LagLimit, allowed_lag_steps
+from lightning_decgan.gossip.workers.roster import Roster
 from lightning_decgan.peers.rendezvous.meeting import Peers
 
 _AWAY_SECONDS = 3.0  # the others do not wait for a worker that has missed more than this much of the run

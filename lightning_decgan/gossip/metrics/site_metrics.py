@@ -19,9 +19,9 @@ from torch import Tensor
 from torch.utils._pytree import keystr, tree_flatten_with_path, tree_unflatten
 
 from lightning_decgan.compat.patches import patch
-from lightning_decgan.gossip.run.settings import Settings
-from lightning_decgan.gossip.run.sites import Sites
+from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.policy import has_gathered_states, is_single_number, token_for
+from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.utils.casting import convert

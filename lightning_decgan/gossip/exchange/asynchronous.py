@@ -12,16 +12,16 @@ swaps, and they never carry the same parameters.
 A GPU has limited memory for fragments, and one message may take all of it. So an exchange posts only as many swaps as
 fit into one snapshot, and decodes only as many answers as fit into its increments. The rest wait for the next exchange.
 
-A worker's mass m is its weight in the mean (`run/weighting.py`). Each end puts a stake s into a swap, which is normally
-its whole mass. If a worker swaps the same parameters with two neighbours at once, each swap gets half of its mass, and
-so on. Worker i then moves by
+A worker's mass m is its weight in the mean (`workers/weighting.py`). Each end puts a stake s into a swap, which is
+normally its whole mass. If a worker swaps the same parameters with two neighbours at once, each swap gets half of its
+mass, and so on. Worker i then moves by
 
     c / m_i  (x_j - x_i),      c = s_i s_j / (s_i + s_j)
 
 so the mean weighted by masses does not change, and two workers with a single swap meet at that mean.
 
-A worker whose weights are stale (`run/freshness.py`) has almost no mass. Its swaps replace its parameters, fragment by
-fragment, and leave those of its neighbours as they are.
+A worker whose weights are stale (`progress/freshness.py`) has almost no mass. Its swaps replace its parameters,
+fragment by fragment, and leave those of its neighbours as they are.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
 from lightning_decgan.gossip.exchange.outliers import OutlierFilter
 from lightning_decgan.gossip.exchange.report import GossipReport, Tally
 from lightning_decgan.gossip.exchange.rounds import Exchange, Tamper
-from lightning_decgan.gossip.run.freshness import STALE_MASS, Freshness
-from lightning_decgan.gossip.run.weighting import Weight, Weighting
+from lightning_decgan.gossip.progress.freshness import STALE_MASS, Freshness
 from lightning_decgan.gossip.tensors.fragments import Fragments
+from lightning_decgan.gossip.workers.weighting import Weight, Weighting
 from lightning_decgan.peers.protocols.swaps import Arrived
 
 _SLOWER = 2 / 3  # a worker lets a neighbour begin their swaps if that neighbour has at most this fraction of its pace
@@ -57,7 +57,7 @@ _SLOW_WAIT = 0.3  # the fraction of its step for which a slow worker waits for i
 _NO_OVERLAP_WAIT_SECONDS = 1.0  # how long a worker waits for the answers with `overlap=False`
 
 
-class OwnPaceExchange(Exchange):
+class AsynchronousExchange(Exchange):
     """An exchange without rounds: it sends the swaps that `plan` chose, and sums answers until `hurry` is called.
 
     Args:
@@ -324,10 +324,10 @@ class OwnPaceExchange(Exchange):
             self._amount_increment += share * weight * (theirs.amount - own.amount)
 
 
-class OwnPaceGossiper(Gossiper):
+class AsynchronousGossiper(Gossiper):
     """A `Gossiper` for runs without rounds: a step applies the answers that have arrived, and leaves the rest open."""
 
-    exchange: OwnPaceExchange
+    exchange: AsynchronousExchange
 
     @override
     def _step(self) -> None:
