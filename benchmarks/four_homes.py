@@ -41,7 +41,7 @@ from support.shaped_network import HOME, ShapedNetwork
 from torch import Tensor
 
 from lightning_decgan import load_generator
-from lightning_decgan.cli.options.config import trained_steps
+from lightning_decgan.cli.options.stored_run import trained_steps
 from lightning_decgan.gan.networks.pretrained import feature_maps
 
 HOMES, DEFAULT_STEPS, MORE_STEPS = 4, 1900, 1.25

@@ -10,8 +10,8 @@ from lightning.pytorch import Trainer
 
 from lightning_decgan.cli.build import make
 from lightning_decgan.cli.checkpoint import EmbedConfig
-from lightning_decgan.cli.options.config import compose
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, make_manifest, shard_entry, write_shard
+from tests.cli.options import compose
 
 
 def tiny_checkpoint(folder: Path, *overrides: str) -> Path:

@@ -51,8 +51,8 @@ def announce_torch(command: str) -> None:
 class Parser(argparse.ArgumentParser):
     """The command line of `decgan COMMAND`, whose mistakes are one line as well."""
 
-    def __init__(self, command: str, description: str) -> None:
-        super().__init__(prog=f"decgan {command}", description=description)
+    def __init__(self, command: str, description: str, add_help: bool = True) -> None:
+        super().__init__(prog=f"decgan {command}", description=description, add_help=add_help)
 
     def error(self, message: str) -> NoReturn:
         """Raises what `main` prints."""

@@ -1,6 +1,7 @@
-"""From options to objects: the Trainer, the module and the data of a run, each from its `_target_`.
+"""Builds the objects of a run. This is the last of an option's three steps: parse, settle, build.
 
-Bad input ends here, in one line that names the section, before any worker is started. Nothing is trained or written.
+The Trainer, the module and the data are each made from their `_target_`. Bad input ends here, in one line that names
+the section, before any worker is started. Nothing is trained or written, and the configuration is only read.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ import math
 import os
 import re
 import warnings
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -38,8 +39,7 @@ from lightning_decgan.cli.changes import Changes
 from lightning_decgan.cli.checkpoint import EmbedConfig
 from lightning_decgan.cli.contradictions import contradictions
 from lightning_decgan.cli.options import joining
-from lightning_decgan.cli.options.spelling import EPOCHS, check_keys, is_referred_to
-from lightning_decgan.cli.options.words import nearest
+from lightning_decgan.cli.options.spelling import nearest
 from lightning_decgan.cli.run_folder.runs import OWN_CURVES, TROUBLE
 from lightning_decgan.compat.lightning_api import (
     Checkpoint,
@@ -57,39 +57,21 @@ from lightning_decgan.gan.networks.pretrained import feature_maps
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.introspection.hooks import is_library
-from lightning_decgan.utils.checks import check_integer
 from lightning_decgan.utils.files import import_from_here
 
 log = logging.getLogger(__name__)
 
-_SET_ELSEWHERE = {
-    "strategy": "strategy=ddp",
-    "logger": "logger=none",
-    "callbacks": "callbacks.NAME._target_=CLASS",
-    "enable_progress_bar": "~callbacks.progress_bar",
-    "enable_checkpointing": "~callbacks.checkpoint ~callbacks.best_checkpoint",
-    "accumulate_grad_batches": "batch_size=N",
-    "gradient_clip_val": "model.generator_clip_norm=C model.discriminator_clip_norm=C",
-}
-"""Arguments of a Trainer, and what to say instead."""
 
+def make_run(config: DictConfig, changes: Changes | None = None) -> tuple[Trainer, Any, Any]:
+    """Makes the Trainer, the LightningModule and the LightningDataModule that a settled configuration names.
 
-def make_run(
-    config: DictConfig, offer: joining.RunOffer | None = None, typed: Mapping[str, str] | None = None
-) -> tuple[Trainer, Any, Any]:
-    """Makes the Trainer, the LightningModule and the LightningDataModule that a configuration names.
-
-    `offer` is that of the run which this machine joins, and `typed` are the options of the command line.
+    `changes` compares them with the checkpoint of a run that is resumed.
 
     Raises:
         UsageError: if something cannot be made with the values given; it names the section.
     """
     import_from_here()  # the user's own classes
-    _refuse_epochs(config)
-    changes = None if config.ckpt_path is None else Changes(config, typed or {})  # it replaces keys that are gone
-    check_keys(config)
-    _check_trainer(config)
-    datamodule = _make_data(config, offer, changes)
+    datamodule = make(config, "data")
     model = make(config, "model")
     for_sites = _for_sites(config, model, datamodule)
     _check_model(config, model, datamodule)
@@ -135,25 +117,6 @@ def make_run(
         raise UsageError(line)
     _check_amount(config, trainer, named)
     return trainer, model, datamodule
-
-
-def _make_data(config: DictConfig, offer: joining.RunOffer | None, changes: Changes | None) -> Any:
-    """Make the data, with its classes in the order of the run that is resumed or joined."""
-    if changes is not None:
-        changes.check_length()
-        changes.check_folder()
-    data = make(config, "data")
-    order = changes.follow_classes(data) if changes else None
-    if offer is not None and order is None:
-        order = joining.order_of_classes(config, offer, data)
-    if order is not None:
-        OmegaConf.update(config, "data.class_order", order, force_add=True)
-        data = make(config, "data")
-    if offer is not None:
-        joining.check_classes(config, offer, data)
-    if changes is not None:
-        changes.follow_length(data)
-    return data
 
 
 def _make_callback(config: DictConfig, name: str, model: Any) -> Any:
@@ -218,14 +181,6 @@ def make(config: DictConfig, key: str, **arguments: Any) -> Any:
         raise UsageError(f"{key}: {one_line(error)}") from error
 
 
-def check_numbers(config: DictConfig) -> None:
-    """Refuses whole numbers that are none, or out of range: they would be noticed late, or in another process."""
-    for key, least in (("seed", 0), ("workers", 1), ("steps", 1), ("validate_every_steps", 1), ("class_slots", 1)):
-        if config.get(key) is not None:
-            with as_usage_error(TypeError, ValueError):
-                check_integer(key, config[key], least, 2**32 - 1 if key == "seed" else None)
-
-
 def silence_warnings(beginning: str) -> None:
     """Leave out warnings that begin so, in this process and in the workers that it starts."""
     beginning = re.split("[,:\n]", beginning.strip())[0]  # the first two separate the parts of the variable
@@ -245,30 +200,6 @@ def warnings_logged_once(told: str = "") -> Iterator[None]:
             if message not in told.splitlines():
                 log.warning("%s", message)
             silence_warnings(message)
-
-
-def _refuse_epochs(config: DictConfig) -> None:
-    """Says how many steps the epochs are that somebody has asked for."""
-    for key in EPOCHS:
-        if key in config and not is_referred_to(key, config):
-            steps: int | str = "N"
-            if isinstance(config[key], int | float) and isinstance(data := make(config, "data"), ImageDataModule):
-                with suppress(ValueError, OSError, OverflowError):  # it is yet to be fetched, say
-                    data.setup("fit")
-                    steps = max(1, round(config[key] * (len(data.train_dataset) // (data.batch_size * config.workers))))
-            raise UsageError(f"a run is counted in batches of each worker: for {key}={config[key]} say steps={steps}")
-
-
-def _check_trainer(config: DictConfig) -> None:
-    """Refuses what is set elsewhere, and a run that would end elsewhere than `steps` says."""
-    for key, advice in _SET_ELSEWHERE.items():
-        if key in config.trainer:
-            raise UsageError(f"trainer.{key} has no effect here: say {advice}")
-    for key in ("max_steps", "max_epochs"):
-        found = config.trainer.get(key)
-        if found not in (None, -1):
-            advice = f"steps={found}" if key == "max_steps" else "steps=N, the batches that each worker trains on"
-            raise UsageError(f"trainer.{key}={found} does not set the length of a run: say {advice}")
 
 
 def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:

@@ -21,9 +21,9 @@ from lightning_decgan.cli.callbacks.sites import TABLE_KEY
 from lightning_decgan.cli.checkpoint import CLASSES_KEY, SPLIT_KEY, version_advice
 from lightning_decgan.cli.image_record import ImageRecord, contents_of, match_classes
 from lightning_decgan.cli.options.advice import Advice, resume_command
-from lightning_decgan.cli.options.config import trained_steps
 from lightning_decgan.cli.options.presets import TRANSLATE
 from lightning_decgan.cli.options.recipe import AUGMENTED_PASSES, images_a_step
+from lightning_decgan.cli.options.stored_run import trained_steps
 from lightning_decgan.cli.run_folder.migration import has_other_split, read_options, stored_classes, upgrade
 from lightning_decgan.cli.run_folder.runs import CONFIG, run_folder
 from lightning_decgan.data import ImageDataModule
@@ -40,7 +40,8 @@ _MORE_STEPS = {"steps": "+2000"}
 class Changes:
     """What differs between a configuration with a `ckpt_path` and the run that has saved that checkpoint.
 
-    `make_run` calls the methods in the order in which they stand here. Some of them change the configuration.
+    The methods are called in the order in which they stand here. `settle` calls those up to `follow_length`, which may
+    change the configuration, and `make_run` calls the others.
 
     Attributes:
         lines: what was found and what follows, for the user.

@@ -16,7 +16,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.options.advice import Advice, resume_command
-from lightning_decgan.cli.options.config import trained_steps
+from lightning_decgan.cli.options.stored_run import trained_steps
 from lightning_decgan.cli.run_folder.migration import read_options
 from lightning_decgan.cli.run_folder.runs import (
     BEFORE_SITE_LEFT,

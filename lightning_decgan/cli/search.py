@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Any
 
 import optuna
-import sqlalchemy
 from hydra_plugins.hydra_optuna_sweeper import _impl
 from optuna.distributions import BaseDistribution, distribution_to_json, json_to_distribution
 from optuna.exceptions import ExperimentalWarning
@@ -94,8 +93,6 @@ class Search(_impl.OptunaSweeperImpl):
 
     def _open_study(self, create_study: Callable[..., optuna.Study], **settings: Any) -> optuna.Study:
         """Return the study, after the earlier jobs have finished and it has their scores."""
-        if self.storage is not None:
-            _check_versions()
         with as_usage_error(SQLAlchemyError, ImportError, prefix="hydra.sweeper.storage: "):
             study = create_study(**settings)
         warnings.filterwarnings("ignore", "(create|add)_trial is experimental", ExperimentalWarning)
@@ -132,15 +129,6 @@ def installed() -> AbstractContextManager[None]:
 
 def _as_json(distributions: Mapping[str, BaseDistribution]) -> dict[str, str]:
     return {name: distribution_to_json(values) for name, values in distributions.items()}
-
-
-def _check_versions() -> None:
-    """Refuse a storage where the extra was installed before it had a limit on SQLAlchemy."""
-    if optuna.__version__.startswith("2.") and not sqlalchemy.__version__.startswith("1."):
-        raise UsageError(
-            f"hydra.sweeper.storage needs SQLAlchemy 1.4 with Optuna {optuna.__version__}, found"
-            f' {sqlalchemy.__version__}: pip install "sqlalchemy<2" alembic'
-        )
 
 
 def _pass_over(study: optuna.Study, trial: FrozenTrial) -> None:

@@ -19,13 +19,17 @@ from omegaconf import DictConfig, OmegaConf
 
 from lightning_decgan.cli.arguments import UsageError, one_line
 from lightning_decgan.cli.last_lines import explain_briefly
-from lightning_decgan.cli.options.config import trained_steps
-from lightning_decgan.cli.options.words import options_in
+from lightning_decgan.cli.options.parse import CommandLine, parse
+from lightning_decgan.cli.options.stored_run import trained_steps
 from lightning_decgan.cli.run_folder.runs import CONFIG, JOB_ERROR, leaves, read_summary
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.files import write_json_atomically
 
 log = logging.getLogger(__name__)
+
+
+class OtherSweep(UsageError):
+    """The folder holds another sweep. That ends the command, and not only one job."""
 
 
 class SweepFolder(Callback):
@@ -50,39 +54,39 @@ def _is_search(hydra: Any) -> bool:
     return "hydra_optuna_sweeper" in hydra.sweeper._target_
 
 
-def swept_options(typed: Mapping[str, str]) -> dict[str, str]:
+def swept_options(line: CommandLine) -> dict[str, str]:
     """Return this job's values of the options that the command line or `hydra.sweeper.params` sweeps over."""
     hydra: Any = HydraConfig.get()
-    own = options_in(list(hydra.overrides.task))
-    keys = [key.lstrip("+") for key in hydra.sweeper.get("params") or ()]
-    keys += [key for key, value in typed.items() if "," in value or "(" in value]
-    return {key: own[key] for key in keys if key in own and own[key] != typed.get(key)}
+    params = parse([f"{name}=null" for name in hydra.sweeper.get("params") or ()]).options
+    names = {option.key: option.name for option in (*params, *(each for each in line.options if each.is_sweep))}
+    own: Any = OmegaConf.to_container(hydra.overrides.task)
+    return {names[option.key]: option.text for option in parse(own).options if option.key in names}
 
 
 def run_job(config: DictConfig, swept: Mapping[str, str], train: Callable[[], dict[str, Any] | None]) -> float:
-    """Train one job of a sweep, unless an earlier start of the same sweep has finished it.
+    """Run one job of a sweep.
 
     Args:
-        config: the job's options. `run_dir` and `ckpt_path` are changed if the job goes on from an earlier start.
+        config: the job's options.
         swept: the options that tell this job from the others.
-        train: trains with `config`, and returns the run's summary.
+        train: settles `config`, trains, and returns the run's summary.
 
     Returns:
         The last Frechet distance, for the sweeper to minimize. A job without one returns infinity. So does a job that
         fails, because some sweepers would stop at an exception; its error is written to `JOB_ERROR`.
 
     Raises:
-        UsageError: if the sweep's folder holds another sweep.
+        OtherSweep: if the sweep's folder holds another sweep.
     """
     from lightning_decgan.callbacks.run_summary import cause_of
 
     hydra = HydraConfig.get()
-    error_file = Path(hydra.runtime.output_dir, JOB_ERROR)
-    summary = _go_on(config)
-    error_file.unlink(missing_ok=True)
+    summary = None
     try:
         _check_scores(config)
-        summary = summary or train()
+        summary = train()
+    except OtherSweep:
+        raise
     except Exception as error:
         is_refused = isinstance(error, UsageError)
         reason = one_line(error) if is_refused else cause_of(error)
@@ -90,9 +94,8 @@ def run_job(config: DictConfig, swept: Mapping[str, str], train: Callable[[], di
         how = "is refused" if is_refused else "has failed"
         log.error("job %s %s: %s", hydra.job.num, how, brief or reason, exc_info=not is_refused and not brief)
         options = " ".join(f"{key}={value}" for key, value in swept.items())
-        write_json_atomically(
-            error_file, {"job": hydra.job.num, "options": options, "error": reason, "is_refused": is_refused}
-        )
+        record = {"job": hydra.job.num, "options": options, "error": reason, "is_refused": is_refused}
+        write_json_atomically(Path(hydra.runtime.output_dir, JOB_ERROR), record)
     score = ((summary or {}).get("scores") or {}).get("frechet_distance")
     return math.inf if score is None else score
 
@@ -108,19 +111,19 @@ def _check_scores(config: DictConfig) -> None:
             )
 
 
-def _go_on(config: DictConfig) -> dict[str, Any] | None:
-    """Where a sweep is started again: the summary of a finished run; None if the run goes on, in a new folder."""
+def go_on(config: DictConfig) -> dict[str, Any] | None:
+    """Return the summary of a job that an earlier start has finished. Let any other go on, in a new folder."""
     first, own = Path(config.run_dir), ""
-    if is_open_run():  # all workers look at the same folders, and each trains in one of its own
-        config.workers = 1  # as `train` has written there
-        if (place := os.environ.get("LOCAL_RANK", "0")) != "0":
-            own = f"-worker-{place}"
-    if not (first / CONFIG).is_file():
+    if is_open_run() and (place := os.environ.get("LOCAL_RANK", "0")) != "0":
+        own = f"-worker-{place}"  # all workers look at the same folders, and each trains in one of its own
+    has_begun = (first / CONFIG).is_file()
+    if has_begun and _options(OmegaConf.load(first / CONFIG)) != _options(config):
+        kind = "Optuna search" if _is_search(HydraConfig.get()) else "sweep"
+        raise OtherSweep(f"hydra.sweep.dir must be new or the folder of the same {kind}, found another run in {first}")
+    Path(HydraConfig.get().runtime.output_dir, JOB_ERROR).unlink(missing_ok=True)
+    if not has_begun:
         config.run_dir = f"{first}{own}"
         return None
-    if _options(OmegaConf.load(first / CONFIG)) != _options(config):
-        kind = "Optuna search" if _is_search(HydraConfig.get()) else "sweep"
-        raise UsageError(f"hydra.sweep.dir must be new or the folder of the same {kind}, found another run in {first}")
     folders = [first]
     while (following := first.with_name(f"{first.name}-{len(folders) + 1}")).exists():
         folders.append(following)
@@ -136,7 +139,5 @@ def _go_on(config: DictConfig) -> dict[str, Any] | None:
 
 
 def _options(config: Any) -> dict[str, Any]:
-    """What a run was asked for, wherever it writes; its file has the absolute path of the data."""
-    options = dict(leaves(OmegaConf.to_container(config)))
-    del options["run_dir"]
-    return options | {"data.root": os.path.abspath(os.path.expanduser(str(options.get("data.root"))))}
+    """Return what a run was asked for, wherever it writes."""
+    return {key: value for key, value in leaves(OmegaConf.to_container(config)) if key != "run_dir"}

@@ -10,7 +10,7 @@ from lightning.pytorch import Callback
 
 from lightning_decgan.callbacks.batches import training_batches
 from lightning_decgan.cli.checkpoint import load_trained
-from lightning_decgan.cli.options.config import trained_steps
+from lightning_decgan.cli.options.stored_run import trained_steps
 from tests.distributed.lab import Lab, lab  # noqa: F401
 from tests.pictures import fill
 

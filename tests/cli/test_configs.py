@@ -15,13 +15,12 @@ import lightning_decgan.metrics
 from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.build import make, make_run
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.config import compose
 from lightning_decgan.cli.options.spelling import check_keys
 from lightning_decgan.cli.run_folder.runs import leaves
 from lightning_decgan.gossip.compression import Int8, PowerGossip
 from lightning_decgan.metrics import ClassifierFeatures
 from lightning_decgan.topology import RandomRing, Ring
-from tests.cli.options import options
+from tests.cli.options import compose, options, settled
 
 GROUPS = {folder.name: options(folder.name) for folder in config_dir().iterdir() if folder.is_dir()}
 NARROW = ("model.generator.width=4", "model.discriminator.width=4")
@@ -158,7 +157,10 @@ def test_every_strategy_makes_a_trainer(option, tmp_path, monkeypatch):
     # A batch system does not change how workers are started.
     for name, value in (("NTASKS", "1"), ("JOB_NAME", "train"), ("JOB_ID", "7"), ("PROCID", "0"), ("LOCALID", "0")):
         monkeypatch.setenv(f"SLURM_{name}", value)
-    trainer, _, _ = make_run(compose([f"strategy={option}", "callbacks=none", "logger=none"], run_dir=tmp_path))
+    config = settled([f"strategy={option}", "callbacks=none", "logger=none"], run_dir=tmp_path)
+    before = OmegaConf.to_yaml(config)
+    trainer, _, _ = make_run(config)
+    assert OmegaConf.to_yaml(config) == before, "making a run changes no option"
     assert trainer.world_size == (1 if option == "single" else 4)
     if option.startswith("gossip"):
         assert isinstance(trainer.strategy.cluster_environment, LightningEnvironment)
@@ -236,5 +238,5 @@ def test_the_last_checkpoint_is_written_when_the_others_have_been(tmp_path):
 )
 def test_what_cannot_be_used_is_said_in_one_line_that_names_the_place(words, message, tmp_path):
     with pytest.raises(UsageError, match=message) as caught:
-        make_run(compose([*words.split(), "callbacks=none", "logger=none"], run_dir=tmp_path))
+        make_run(settled([*words.split(), "callbacks=none", "logger=none"], run_dir=tmp_path))
     assert "\n" not in str(caught.value)

@@ -14,8 +14,8 @@ from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.build import make
 from lightning_decgan.cli.checkpoint import EmbedConfig, load_trained
 from lightning_decgan.cli.commands.export import run_exported
-from lightning_decgan.cli.options.config import compose
 from tests.checkpoints import tiny_checkpoint
+from tests.cli.options import compose
 from tests.pictures import fill
 
 

@@ -10,9 +10,9 @@ from omegaconf import OmegaConf
 from lightning_decgan.cli.arguments import SMALL_GENERATOR
 from lightning_decgan.cli.build import make
 from lightning_decgan.cli.checkpoint import EmbedConfig
-from lightning_decgan.cli.options.config import compose
-from lightning_decgan.cli.options.join_line import words_for_others
+from lightning_decgan.cli.commands.run import words_for_others
 from lightning_decgan.cli.options.pretrained import Pretrained
+from tests.cli.options import compose
 from tests.pictures import fill
 
 SHORT = "strategy=single", "logger=none", "steps=2", "validate_every_steps=1", "callbacks.fidelity.features.epochs=1"

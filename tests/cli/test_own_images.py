@@ -14,13 +14,12 @@ from PIL import Image
 from lightning_decgan.cli.arguments import usable_cores
 from lightning_decgan.cli.build import make
 from lightning_decgan.cli.checkpoint import load_trained
-from lightning_decgan.cli.options.config import compose
-from lightning_decgan.cli.options.own_images import with_recipe
 from lightning_decgan.cli.options.recipe import Folder, choose
 from lightning_decgan.gan import R3GANGenerator
 from lightning_decgan.gan.networks.layers import ResizeConv2d
 from lightning_decgan.metrics.cache import network_digest
 from tests.cli.conftest import GOSSIP
+from tests.cli.options import compose, told
 
 
 def paint(folder, count, size=(20, 16), mode="RGB"):
@@ -65,8 +64,8 @@ def test_every_worker_has_a_full_batch_also_of_few_images(cores, gpus):
 
 
 def test_a_sweep_is_scored_on_the_same_groups_whatever_classes_its_runs_have(tmp_path):
-    (_, recipe, *_), _ = with_recipe(["-m", f"data={paint(tmp_path / 'plain', 70)}", "num_classes=null,2"])
-    configs = [compose([recipe, f"num_classes={value}"]) for value in ("null", 2)]
+    told(["-m", f"data={paint(tmp_path / 'plain', 70)}", "num_classes=null,2"])
+    configs = [compose(["experiment=own_images", f"num_classes={value}"]) for value in ("null", 2)]
     first, second = (
         make(config, "callbacks.fidelity.features", epochs=1, cache_dir=str(tmp_path / str(index)))
         for index, config in enumerate(configs)
@@ -78,7 +77,7 @@ def test_a_sweep_is_scored_on_the_same_groups_whatever_classes_its_runs_have(tmp
 def test_typing_the_options_that_are_shown_changes_nothing(classes, monkeypatch, size, gpus):
     monkeypatch.setattr("torch.cuda.device_count", lambda: gpus)
     words = [f"data={classes}", f"image_size={size}"]
-    shown = with_recipe(words)[1].partition("yours to set:")[2].split()
+    shown = told(words).partition("yours to set:")[2].split()
     expected = compose(words)
     assert compose([*words, *shown]) == expected
     assert compose([*words, *(word for word in shown if word.startswith(("loss=", "model=")))]) == expected
@@ -170,7 +169,7 @@ def test_photographs_get_the_best_networks_that_the_typed_options_go_with(
 
 
 def test_the_optimizer_of_the_users_own_defaults_is_not_replaced(photos, tmp_path):
-    with_recipe(["--config-path", str(tmp_path), f"data={photos}"])
+    told(["--config-path", str(tmp_path), f"data={photos}"])
     defaults = ConfigStore.instance().load("experiment/own_images.yaml").node.defaults
     assert {"override /model": "dcgan_resize"} in defaults
     assert not any("override /optim" in each for each in defaults)
@@ -185,7 +184,7 @@ def test_without_the_resnet_one_line_says_that_the_other_networks_train(photos, 
         raise ValueError("weights must be a .safetensors file with a ResNet-18, or None to download it")
 
     resnet.setattr("lightning_decgan.gan.networks.pretrained.feature_maps", fail)
-    (line,) = [line for line in with_recipe([f"data={photos}"])[1].splitlines() if "ResNet" in line]
+    (line,) = [line for line in told([f"data={photos}"]).splitlines() if "ResNet" in line]
     assert "cannot be downloaded, so model=patches trains" in line
     assert compose([f"data={photos}"]).model == compose([f"data={photos}", "model=patches"]).model
     for word in ("model=projected", "model.discriminator.weights=mine.safetensors"):  # what was asked for stays
@@ -207,11 +206,11 @@ def test_decgan_run_keeps_room_for_classes_if_the_folder_has_some_or_the_user_as
 
 def test_groups_take_the_place_of_classes_where_there_are_images_enough(tmp_path):
     paint(tmp_path, 300)
-    assert "3 groups of similar images take the place of classes" in with_recipe([f"data={tmp_path}"])[1]
+    assert "3 groups of similar images take the place of classes" in told([f"data={tmp_path}"])
     for word, groups in (("seed=0", 3), ("num_classes=8", 8), ("num_classes=null", None)):
         config = compose([f"data={tmp_path}", word])
         assert (config.data.groups, config.num_classes) == (groups, groups)
-        said = with_recipe([f"data={tmp_path}", word])[1]
+        said = told([f"data={tmp_path}", word])
         assert (f"{groups} groups" in said) if groups else ("groups of" not in said)
 
 
@@ -253,21 +252,21 @@ def test_folders_that_are_no_classes_are_not_taken_for_some(tmp_path, folders, l
     for name, count in folders.items():
         paint(tmp_path / name, count)
     assert compose([f"data={tmp_path}"]).num_classes is None
-    said = with_recipe([f"data={tmp_path}"])[1]
+    said = told([f"data={tmp_path}"])
     assert "no classes" not in said if line is None else line in said
 
 
 def test_the_folder_to_train_on_instead_can_be_copied_into_a_shell(tmp_path):
     for part, count in (("train", 50), ("test", 20)):
         paint(tmp_path / "my photos" / part, count)
-    said = with_recipe([f"data={tmp_path / 'my photos'}"])[1]
+    said = told([f"data={tmp_path / 'my photos'}"])
     assert f"data={tmp_path / 'my photos' / 'train'}" in shlex.split(said)
 
 
 def test_a_folder_with_the_name_of_a_data_set_is_pointed_out(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     paint(tmp_path / "digits", 70)
-    assert with_recipe(["data=digits"])[1] == "data=digits comes with the package; the folder is data=./digits"
+    assert told(["data=digits"]) == "data=digits comes with the package; the folder is data=./digits"
     assert compose(["data=./digits"]).data.root == str(tmp_path / "digits")
 
 
@@ -277,7 +276,7 @@ def test_images_of_all_kinds_are_described(tmp_path):
         Image.new("L", (30, 200)).save(image)
     (tmp_path / "0.png").write_text("broken")
     paint(tmp_path / "more", 40)
-    said = with_recipe([f"data={tmp_path}"])[1]
+    said = told([f"data={tmp_path}"])
     assert "colour and grey images of 16 to 48 pixels" in said
     assert "transparent pixels become white" in said
 
@@ -317,7 +316,7 @@ def test_the_options_that_a_message_names_change_what_is_read(tmp_path):
     paint(tmp_path, 64, mode="RGBA")
     rows = "".join(f"{number}.png;{number % 8};{'ab'[number % 2]}\n" for number in range(64))
     (tmp_path / "labels.csv").write_text(f"file;Größe (cm);kind\n{rows}")
-    option = shlex.split(with_recipe([f"data={tmp_path}"])[1].partition("as in ")[2].splitlines()[0])
+    option = shlex.split(told([f"data={tmp_path}"]).partition("as in ")[2].splitlines()[0])
     data = make(compose([str(tmp_path), *option, "data.background=#ff0000"]), "data")
     assert data.class_names == tuple("01234567")
     assert "transparent pixels become #ff0000; data.background=COLOUR chooses another" in data.describe()
@@ -337,7 +336,7 @@ def test_names_are_text_from_the_archive_to_the_report_and_the_scores(decgan, tm
         for path in paint(tmp_path / "all" / name, 40, size=(8, 8), mode="L").iterdir():
             Image.open(path).point(lambda value, shade=shade: shade + value // 8).save(path)
     shutil.make_archive(tmp_path / "${x}", "zip", tmp_path / "all")
-    words = ("--steps", "1e0", "strategy=single", "logger=none", "model.generator.width=2", "hydra.run.dir=run")
+    words = ("--steps", "1", "strategy=single", "logger=none", "model.generator.width=2", "hydra.run.dir=run")
     ended = decgan("train", "${x}.zip", *words, "~callbacks.gossip_monitor", cwd=tmp_path)
     assert ended.code == 0, ended.err
     assert "2 classes: ${y}, 猫\nin pictures, #1 is 猫\n" in ended.err

@@ -3,7 +3,7 @@
 from torch import nn
 
 from lightning_decgan.cli.build import _make_callback, make
-from lightning_decgan.cli.options.config import compose
+from tests.cli.options import compose
 
 
 class FixedSize(nn.Sequential):

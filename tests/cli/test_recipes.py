@@ -9,8 +9,7 @@ from omegaconf import OmegaConf
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan.cli.build import make
-from lightning_decgan.cli.options.config import compose
-from tests.cli.options import options
+from tests.cli.options import compose, options
 
 # Where the data of a recipe are is for the user to say; the networks do not depend on it.
 NEEDED = {name: ["data.root=/nowhere"] for name in ("cifar10_paper", "cifar10_wgan_gp", "imagenet_sagan")}

@@ -14,7 +14,7 @@ import pytest
 
 from lightning_decgan.cli.commands.run import _AddressWatch
 from lightning_decgan.cli.launch.inviting import reserve
-from lightning_decgan.cli.options.config import trained_steps
+from lightning_decgan.cli.options.stored_run import trained_steps
 from lightning_decgan.cli.run_folder.run_facts import read_metrics
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import Invitation, is_here

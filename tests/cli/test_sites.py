@@ -23,11 +23,9 @@ from lightning_decgan.cli.callbacks.sites import TABLE_KEY
 from lightning_decgan.cli.checkpoint import EmbedConfig, load_trained
 from lightning_decgan.cli.drawn import drawn_batches
 from lightning_decgan.cli.options import joining
-from lightning_decgan.cli.options.config import compose
-from lightning_decgan.cli.options.own_images import with_recipe
-from lightning_decgan.cli.options.words import options_in
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
 from lightning_decgan.utils.local_state import LOCAL_KEY
+from tests.cli.options import compose, settled, told
 from tests.distributed.workers import free_port
 from tests.pictures import fill
 
@@ -103,9 +101,7 @@ def offer_of(*words):
 
 
 def join(offer, *words):
-    config = compose(with_recipe(words, offer)[0])
-    joining.take_offer(config, offer, options_in(words))
-    return config
+    return settled(words, offer=offer)
 
 
 def test_a_machine_takes_the_runs_options_and_keeps_its_own(folders, in_run, tmp_path):
@@ -152,10 +148,10 @@ def test_a_single_class_that_the_run_knows_is_kept(folders, in_run):
 
 def test_a_machine_with_classes_can_join_a_run_without_and_is_told_how_to_keep_them(folders, in_run, monkeypatch):
     offer, words = offer_of(f"data={folders / 'only_cats'}"), [f"data={folders / 'annas_photos'}"]
-    assert "the run has none: to use them, begin the run with class_slots=" in with_recipe(words, offer)[1]
+    assert "the run has none: to use them, begin the run with class_slots=" in told(words, offer)
     config = join(offer, *words, "callbacks=no_scores")
     monkeypatch.delenv("DECGAN_INVITATIONS")  # the Trainer would look for the run
-    _, gan, _ = make_run(config, offer)
+    _, gan, _ = make_run(config)
     assert gan.num_classes is None
 
 
@@ -190,7 +186,7 @@ def test_a_run_that_was_begun_without_room_for_classes_says_so(folders, monkeypa
     offer = offer_of(f"data={folders / 'annas_photos'}")
     monkeypatch.setenv("DECGAN_INVITATIONS", str(tmp_path / "invitations"))
     with pytest.raises(UsageError, match="has the classes cats, dogs and no room for others, found ants, cats here"):
-        make_run(join(offer, f"data={folders / 'bens_photos'}"), offer)
+        join(offer, f"data={folders / 'bens_photos'}")
 
 
 @pytest.mark.filterwarnings("ignore:GossipMonitor has nothing to show")

@@ -14,9 +14,10 @@ from hydra.utils import get_object
 from omegaconf import OmegaConf
 
 from lightning_decgan.cli.options.conf_folder import options_of
-from lightning_decgan.cli.options.config import compose
+from lightning_decgan.cli.options.parse import parse
 from lightning_decgan.cli.options.spelling import ARGUMENTS, _arguments, check_typed
 from lightning_decgan.cli.run_folder.runs import leaves
+from tests.cli.options import compose
 
 GROUPS = "data", "model", "optim", "lr_schedule", "strategy", "trainer", "callbacks", "experiment"
 
@@ -75,11 +76,11 @@ def test_misspellings_are_refused_before_torch_and_the_images_are_loaded(tmp_pat
         "--config-dir mine stpes=4 loss=hing",
         "strategy=ddp topology=rign",
         "-m topology=rign seed=1,2",
-        "hydra.run.dir=here class_slots=8 channels=1 ~callbacks.fidelity epochs=3",
+        "hydra.run.dir=here class_slots=8 channels=1 ~callbacks.fidelity",
     ],
 )
 def test_what_may_be_meant_is_left_to_the_check_of_the_whole_configuration(line):
-    assert check_typed(line.split()) is None
+    assert check_typed(parse(line.split())) is None
 
 
 @pytest.mark.parametrize("experiment", options_of("experiment"))

@@ -242,8 +242,9 @@ def search(decgan, tmp_path, monkeypatch):
     rates = []
 
     def run(*words, interrupted_job=None):
-        def score_at_once(config, typed, *_):
-            folder = claim_folder(config, typed)
+        def score_at_once(job, told):
+            config = job.config
+            folder = claim_folder(config, job.typed)
             rates.append(config.lr)
             if folder.name == interrupted_job:
                 raise KeyboardInterrupt

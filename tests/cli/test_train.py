@@ -24,10 +24,11 @@ from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.build import make_run
 from lightning_decgan.cli.contradictions import without_effect
 from lightning_decgan.cli.main import bad_input, main
-from lightning_decgan.cli.options.config import command_line, compose
-from lightning_decgan.cli.options.words import options_in
+from lightning_decgan.cli.options.parse import parse
 from lightning_decgan.cli.run_folder.runs import claim_folder
+from lightning_decgan.cli.settle import prepare
 from tests.cli.conftest import GOSSIP, SCORED
+from tests.cli.options import compose
 
 ALONE = (
     *("debug=default", "strategy=single", "image_size=8", "logger=csv"),
@@ -225,13 +226,13 @@ def test_no_run_writes_over_another(short, decgan, tmp_path, words):
 def test_each_worker_of_decgan_run_has_a_new_folder(short, tmp_path, monkeypatch):
     monkeypatch.setenv("DECGAN_INVITATIONS", "a file")
     monkeypatch.chdir(tmp_path)
-    command_line([f"hydra.run.dir={short}"])  # as for a worker that is started again
+    prepare(parse([f"hydra.run.dir={short}"]))  # as for a worker that is started again
     for name in ("3", "3-2"):
-        (word,) = command_line(["hydra.run.dir=runs/${seed}"])[1]
+        (word,) = prepare(parse(["hydra.run.dir=runs/${seed}"])).overrides
         folder = word.partition("=")[2].strip("'")
         assert OmegaConf.create({"seed": 3, "folder": folder}).folder == f"runs/{name}"
     with pytest.raises(UsageError, match="another run"):
-        command_line(["-m", f"hydra.sweep.dir={short}"])
+        prepare(parse(["-m", f"hydra.sweep.dir={short}"]))
 
 
 def test_two_runs_of_the_same_second_have_a_folder_each(decgan, tmp_path, monkeypatch):
@@ -250,7 +251,7 @@ def test_a_folder_on_a_disk_that_is_gone_is_an_error(refused, tmp_path):
 
 
 def test_a_sweep_goes_on_for_different_times(short):
-    assert command_line([f"resume={short}", "steps=+2,+4"])[1] == ["++steps=6,8"]
+    assert prepare(parse([f"resume={short}", "steps=+2,+4"])).overrides == ["++steps=6,8"]
 
 
 # Bad input
@@ -264,6 +265,8 @@ LOSS_SCALING = "trainer.plugins=[{_target_:lightning.pytorch.plugins.MixedPrecis
     ("words", "reason"),
     [
         (["topology=triangle"], "topology must be one of complete, "),
+        (["--epochs", "5"], "nothing reads epochs: say steps=N, the batches that each worker trains on"),
+        (["gpus=2"], "nothing reads gpus: say trainer=gpu workers=N"),
         (["loss=hing"], "found hing; did you mean 'hinge'?"),
         (["stpes=4"], "nothing reads stpes; did you mean 'steps'?"),
         (["experimnt=digits"], "nothing reads experimnt; did you mean 'experiment'?"),
@@ -332,7 +335,7 @@ def test_what_a_resumed_run_cannot_change_is_refused(short, decgan, tmp_path, wo
 )
 def test_an_option_that_another_one_turns_off_is_named(words, keys, tmp_path):
     config = compose([*words.split(), "callbacks=none", "logger=none"], tmp_path)
-    lines = without_effect(config, options_in(words.split()), make_run(config)[0])
+    lines = without_effect(config, parse(words.split()).typed, make_run(config)[0])
     assert [line.partition(" has no effect")[0] for line in lines] == keys.split()
 
 

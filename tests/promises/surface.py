@@ -26,7 +26,8 @@ from omegaconf import OmegaConf
 
 import lightning_decgan
 from lightning_decgan.cli import main
-from lightning_decgan.cli.options import config
+from lightning_decgan.cli.options.conf_folder import config_dir
+from tests.cli.options import compose
 
 ROOT = Path(lightning_decgan.__file__).parents[1]
 PARTS = ("", ".callbacks", ".data", ".gan", ".gossip.compression", ".metrics", ".optim", ".topology")
@@ -105,8 +106,8 @@ def _flags() -> Iterator[tuple[str, bool]]:
 
 
 def _options() -> Iterator[tuple[str, bool]]:
-    for file in config.config_dir().glob("*/**/*.yaml"):
-        yield f"option {file.parent.relative_to(config.config_dir())}={file.stem}", _shows(file.stem)
+    for file in config_dir().glob("*/**/*.yaml"):
+        yield f"option {file.parent.relative_to(config_dir())}={file.stem}", _shows(file.stem)
 
 
 def _keys() -> Iterator[tuple[str, bool]]:
@@ -115,7 +116,7 @@ def _keys() -> Iterator[tuple[str, bool]]:
             yield f"{where}{key}"
             yield from places(item, f"{where}{key}.")
 
-    for place in places(OmegaConf.to_container(config.compose()), ""):
+    for place in places(OmegaConf.to_container(compose()), ""):
         yield f"key {place}", _shows(re.escape(place))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import ipaddress
 import os
+import re
 import shlex
 import socket
 import subprocess
@@ -18,9 +19,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from lightning_decgan.cli.arguments import Parser, UsageError, integer, number, usable_cores
-from lightning_decgan.cli.launch.command import worker_command
+from lightning_decgan.cli.launch.command import check_flags, worker_command
 from lightning_decgan.cli.launch.inviting import hide_key, invite, own_address, printed, reserve
-from lightning_decgan.cli.launch.misplaced import check_flags
 from lightning_decgan.cli.launch.supervisor import RETURN_SECONDS, SIBLING_SECONDS, Supervisor, say
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.exits import WORKERS_LOST
@@ -35,6 +35,7 @@ from lightning_decgan.launch.invitation import (
 )
 from lightning_decgan.launch.journal import Journal
 
+_TYPED_EVERYWHERE = re.compile(r"data(\..+)?|experiment|num_classes|(model|optim|strategy)\b.*\._target_")
 _TORCH_SECONDS = 120  # to import torch and count the GPUs
 _GPU_DRIVERS = "/proc/driver/nvidia", "/dev/nvidiactl", "/dev/dxg", "/dev/kfd"  # NVIDIA's twice, WSL2's, ROCm's
 
@@ -145,10 +146,31 @@ def _line_for_others(arguments: argparse.Namespace) -> str:
     """Return what other machines type after their flags."""
     words = arguments.arguments
     if arguments.script == "train" and not arguments.module:
-        from lightning_decgan.cli.options.join_line import words_for_others
-
         words = words_for_others(words)
     return shlex.join([*(["-m"] if arguments.module else []), arguments.script, *words])
+
+
+def words_for_others(words: Sequence[str]) -> list[str]:
+    """Return the words behind `train` with which another machine joins a run that was started with these.
+
+    That machine does not have the checkpoint from which a run starts. It gets the weights and most options from the
+    run, and types only how to find the data, and the Python classes that it does not take from another machine.
+
+    Example:
+        >>> words_for_others(["photos", "steps=500"]), words_for_others(["photos", "ckpt_path=a.ckpt", "steps=+500"])
+        (['photos', 'steps=500'], ['data=photos'])
+    """
+    from lightning_decgan.cli.options.parse import parse
+    from lightning_decgan.cli.run_folder.runs import run_folder, typed_options
+
+    line = parse(words)
+    typed = line.typed
+    if not typed.keys() & {"resume", "ckpt_path", "init_from"}:
+        return [*words]
+    if run := line.path("resume"):
+        earlier = typed_options(run_folder(Path(run)))
+        typed = ({"data": "FOLDER"} if earlier is None else earlier) | typed
+    return [f"{key}={value}" for key, value in typed.items() if _TYPED_EVERYWHERE.fullmatch(key)]
 
 
 def _greeting(arguments: argparse.Namespace, run: Invitation, workers: int, line: str) -> str:

@@ -1,7 +1,7 @@
 """`decgan train`: from a configuration to a trained GAN and a folder that says all about it.
 
-A Hydra application over conf/. Everything is made from `_target_` entries, in this process and before any worker is
-started, so that bad input ends the run at once; the strategy then starts the workers.
+A Hydra application over conf/. An option is parsed by `cli/options/parse.py`, settled by `cli/settle.py` and built by
+`cli/build.py`. All that happens in this process and before any worker is started, so bad input ends the run at once.
 """
 
 from __future__ import annotations
@@ -23,33 +23,18 @@ from typing import TYPE_CHECKING, Any
 import hydra
 from hydra.core.hydra_config import HydraConfig
 from hydra.types import RunMode
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.cli import last_lines, sweep
-from lightning_decgan.cli.arguments import UsageError, announce_torch, as_usage_error, usable_cores
+from lightning_decgan.cli.arguments import UsageError, announce_torch, usable_cores
 from lightning_decgan.cli.commands.report import write_report
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.config import command_line, hidden_files, keep_stored_betas
-from lightning_decgan.cli.options.own_images import with_recipe
-from lightning_decgan.cli.options.own_networks import drop_recipe_settings
+from lightning_decgan.cli.options.parse import parse
 from lightning_decgan.cli.options.spelling import check_typed
-from lightning_decgan.cli.options.words import (
-    COMPLETION_FLAGS,
-    asks_for_sweep,
-    config_flags,
-    only_asks,
-    options_in,
-    plain_words,
-)
-from lightning_decgan.cli.run_folder.runs import (
-    claim_folder,
-    failed_jobs,
-    holds_run,
-    path_option,
-    runs_below,
-)
+from lightning_decgan.cli.run_folder.runs import claim_folder, failed_jobs, holds_run, runs_below
+from lightning_decgan.cli.settle import Request, Settled, prepare, settle
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.exits import WORKERS_LOST
 from lightning_decgan.launch.invitation import is_open_run
@@ -58,7 +43,6 @@ from lightning_decgan.utils.temporary import changed, restored_environment
 from lightning_decgan.utils.terminal import log_detail
 
 if TYPE_CHECKING:
-    from lightning_decgan.cli.options.pretrained import Pretrained
     from lightning_decgan.cli.run_folder.run_facts import Run
     from lightning_decgan.compat.lightning_api import Trainer
 
@@ -69,38 +53,30 @@ def main(argv: Sequence[str]) -> int:
     """Runs `decgan train`.
 
     Args:
-        argv: Hydra's command line: overrides, `-m`, `--help`, `--config-dir` and so on; and `resume=RUN`. With
-            `--join ADDRESS:PORT/KEY` this machine joins a run, as by `decgan run --join ADDRESS:PORT/KEY train`.
+        argv: Hydra's command line: overrides, `-m`, `--help`, `--config-dir` and so on; and `resume=RUN`.
 
     Returns:
         The exit code: 0 done, 1 after a NaN or on a full disk, 75 done without workers that were lost on the way,
         unless they may come and go. A sweep ends with 1 if a job has failed, or else with 2 if one was refused.
     """
-    if "--join" in argv:
-        from lightning_decgan.cli.commands import run
-
-        at = argv.index("--join")
-        return run.main([*argv[at : at + 2], "train", *argv[:at], *argv[at + 2 :]])
-    argv = plain_words(argv)
-    if not only_asks(argv):
-        check_typed(argv)
+    line = parse(argv)
+    if not line.only_asks:
+        check_typed(line)
         announce_torch("train")
-    elif not {*COMPLETION_FLAGS} & {*argv}:
+    elif "--shell-completion" not in line.flags:
         print("decgan train: reading the config files ...", file=sys.stderr, flush=True)
-    typed = options_in(argv) | config_flags(argv)
-    offer = None if asks_for_sweep(argv) or {"-h", "--help"} & {*argv} else joining.fetch_offer()
-    argv, chosen = with_recipe(argv, offer)
-    name, words = command_line(argv)
-    for text in filter(None, (chosen, *hidden_files(argv))):
-        print(text, file=sys.stderr)
-    jobs = _Jobs(typed, chosen, offer)
+    request = prepare(line, None if line.is_sweep or "--help" in line.flags else joining.fetch_offer())
+    if request.told:
+        print(request.told, file=sys.stderr)
+    jobs = _Jobs(request)
 
     def job(config: DictConfig) -> float | None:  # Hydra needs a function
         return jobs.run(config)
 
     sweep.SweepFolder.path = None
+    application = hydra.main(version_base="1.3", config_path=str(config_dir()), config_name=request.config_name)(job)
     try:
-        _run_hydra(hydra.main(version_base="1.3", config_path=str(config_dir()), config_name=name)(job), words)
+        _run_hydra(application, [*request.flags, *request.overrides])
     finally:  # a run that was interrupted has a page too
         runs = jobs.write_page()
     return jobs.exit_code(runs)
@@ -111,15 +87,13 @@ class _Jobs:
     """The runs of one command, and how they have ended. Hydra would print lines of its own about an error.
 
     Attributes:
-        typed, told, offer: as for `train`.
+        request: what the command asks for.
         folders: of the jobs that ran in this process.
         refusal: why a single run has not begun.
         failure: why a single run has failed, if one line says it.
     """
 
-    typed: Mapping[str, str]
-    told: str
-    offer: joining.RunOffer | None
+    request: Request
     folders: list[Path] = field(default_factory=list)
     refusal: UsageError | None = None
     failure: str | None = None
@@ -129,25 +103,24 @@ class _Jobs:
         from lightning_decgan.cli.callbacks.log_file import tidy_terminal
 
         tidy_terminal()
-        is_sweep = HydraConfig.get().mode == RunMode.MULTIRUN
-        swept = sweep.swept_options(self.typed) if is_sweep else {}
-        typed = {**self.typed, **swept}
-        for line in drop_recipe_settings(config, typed):
-            print(line, file=sys.stderr)
-        train_here = partial(train, config, typed, self.told, self.offer)
         try:
-            if is_sweep:
+            if HydraConfig.get().mode == RunMode.MULTIRUN:
                 sweep.SweepFolder.path = sweep.SweepFolder.path or Path(HydraConfig.get().sweep.dir).absolute()
-                return sweep.run_job(config, swept, train_here)
-            self._run_alone(config, train_here)
+                swept = sweep.swept_options(self.request.line)
+                return sweep.run_job(config, swept, partial(self._settle_and_train, config, swept))
+            self._run_alone(config)
             return None
         finally:
             with suppress(OmegaConfBaseException):
                 self.folders.append(Path(config.run_dir).absolute())
 
-    def _run_alone(self, config: DictConfig, train_here: Callable[[], object]) -> None:
+    def _settle_and_train(self, config: DictConfig, swept: Mapping[str, str] | None = None) -> dict[str, Any] | None:
+        job = settle(config, self.request, swept)
+        return job.summary or train(job, self.request.told)
+
+    def _run_alone(self, config: DictConfig) -> None:
         try:
-            train_here()
+            self._settle_and_train(config)
         except UsageError as error:
             _remove_unused(Path(HydraConfig.get().runtime.output_dir))
             self.refusal = error
@@ -209,16 +182,12 @@ def _run_hydra(application: Callable[[], Any], words: Sequence[str]) -> None:
         application()
 
 
-def train(
-    config: DictConfig, typed: Mapping[str, str] | None = None, told: str = "", offer: joining.RunOffer | None = None
-) -> dict[str, Any] | None:
-    """Trains as a configuration says; results go to the folder `config.run_dir`.
+def train(job: Settled, told: str = "") -> dict[str, Any] | None:
+    """Builds and trains a job; results go to the folder `job.config.run_dir`.
 
     Args:
-        config: as `lightning_decgan.cli.options.config.compose` or Hydra makes it.
-        typed: the options of the command line, for the report.
+        job: its settled configuration.
         told: lines that the user has seen; warnings do not repeat them.
-        offer: of the run that this machine joins; its options take the place of the configuration's.
 
     Returns:
         The content of `summary.json`; None if the configuration has no `RunSummary`.
@@ -230,11 +199,10 @@ def train(
     from lightning_decgan.callbacks.run_summary import RunSummary
     from lightning_decgan.cli.yardstick import judge_run
 
-    typed = typed or {}
-    pretrained = _settle(config, typed, offer)
+    config, typed = job.config, job.typed
     # The next run of a sweep must not inherit this run's port or seed through the environment.
     with restored_environment(), _environment():
-        trainer, model, datamodule = _build(config, typed, told, offer, pretrained)
+        trainer, model, datamodule = _build(job, told)
         run_dir = _begin(config, typed, trainer, datamodule)
         summary_path = getattr(find_callback(trainer, RunSummary), "path", None)
         has_signal = _fit(config, typed, trainer, model, datamodule, summary_path)
@@ -251,40 +219,7 @@ def train(
     return summary
 
 
-def _settle(config: DictConfig, typed: Mapping[str, str], offer: joining.RunOffer | None) -> Pretrained | None:
-    """Complete the configuration from other runs and from this machine. Return what `init_from` names, if anything."""
-    from lightning_decgan.cli.build import check_numbers
-    from lightning_decgan.cli.options.pretrained import Pretrained
-
-    keep_stored_betas(config, typed)
-    pretrained = None
-    if offer is not None:  # the run has the networks and their weights
-        joining.take_offer(config, offer, typed)
-    elif config.get("init_from") is not None:
-        pretrained = Pretrained.read(str(config.init_from))
-        pretrained.take_networks(config, typed)
-    with as_usage_error(OmegaConfBaseException):
-        OmegaConf.to_container(config, resolve=True)
-    check_numbers(config)
-    if is_open_run():
-        config.workers = 1  # `decgan run` starts the others, each with a GPU of its own
-        if HydraConfig.initialized() and HydraConfig.get().mode == RunMode.RUN:
-            config.ckpt_path = _last_checkpoint_here() or config.ckpt_path
-    root = OmegaConf.select(config, "data.root")
-    if isinstance(root, str) and (os.path.exists(os.path.expanduser(root)) or config.data.get("download")):
-        config.data.root = path_option(os.path.abspath(os.path.expanduser(root)))  # it may go on from another folder
-    if config.partition != "iid" and is_open_run():
-        raise UsageError(f"partition must be iid under decgan run, whose workers change, found {config.partition}")
-    return pretrained
-
-
-def _build(
-    config: DictConfig,
-    typed: Mapping[str, str],
-    told: str,
-    offer: joining.RunOffer | None,
-    pretrained: Pretrained | None,
-) -> tuple[Trainer, Any, Any]:
+def _build(job: Settled, told: str) -> tuple[Trainer, Any, Any]:
     """Share out the cores, seed, and make the Trainer, the module and the data."""
     import torch
 
@@ -292,15 +227,16 @@ def _build(
     from lightning_decgan.cli.contradictions import without_effect
     from lightning_decgan.compat.lightning_api import _num_cpus_available, seed_everything, takes
 
+    config = job.config
     if (cores := usable_cores()) < _num_cpus_available():  # Lightning would share out all that it sees
         os.environ.setdefault("OMP_NUM_THREADS", str(max(cores // config.workers, 1)))
         torch.set_num_threads(min(torch.get_num_threads(), cores))
     seed_everything(config.seed, workers=True, **({"verbose": False} if takes(seed_everything, "verbose") else {}))
     with warnings_logged_once(told):
-        trainer, model, datamodule = make_run(config, offer, typed)
-    if pretrained is not None:
-        log.info("%s", pretrained.load_into(model))
-    for line in without_effect(config, typed, trainer):
+        trainer, model, datamodule = make_run(config, job.changes)
+    if job.pretrained is not None:
+        log.info("%s", job.pretrained.load_into(model))
+    for line in without_effect(config, job.typed, trainer):
         log.warning("%s", line)
     return trainer, model, datamodule
 
@@ -365,13 +301,6 @@ def _note_folder(run_dir: Path) -> None:
     if earlier and earlier.is_file() and json.loads(earlier.read_text())["status"] == "running":
         mark_failed(earlier, f"its worker has died; another one goes on in {run_dir}")
     journal.add(Note.RUN_FOLDER, local_rank, str(run_dir))
-
-
-def _last_checkpoint_here() -> str | None:
-    """For a worker that has died and was started again: if it finds nobody, it goes on from there."""
-    from lightning_decgan.peers.rendezvous.restart import Restart
-
-    return Restart(Launch.read().journal).own_checkpoint()
 
 
 def _remove_unused(folder: Path) -> None:

@@ -1,8 +1,10 @@
-"""Turns the words after the flags of `decgan run` into the command that starts a worker."""
+"""Turns the words after the flags of `decgan run` into the command that starts a worker, and checks them."""
 
 from __future__ import annotations
 
+import argparse
 import os
+import re
 import shutil
 import sys
 from collections.abc import Sequence
@@ -12,6 +14,26 @@ from lightning_decgan.cli.arguments import UsageError
 
 _LAUNCHERS = "torchrun", "deepspeed", "accelerate launch", "torch.distributed.run", "torch.distributed.launch"
 _PYTHONS = "python", "python3"
+
+# Each flag with a placeholder for its value, and the values with which it can only be meant for `decgan run`.
+_OWN_FLAGS = {
+    "--data": ("DATA", "own"),
+    "--join": ("ADDRESS:PORT/KEY", r".+:\d+(/.*)?"),
+    "--max-mbit": ("MBIT", r"[\d.]+"),
+    "--min-workers": ("N", r"\d+"),
+    "--own-attribute": ("NAME", ".+"),
+    "--shared-attribute": ("NAME", ".+"),
+    "--pace": ("PACE", "own|equal"),
+}
+# Many scripts have flags of these names, but `decgan train` has none.
+_COMMON_FLAGS = {
+    "--workers": "N",
+    "--address": "ADDRESS",
+    "--port": "PORT",
+    "--wait": "SECONDS",
+    "--restarts": "N",
+    "--lr-scale": "X",
+}
 
 
 def worker_command(script: str, arguments: Sequence[str], is_module: bool) -> list[str]:
@@ -30,7 +52,7 @@ def worker_command(script: str, arguments: Sequence[str], is_module: bool) -> li
     if script == "train":
         # -P: a socket.py among somebody's images must not take the place of Python's own.
         return [sys.executable, "-P", "-m", "lightning_decgan.cli.main", script, *arguments]
-    if is_python_file(script):
+    if _is_python_file(script):
         return [sys.executable, script, *arguments]
     if script in _PYTHONS:
         return [sys.executable, *arguments]
@@ -41,7 +63,33 @@ def worker_command(script: str, arguments: Sequence[str], is_module: bool) -> li
     return [program, *arguments]
 
 
-def is_python_file(script: str) -> bool:
+def check_flags(arguments: argparse.Namespace) -> None:
+    """Refuse a flag of `decgan run` behind the script's name, where the script would get it and might ignore it.
+
+    A script does get a flag that its file names, or that is also given before its name.
+    """
+    script, flags = arguments.script, _OWN_FLAGS
+    is_train = script == "train" and not arguments.module
+    # Its file shows which flags a script has. A module or a command has no such file.
+    files = arguments.arguments[:1] if script in _PYTHONS else [script]
+    file = None if is_train or arguments.module else next(filter(_is_python_file, files), None)
+    if is_train:
+        flags = flags | {flag: (placeholder, ".*") for flag, placeholder in _COMMON_FLAGS.items()}
+    elif file is None:
+        flags = {"--join": flags["--join"]}
+    source = "" if file is None else Path(file).read_text(errors="replace")
+    words = [part for word in arguments.arguments for part in (word.split("=", 1) if word[:2] == "--" else [word])]
+    for flag, value in zip(words, [*words[1:], ""], strict=False):
+        if flag not in flags or not re.fullmatch(flags[flag][1], value):
+            continue
+        name = flag[2:].replace("-", "_")
+        is_named = flag in source or ("_" in name and name in source)  # Typer and Fire make flags of arguments
+        if is_train or not (is_named or getattr(arguments, name, None) is not None):
+            line = f"decgan run {flag} {flags[flag][0]} {'-m ' * arguments.module}{script} ..."
+            raise UsageError(f"{flag} belongs before {script}, which gets all that follows its name: {line}")
+
+
+def _is_python_file(script: str) -> bool:
     """Whether this names a file that is neither a binary program nor a script for another interpreter."""
     if not os.path.isfile(script):
         return False

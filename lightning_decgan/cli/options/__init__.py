@@ -1,1 +1,1 @@
-"""From the words after `decgan train` to a checked configuration."""
+"""The parser for the command line of `decgan train`, and the sources from which `cli/settle.py` completes it."""

@@ -1,8 +1,11 @@
-"""Finds the folder `conf/`, which holds the Hydra files of `decgan train`."""
+"""Finds the folder `conf/`, which holds the Hydra files of `decgan train`, and tells what is in it."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
+
+from omegaconf import OmegaConf
 
 
 def config_dir() -> Path:
@@ -14,3 +17,14 @@ def config_dir() -> Path:
 def options_of(group: str) -> list[str]:
     """Return the names of a group's options."""
     return sorted(path.stem for path in (config_dir() / group).glob("*.yaml"))
+
+
+def defaults() -> Any:
+    """Return the content of `train.yaml`."""
+    return OmegaConf.load(config_dir() / "train.yaml")
+
+
+def top_level_keys() -> set[str]:
+    """Return the keys without a dot that a command line can set: values, groups, and those that data sets add."""
+    groups = {path.name for path in config_dir().iterdir() if path.is_dir()}
+    return {*defaults(), *groups, "image_size", "channels", "class_slots", "resume"}

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-from hydra.core.override_parser.overrides_parser import OverridesParser
+from typing import TYPE_CHECKING
 
 from lightning_decgan.cli.arguments import UsageError, as_usage_error
+from lightning_decgan.cli.options.parse import CommandLine
 from lightning_decgan.cli.options.recipe import Folder, size_for
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.checks import check_integer
@@ -19,16 +18,18 @@ if TYPE_CHECKING:
 LEAST_IMAGES, LEAST_IMAGES_A_CLASS = 64, 20
 
 
-def look_at(root: Path, typed: Mapping[str, str], run_classes: Sequence[str] = ()) -> tuple[Folder, list[str]]:
-    """What is in a folder, read as the typed options say, also in words for the user."""
+def look_at(
+    root: Path, shape: Mapping[str, str], line: CommandLine, run_classes: Sequence[str]
+) -> tuple[Folder, list[str]]:
+    """Return what is in a folder, also in words. `shape` may fix `image_size` and `channels`, and `line` the rest."""
     from lightning_decgan.data.base import check_channels
     from lightning_decgan.data.folder.contents import Contents
     from lightning_decgan.data.folder.sources import open_source
     from lightning_decgan.data.folder.survey import glance
 
-    given = {name: int(typed[name]) for name in ("image_size", "channels") if typed.get(name, "").isdecimal()}
+    given = {name: int(shape[name]) for name in ("image_size", "channels") if shape.get(name, "").isdecimal()}
     known = ("labels", "value_range", "background", "encoding", "ignore_case")
-    choices = {name: _value(typed[f"data.{name}"]) for name in known if f"data.{name}" in typed}
+    choices = {name: line.value(f"data.{name}") for name in known if f"data.{name}" in line.typed}
     with as_usage_error(ValueError, OSError, prefix="data: "):
         source = open_source(root)
         # The pixels are kept while all files are looked at, so that they are read once: guess how they are wanted.
@@ -36,7 +37,7 @@ def look_at(root: Path, typed: Mapping[str, str], run_classes: Sequence[str] = (
         image_size = check_integer("image_size", given.get("image_size", size_for(side_pixels)), 8, 1024)
         contents = Contents(source, image_size, check_channels(given.get("channels", 3 if is_colour else 1)), **choices)
     if len(contents) < LEAST_IMAGES:
-        reasons = "".join(f"; {line}" for line in contents.describe() if line.startswith("left out"))
+        reasons = "".join(f"; {text}" for text in contents.describe() if text.startswith("left out"))
         raise UsageError(
             f"data must have at least {LEAST_IMAGES} images, better thousands, found {len(contents)} in {root}{reasons}"
         )
@@ -47,12 +48,6 @@ def look_at(root: Path, typed: Mapping[str, str], run_classes: Sequence[str] = (
         # A single class, or classes of few images, are worth keeping where other sites have more.
         classes, lines = len(names), [*contents.describe(), *[f"1 class: {names[0]}"] * (len(names) == 1)]
     return Folder(len(contents), contents.side_pixels, contents.is_grey, classes), lines
-
-
-def _value(text: str) -> Any:
-    """A value of the command line as Hydra will read it; of a sweep, the first."""
-    (override,) = OverridesParser.create().parse_overrides([f"value={text}"])
-    return next(override.sweep_iterator()) if override.is_sweep_override() else override.value()
 
 
 def _classes(contents: Contents, is_asked_for: bool) -> tuple[int | None, list[str]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,6 +18,7 @@ from lightning_decgan.cli.options.advice import resume_command
 from lightning_decgan.cli.options.conf_folder import config_dir, options_of
 from lightning_decgan.cli.options.folder_facts import look_at
 from lightning_decgan.cli.options.joining import ALL_LAYERS, SHARED, RunOffer
+from lightning_decgan.cli.options.parse import CommandLine
 from lightning_decgan.cli.options.presets import ADAM
 from lightning_decgan.cli.options.recipe import (
     MOST_GROUPS,
@@ -28,8 +29,8 @@ from lightning_decgan.cli.options.recipe import (
     model_without_download,
     size_for,
 )
-from lightning_decgan.cli.options.stored_recipe import optim_option, similar_model, stored_recipe
-from lightning_decgan.cli.options.words import asks_for_sweep, nearest, own_folders
+from lightning_decgan.cli.options.spelling import nearest
+from lightning_decgan.cli.options.stored_run import optim_option, similar_model, stored_recipe
 from lightning_decgan.cli.run_folder.runs import holds_run, leaves, path_option
 from lightning_decgan.launch.invitation import is_open_run
 
@@ -46,7 +47,7 @@ _DECIDING = "image_size", "workers", "batch_size", "steps"  # the recipe's other
 
 
 @dataclass
-class _Request:
+class _Fixed:
     """What is fixed before a recipe is chosen.
 
     Attributes:
@@ -54,14 +55,12 @@ class _Request:
         offer: of the run that this machine joins.
         pretrained: the networks of `init_from`.
         stored: the recipe of `ckpt_path`.
-        has_own_defaults: whether the user's `--config-path` replaces the package's, and so names the optimizer.
     """
 
     typed: dict[str, str]
     offer: RunOffer | None = None
     pretrained: Pretrained | None = None
     stored: dict[str, Any] = field(default_factory=dict)
-    has_own_defaults: bool = False
 
     @property
     def required(self) -> dict[str, Any]:
@@ -76,7 +75,8 @@ class _Request:
     @property
     def given(self) -> dict[str, str]:
         """The typed options, and as if typed, those of other runs on which the rest of a recipe depends."""
-        others: dict[str, Any] = {"optim": ADAM} if self.has_own_defaults else implied_optim(self.typed)
+        has_own_defaults = "--config-path" in self.typed  # they replace the package's, and so name the optimizer
+        others: dict[str, Any] = {"optim": ADAM} if has_own_defaults else implied_optim(self.typed)
         others |= {name: self.stored[name] for name in ("model", "optim") if name in self.stored} | self.required
         of_the_run = {}
         if self.offer is not None:  # the images are read as the run needs them
@@ -91,44 +91,42 @@ class _Request:
         return self.typed.get("callbacks", (self.offer.callbacks or "no_scores") if self.offer else "default")
 
 
-def with_recipe(words: Sequence[str], offer: RunOffer | None = None) -> tuple[list[str], str]:
-    """Puts a recipe in the place of `data=FOLDER`.
+def register_recipe(line: CommandLine, offer: RunOffer | None = None) -> tuple[bool, list[str]]:
+    """If `data` names a folder, give Hydra a recipe for it as the experiment `RECIPE`.
 
     Args:
-        words: of the command line.
+        line: the parsed command line.
         offer: of the run that this machine joins.
 
     Returns:
-        The words for Hydra, and what to tell the user: what was found and what was chosen.
+        Whether there is a recipe, and lines for the user: what was found and what was chosen.
 
     Raises:
         UsageError: if `data` is neither a folder with enough images nor a data set.
     """
-    typed = dict(word.lstrip("+").partition("=")[::2] for word in words)
-    root, hint = _find_folder(typed, words)
+    root, hint = _find_folder(line)
     if root is None:
-        return list(words), hint
-    request = _read_request(typed, offer, words)
-    folder, found = look_at(root, request.given, offer.classes if offer else ())
-    folder, dropped = _without_unwanted_classes(folder, request)
-    model, fallback = _choose_model(folder, request)
-    options = _choose_options(folder, model, request)
-    _register(root, folder, options, request)
-    lines = [*found, *dropped, *fallback, *_describe(folder, options, request)]
-    return [f"experiment={RECIPE}" if word.startswith("data=") else word for word in words], "\n".join(lines)
+        return False, hint
+    fixed = _read_fixed(line, offer)
+    folder, found = look_at(root, fixed.given, line, offer.classes if offer else ())
+    folder, dropped = _without_unwanted_classes(folder, fixed)
+    model, fallback = _choose_model(folder, fixed)
+    options = _choose_options(folder, model, fixed)
+    _register(root, folder, options, fixed)
+    return True, [*found, *dropped, *fallback, *_describe(folder, options, fixed)]
 
 
-def _find_folder(typed: Mapping[str, str], words: Sequence[str]) -> tuple[Path | None, str]:
+def _find_folder(line: CommandLine) -> tuple[Path | None, list[str]]:
     """Return the folder that `data` names; or None if it names something else, perhaps with a hint for the user."""
+    typed, known = line.typed, options_of("data")
     value = typed.get("data", "")
-    known = options_of("data")
     root = Path(os.path.expanduser(value)).absolute()  # Path's own minds ~photos, where no user has that name
-    folders = own_folders(words).values()
+    folders = [folder for flag, folder in line.config_flags.items() if flag != "--config-name"]
     is_own_option = any(Path(folder, "data", f"{value}.yaml").is_file() for folder in folders)
     if not value or "resume" in typed or is_own_option or ((folders or "," in value) and not root.exists()):
-        return None, ""
+        return None, []
     if value in known:
-        return None, f"data={value} comes with the package; the folder is data=./{value}" if root.is_dir() else ""
+        return None, [f"data={value} comes with the package; the folder is data=./{value}"] if root.is_dir() else []
     if not root.exists():
         raise UsageError(
             f"data must be a folder of images or one of {', '.join(known)}, found {value}{nearest(value, known)}"
@@ -141,26 +139,25 @@ def _find_folder(typed: Mapping[str, str], words: Sequence[str]) -> tuple[Path |
             f"data={value} brings a recipe of its own, found experiment={typed['experiment']} as well; to combine them:"
             f" data=image_folder {shlex.quote(f'data.root={value}')}"
         )
-    return root, ""
+    return root, []
 
 
-def _read_request(typed: dict[str, str], offer: RunOffer | None, words: Sequence[str]) -> _Request:
+def _read_fixed(line: CommandLine, offer: RunOffer | None) -> _Fixed:
     """Read the checkpoints that the typed options name."""
-    request = _Request(typed, offer, has_own_defaults="--config-path" in own_folders(words))
-    if offer is None and typed.get("init_from", "null") != "null":
-        from lightning_decgan.cli.options.pretrained import Pretrained
+    from lightning_decgan.cli.options.pretrained import Pretrained
 
-        path = typed["init_from"].strip("'\"")
-        request.pretrained = Pretrained.read(path.partition(",")[0] if asks_for_sweep(words) else path)
-    if typed.get("ckpt_path", "null") != "null":
-        request.stored = stored_recipe(typed["ckpt_path"].strip("'\""))
-    return request
+    fixed = _Fixed(line.typed, offer)
+    if offer is None and (run := line.value("init_from")):
+        fixed.pretrained = Pretrained.read(str(run))
+    if checkpoint := line.path("ckpt_path"):
+        fixed.stored = stored_recipe(checkpoint)
+    return fixed
 
 
-def _without_unwanted_classes(folder: Folder, request: _Request) -> tuple[Folder, list[str]]:
+def _without_unwanted_classes(folder: Folder, fixed: _Fixed) -> tuple[Folder, list[str]]:
     """Say so if the networks cannot use a folder's classes. In a run that has none, the folder counts as without."""
-    offer = request.offer
-    if folder.classes and request.pretrained and not request.pretrained.has_classes:
+    offer = fixed.offer
+    if folder.classes and fixed.pretrained and not fixed.pretrained.has_classes:
         return folder, ["the classes are not used, because the networks of init_from have none"]
     if folder.classes and offer and not offer.classes and "class_slots" not in offer.options:
         advice = f"to use them, begin the run with class_slots={SPARE_SLOTS + max(folder.classes, MOST_GROUPS)}"
@@ -168,16 +165,16 @@ def _without_unwanted_classes(folder: Folder, request: _Request) -> tuple[Folder
     return folder, []
 
 
-def _choose_model(folder: Folder, request: _Request) -> tuple[str, list[str]]:
+def _choose_model(folder: Folder, fixed: _Fixed) -> tuple[str, list[str]]:
     """Return the option of the group `model`, with a line for the user if the best one cannot be had."""
-    given = request.given
+    given = fixed.given
     if "model" in given:
         return given["model"], []
     image_size = _numbers_in(given).get("image_size") or size_for(folder.side_pixels)
     gpus = _count_gpus(given)
     model = default_model(folder, gpus, image_size, given)
     # A run that is joined has its networks, and a file that the user names is refused later if it is wrong.
-    if model != "projected" or request.offer or "model.discriminator.weights" in given or _can_read_resnet():
+    if model != "projected" or fixed.offer or "model.discriminator.weights" in given or _can_read_resnet():
         return model, []
     model = model_without_download(gpus)
     return model, [
@@ -209,9 +206,9 @@ def _numbers_in(given: Mapping[str, str]) -> dict[str, int]:
     return {name: int(given[name]) for name in _DECIDING if given.get(name, "").isdecimal()}
 
 
-def _choose_options(folder: Folder, model: str, request: _Request) -> dict[str, Any]:
-    """Return the options for this machine that go with the request."""
-    given = request.given
+def _choose_options(folder: Folder, model: str, fixed: _Fixed) -> dict[str, Any]:
+    """Return the options for this machine that go with what is fixed."""
+    given = fixed.given
     numbers = _numbers_in(given)
     if given.get("strategy") == "single" or is_open_run():  # `decgan run` starts the others
         numbers["workers"] = 1
@@ -220,75 +217,75 @@ def _choose_options(folder: Folder, model: str, request: _Request) -> dict[str, 
     options = choose(folder, cores, _count_gpus(given), model=model, optim=given.get("optim", ""), **numbers)
     if given.get("loss", options["loss"]) != options["loss"]:  # the penalty's settings belong to the chosen loss
         options = {name: option for name, option in options.items() if not name.startswith("model.penalty")}
-    options |= request.required
-    stored = {name: option for name, option in request.stored.items() if name != "num_classes" or not folder.classes}
+    options |= fixed.required
+    stored = {name: option for name, option in fixed.stored.items() if name != "num_classes" or not folder.classes}
     stored["steps"] = max(stored.get("steps", 0), options["steps"])  # a short trial goes on to the recipe's length
     options = {name: stored.get(name, option) for name, option in options.items()}
-    if request.pretrained and request.pretrained.has_classes:
+    if fixed.pretrained and fixed.pretrained.has_classes:
         options["num_classes"] = options["num_classes"] or 2
-    if request.callbacks == "default" and folder.images > _MOST_CLASSIFIED_IMAGES:
+    if fixed.callbacks == "default" and folder.images > _MOST_CLASSIFIED_IMAGES:
         options["callbacks.fidelity.features.most_images"] = _MOST_CLASSIFIED_IMAGES
-    return options | _for_sites(folder, options["num_classes"], request)
+    return options | _for_sites(folder, options["num_classes"], fixed)
 
 
-def _for_sites(folder: Folder, classes: int | None, request: _Request) -> dict[str, Any]:
+def _for_sites(folder: Folder, classes: int | None, fixed: _Fixed) -> dict[str, Any]:
     """Return the options about classes for a run that machines with other pictures can join."""
-    typed, offer = request.typed, request.offer
+    typed, offer = fixed.typed, fixed.offer
     if offer is not None:
         if "class_slots" not in offer.options:
             return {"num_classes": offer.options.get("num_classes")}
         may_be_same = folder.classes is None and folder.images == offer.images
         return {"num_classes": offer.groups} if may_be_same and offer.groups else {}
-    if slots := typed.get("class_slots", request.stored.get("class_slots")):
+    if slots := typed.get("class_slots", fixed.stored.get("class_slots")):
         return {} if slots == "null" else {"class_slots": slots}
     wanted = typed.get("num_classes", str(classes))
-    if is_open_run() and folder.classes and wanted.isdecimal() and not request.stored:
+    if is_open_run() and folder.classes and wanted.isdecimal() and not fixed.stored:
         return {"class_slots": int(wanted) + max(int(wanted), SPARE_SLOTS)}
     return {}
 
 
-def _register(root: Path, folder: Folder, options: dict[str, Any], request: _Request) -> None:
+def _register(root: Path, folder: Folder, options: dict[str, Any], fixed: _Fixed) -> None:
     """Make the options an experiment that Hydra knows."""
     groups = "${num_classes}" if folder.classes is None else None
     values = OmegaConf.create({"data": {"root": path_option(root), "labels": groups is None, "groups": groups}})
     unshown: dict[str, Any] = {}
     if "class_slots" in options:
         unshown |= {f"model.{player}.num_classes": "${class_slots}" for player in ("generator", "discriminator")}
-    if request.callbacks == "default":
+    if fixed.callbacks == "default":
         unshown["callbacks.fidelity.min_real_images"] = _SCORED_IMAGES
-        own_scores = (f"{name}={text}" for name, text in request.typed.items() if name.startswith("callbacks.fidelity"))
+        own_scores = (f"{name}={text}" for name, text in fixed.typed.items() if name.startswith("callbacks.fidelity"))
         if not any("_target_" in word for word in own_scores):  # the user's own features would refuse it
             unshown[ALL_LAYERS] = True
-    if is_open_run() and request.callbacks != "no_scores":
+    if is_open_run() and fixed.callbacks != "no_scores":
         unshown["data.name"] = "images"  # scores are named after the data, and other sites see those names
     defaults = [{"override /data": "image_folder"}]
-    for name, option in ({"callbacks": request.callbacks} | unshown | options).items():
+    for name, option in ({"callbacks": fixed.callbacks} | unshown | options).items():
         if not (config_dir() / name).is_dir():
             OmegaConf.update(values, name, option, force_add=True)
-        elif name not in request.typed:
+        elif name not in fixed.typed:
             defaults.append({f"override /{name}": option})
     ConfigStore.instance().store(RECIPE, OmegaConf.merge({"defaults": defaults}, values), "experiment", "_global_")
 
 
-def _describe(folder: Folder, options: Mapping[str, Any], request: _Request) -> list[str]:
+def _describe(folder: Folder, options: Mapping[str, Any], fixed: _Fixed) -> list[str]:
     """Return the lines that tell the user what was chosen."""
     lines = []
-    classes = request.typed.get("num_classes", _shown(options["num_classes"]))
+    classes = fixed.typed.get("num_classes", _shown(options["num_classes"]))
     if folder.classes is None and classes != "null":
         lines.append(f"{classes} groups of similar images take the place of classes")
-    lines += _describe_required(folder, request)
-    fixed = {*request.typed, *request.required}
-    if request.pretrained:
-        fixed |= {name for name in options if name.startswith(("model.generator.", "model.discriminator."))}
-    if request.offer:
-        fixed |= {name for name in options if name.split(".")[0] in (*SHARED, "loss", "lr_schedule")}
-    chosen = " ".join(f"{name}={_shown(option)}" for name, option in options.items() if name not in fixed)
+    lines += _describe_required(folder, fixed)
+    decided = {*fixed.typed, *fixed.required}
+    if fixed.pretrained:
+        decided |= {name for name in options if name.startswith(("model.generator.", "model.discriminator."))}
+    if fixed.offer:
+        decided |= {name for name in options if name.split(".")[0] in (*SHARED, "loss", "lr_schedule")}
+    chosen = " ".join(f"{name}={_shown(option)}" for name, option in options.items() if name not in decided)
     return lines + textwrap.wrap(f"chosen, and yours to set: {chosen}", 100, subsequent_indent="  ")
 
 
-def _describe_required(folder: Folder, request: _Request) -> list[str]:
+def _describe_required(folder: Folder, fixed: _Fixed) -> list[str]:
     """Return the lines that say what the networks of `init_from` decide, and what that does to the images."""
-    shape = request.pretrained.shape if request.pretrained else {}
+    shape = fixed.pretrained.shape if fixed.pretrained else {}
     if not shape:
         return []
     lines = [f"init_from sets the networks and {' '.join(f'{name}={value}' for name, value in shape.items())}"]

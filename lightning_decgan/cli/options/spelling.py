@@ -6,11 +6,12 @@
 
 from __future__ import annotations
 
+import difflib
 import inspect
 import json
 import re
 import warnings
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -21,44 +22,56 @@ from hydra.utils import get_object
 from omegaconf import DictConfig, OmegaConf
 
 from lightning_decgan.cli.arguments import UsageError, as_usage_error
-from lightning_decgan.cli.options.conf_folder import config_dir, options_of
-from lightning_decgan.cli.options.words import asks_for_sweep, config_flags, nearest, options_in
+from lightning_decgan.cli.options.conf_folder import config_dir, defaults, options_of, top_level_keys
+from lightning_decgan.cli.options.parse import CommandLine
 from lightning_decgan.cli.run_folder.runs import CONFIG, leaves, run_folder
 
 ARGUMENTS = Path(__file__).with_name("arguments.json")
 """For each section, the arguments of all classes that conf/ can put there. tests/cli/test_spelling.py writes it."""
 
-EPOCHS = "epochs", "max_epochs", "num_epochs", "n_epochs"
-"""These are refused later, when the number of steps in an epoch is known."""
-
-_CHANGE_OTHERS = {"loss", "lr_schedule", "experiment", "debug"}
-"""Groups whose options set values of other sections; they have none of their own."""
-
-_OF_DATA_SETS = {"image_size", "channels"}
 _PLAYERS = "generator", "discriminator"
 _TARGET = re.compile(r"_target_: ([\w.]+)")
+_CHANGE_OTHERS = {"loss", "lr_schedule", "experiment", "debug", "resume"}
+"""Options that set the values of other sections, and have no place of their own in a configuration."""
+_ONLY_LINKED = {"image_size", "channels", "class_slots"}
+"""Values that count only where a section links to them."""
+
+_STEPS = "steps=N, the batches that each worker trains on"
+_SET_ELSEWHERE = {
+    "epochs": _STEPS,
+    "max_epochs": _STEPS,
+    "gpus": "trainer=gpu workers=N",
+    "trainer.strategy": "strategy=ddp",
+    "trainer.logger": "logger=none",
+    "trainer.callbacks": "callbacks.NAME._target_=CLASS",
+    "trainer.enable_progress_bar": "~callbacks.progress_bar",
+    "trainer.enable_checkpointing": "~callbacks.checkpoint ~callbacks.best_checkpoint",
+    "trainer.accumulate_grad_batches": "batch_size=N",
+    "trainer.gradient_clip_val": "model.generator_clip_norm=C model.discriminator_clip_norm=C",
+}
+"""Keys that users know from Lightning, and what to say instead."""
 
 
-def check_typed(words: Sequence[str]) -> None:
-    """Refuse a misspelt option, option of a group, or topology among the plain words of a command line."""
-    typed, text = options_in(words), " ".join(words)
-    if "resume" in typed:
+def check_typed(line: CommandLine) -> None:
+    """Refuse a misspelt option, option of a group, or topology in a command line."""
+    text = " ".join(option.word for option in line.options)
+    if run := line.path("resume"):
         with suppress(OSError, UnicodeError):  # a run that is missing is refused later
-            text += (run_folder(Path(typed["resume"]).expanduser()) / CONFIG).read_text(encoding="utf-8")
+            text += (run_folder(Path(run)) / CONFIG).read_text(encoding="utf-8")
     try:
-        for key, value in typed.items():
-            if re.fullmatch(r"[\w.]+", key) and not _may_be_referred_to(key, text):
-                _check_typed_key(key)
-            if re.fullmatch(r"\w+", value) and value != "null" and not asks_for_sweep(words):
-                _check_typed_value(key, value, typed)
+        for name, value in line.typed.items():
+            if re.fullmatch(r"[\w.]+", name) and not _may_be_referred_to(name, text):
+                _check_typed_key(name)
+            if re.fullmatch(r"\w+", value) and value != "null" and not line.is_sweep:
+                _check_typed_value(name, value, line.typed)
     except UsageError:
-        if not _has_own_parts(words, text):
+        if not _has_own_parts(line, text):
             raise
 
 
-def _has_own_parts(words: Sequence[str], text: str) -> bool:
+def _has_own_parts(line: CommandLine, text: str) -> bool:
     """Whether a run may have config files or classes that conf/ does not know of. Those may read anything."""
-    if config_flags(words) or "searchpath" in text or "_target_" in " ".join(words):
+    if line.config_flags or "searchpath" in text or any("_target_" in option.word for option in line.options):
         return True
     ours = "".join(file.read_text(encoding="utf-8") for file in config_dir().rglob("*.yaml"))
     if {*_TARGET.findall(text)} - {*_TARGET.findall(ours)}:
@@ -69,15 +82,14 @@ def _has_own_parts(words: Sequence[str], text: str) -> bool:
 def _may_be_referred_to(key: str, text: str) -> bool:
     """Whether a `${...}` in the text names the last part of a key, or a section of the user's that has it."""
     first, last = key.partition(".")[0], key.rpartition(".")[2]
-    names = last if first in _known_keys() else f"{first}|{last}"
+    names = last if first in top_level_keys() else f"{first}|{last}"
     return bool(re.search(rf"\$\{{[^}}]*\b({names})\b", text))
 
 
 def _check_typed_key(key: str) -> None:
     first, (where, _, last) = key.partition(".")[0], key.rpartition(".")
-    known = _known_keys() | _CHANGE_OTHERS | _OF_DATA_SETS | {"resume", "class_slots"}
-    if first not in known and first not in EPOCHS:
-        raise UsageError(f"nothing reads {first}{nearest(first, known)}")
+    if first not in top_level_keys():
+        raise _unread(first)
     if where in _PLAYERS:
         _check_player_key(where, last)
     arguments = json.loads(ARGUMENTS.read_text()).get(where)
@@ -107,10 +119,11 @@ def check_keys(config: DictConfig) -> None:
     for player in _PLAYERS:
         for key in map(str, config.get(player, {})):
             _check_player_key(player, key)
-    known = _known_keys()
+    known = top_level_keys() - _CHANGE_OTHERS - _ONLY_LINKED
     for key in map(str, config):
         if key not in known and not is_referred_to(key, config):
-            raise UsageError(f"nothing reads {key}{nearest(key, {*known, *_CHANGE_OTHERS, 'resume'})}")
+            raise _unread(key)
+    _check_trainer(config)
     places = (place.rpartition(".") for place, _ in leaves(OmegaConf.to_container(config)))
     for where in (where for where, _, key in places if key == "_target_"):
         section = OmegaConf.select(config, where)
@@ -119,27 +132,50 @@ def check_keys(config: DictConfig) -> None:
             raise UsageError(f"nothing reads {where}.{key}{hint or f': {section._target_} has no such argument'}")
 
 
-def _defaults() -> Any:
-    return OmegaConf.load(config_dir() / "train.yaml")
+def _unread(key: str) -> UsageError:
+    """Return the refusal of a key at the top of a configuration."""
+    hint = f": say {_SET_ELSEWHERE[key]}" if key in _SET_ELSEWHERE else nearest(key, top_level_keys() - {key})
+    return UsageError(f"nothing reads {key}{hint}")
 
 
-def _known_keys() -> set[str]:
-    """Return the keys at the top of a configuration that the command itself reads."""
-    return ({*_defaults()} | {path.name for path in config_dir().iterdir()}) - _CHANGE_OTHERS
+def _check_trainer(config: DictConfig) -> None:
+    """Refuse what is set elsewhere, and a run that would end elsewhere than `steps` says."""
+    for key in config.trainer:
+        if advice := _SET_ELSEWHERE.get(f"trainer.{key}"):
+            raise UsageError(f"trainer.{key} has no effect here: say {advice}")
+    for key in ("max_steps", "max_epochs"):
+        found = config.trainer.get(key)
+        if found not in (None, -1):
+            advice = f"steps={found}" if key == "max_steps" else _STEPS
+            raise UsageError(f"trainer.{key}={found} does not set the length of a run: say {advice}")
+
+
+def nearest(name: str, known: Iterable[str]) -> str:
+    """Return a hint for somebody who has mistyped a name.
+
+    Example:
+        >>> nearest("stpes", ["steps", "seed"]), nearest("x", ["steps"]), nearest("leraning_rate", ["lr"])
+        ("; did you mean 'steps'?", '', "; did you mean 'lr'?")
+    """
+    names = {other: other for other in known}
+    names |= {"learning_rate": "lr"} if "lr" in names else {}
+    names = {f"{player}_lr": f"{player}.lr" for player in _PLAYERS if player in names} | names
+    found = difflib.get_close_matches(name, names, 1)
+    return f"; did you mean {names[found[0]]!r}?" if found else ""
 
 
 def _check_player_key(player: str, key: str) -> None:
-    if key not in (own := _defaults()[player]):
+    if key not in (own := defaults()[player]):
         meant = f"{player}.lr" if nearest(key, own) else f"model.{player}.{key}"
         raise UsageError(f"nothing reads {player}.{key}; did you mean '{meant}'?")
 
 
 def _hint(where: str, key: str, arguments: Collection[str]) -> str:
     """Return the end of a refusal that says which option was probably meant; "" if none is near."""
-    defaults, player = _defaults(), where.removeprefix("model.")
-    if player != where and key in defaults.get(player, ()):
+    top, player = defaults(), where.removeprefix("model.")
+    if player != where and key in top.get(player, ()):
         return f"; did you mean '{player}.{key}'?"
-    return nearest(key, arguments) or (f"; did you mean '{key}' alone?" if key in defaults else "")
+    return nearest(key, arguments) or (f"; did you mean '{key}' alone?" if key in top else "")
 
 
 def unread_keys(section: DictConfig) -> list[str]:

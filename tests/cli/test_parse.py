@@ -1,0 +1,72 @@
+"""The command line of `decgan train`: what it means, and that a recommended command means the same."""
+
+import re
+import shlex
+
+import pytest
+
+from lightning_decgan.cli.arguments import UsageError
+from lightning_decgan.cli.options.advice import Advice
+from lightning_decgan.cli.options.parse import parse
+from tests.cli.options import compose
+
+
+def words_for_hydra(line):
+    return [option.word for option in parse(shlex.split(line)).options]
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("photos ~callbacks.fidelity", ["data=photos", "~callbacks.fidelity"]),
+        ("--data photos --steps 100", ["data=photos", "++steps=100"]),
+        ("--batch-size=8 --mirror true", ["++batch_size=8", "++model.mirror=true"]),
+        ("--config-dir mine mirror=true +own=1 steps=5", ["mirror=true", "+own=1", "++steps=5"]),
+        ("seed=0,1 -m hydra/launcher=joblib +a.b=1", ["++seed=0,1", "hydra/launcher=joblib", "++a.b=1"]),
+        ("'model.augment=[color,cutout]'", ["++model.augment=[color,cutout]"]),
+    ],
+)
+def test_options_are_put_into_hydras_words(typed, meant):
+    assert words_for_hydra(typed) == meant
+
+
+def test_hydras_flags_may_stand_anywhere_and_be_short():
+    line = parse(["steps=1", "-c", "job", "seed=2", "--resolve", "-cd=mine", "--multi", "--info"])
+    assert line.flags == {"--cfg": "job", "--resolve": "", "--config-dir": "mine", "--multirun": "", "--info": "all"}
+    assert line.typed == {"steps": "1", "seed": "2", "--config-dir": "mine"}
+
+
+@pytest.mark.parametrize("path", ["my photos (1)", "Anna's", "Größe", "007", "C:\\photos (2)\\"])
+def test_a_path_needs_no_quotes(path):
+    assert compose(["data=image_folder", f"data.root={path}"]).data.root == path
+
+
+def test_a_tilde_that_the_shell_has_left_is_the_home_folder(monkeypatch, tmp_path):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert compose(["data=image_folder", "data.root=~/photos"]).data.root == str(tmp_path / "photos")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "+hydra.job.env_set.A=1 +model/extra=small ~callbacks.fidelity +seed=1",
+        "--config-dir mine +own=1 ++other=2 'my photos (1)'",
+    ],
+)
+def test_a_recommended_command_means_what_was_typed(line):
+    command = Advice(parse(shlex.split(line)).typed).again()
+    assert words_for_hydra(command.removeprefix("decgan train")) == words_for_hydra(line)
+
+
+@pytest.mark.parametrize(
+    ("typed", "answer"),
+    [
+        ("steps 100", "found steps and 100; options are KEY=VALUE"),
+        ("--steps lr=1", "--steps needs a value: say steps=VALUE"),
+        ("1.jpg 2.jpg", "data must be one folder or archive, found 1.jpg and 2.jpg"),
+        ("model.augment=[color", "model.augment=[color cannot be parsed: "),
+    ],
+)
+def test_what_is_not_clear_is_refused(typed, answer):
+    with pytest.raises(UsageError, match=re.escape(answer)):
+        parse(shlex.split(typed))
