@@ -14,6 +14,7 @@ from lightning_decgan.engine.same_start import SameStart
 from lightning_decgan.gossip.seeding.seeds import draw_own_random_numbers
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.workers.sites import Sites
+from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.errors import name_of_failure
 
 
@@ -116,6 +117,7 @@ class Node:
 
         The result holds only tensors and plain values. The tensors are not copied, so further training changes them.
         """
+        self.engine.launcher.journal.add(Note.STATE_TAKEN, text=str(self.engine.steps))
         gossip = self.engine.exchanges.state_dict() if self.engine.settings.mode.has_rounds else None
         return {
             **self._loop.state_dict(),

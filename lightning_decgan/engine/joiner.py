@@ -151,7 +151,7 @@ class Joiner:
         worker = self._worker
         freshness = self._worker.freshness
         clock = self._worker.clock
-        clock.begin_anew()
+        clock.begin_anew(self._training.batch_record)
         worker.pacing.let_others_go_ahead()
         worker.publish_status()
         worker.gossiper.forget()

@@ -28,6 +28,8 @@ class Note(enum.Enum):
         GIVEN_UP: the training cannot be resumed, so the command ends all its workers.
         OTHER_SCRIPT: a worker has warned that the script differs from the run's.
         CONTACTS: invitations to the run's workers, one on each line, once this machine has taken part.
+        OTHER_COMMANDS: the other machines' commands, for which a restarted worker waits before it begins the run again.
+        STATE_TAKEN: the step at which the script has last called `Node.state_dict`, as it does to save it.
         OFFER: what workers tell whoever calls with the key, such as the options of `decgan train`.
         RUN_FOLDER: where the worker of a local rank has last written the results of `decgan train`.
         REQUEUE_SIGNAL: the signal at which the worker of a local rank has its SLURM job requeued, while it handles one.
@@ -45,6 +47,8 @@ class Note(enum.Enum):
     GIVEN_UP = enum.auto()
     OTHER_SCRIPT = enum.auto()
     CONTACTS = enum.auto()
+    OTHER_COMMANDS = enum.auto()
+    STATE_TAKEN = enum.auto()
     OFFER = enum.auto()
     RUN_FOLDER = enum.auto()
     REQUEUE_SIGNAL = enum.auto()

@@ -49,6 +49,7 @@ class Newcomer:
 def newcomer():
     worker = Newcomer()
     worker.hear(0, BatchRecord(7, 16, length=50))
+    worker.clock.begin_anew(BatchRecord)
     return worker
 
 
@@ -71,7 +72,7 @@ def test_a_newcomer_comes_when_the_others_wait_for_it_in_a_collective(newcomer):
 
 def test_a_worker_that_was_ahead_on_its_own_goes_by_the_progress_of_the_run(newcomer):
     newcomer.clock.publish(BatchRecord(7, 100, is_last=True, length=100))
-    newcomer.clock.begin_anew()
+    newcomer.clock.begin_anew(BatchRecord)
     assert (newcomer.clock.furthest.position, newcomer.clock.end.epoch) == ((7, 16), -1)
     assert BatchRecord(*newcomer.mesh.members.own.status["furthest"][1]).position == (7, 16)
 

@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 import torch
 from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.plugins.io import TorchCheckpointIO
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
@@ -39,10 +41,12 @@ class Climber:
     size: int = 8
     slope: float = 1.0  # what a step adds to each weight
     epoch_samples: int = 0  # if not 0, a Trainer trains in epochs of this many samples; otherwise a plain loop does
+    save_every: int = 0  # if not 0, rank 0 saves to its machine's disk after every so many steps
     settings: dict = field(default_factory=dict)
     error: BaseException | None = None
     wants_to_stop: bool = False
     batches: list[Batch] = field(default_factory=list)
+    saves: list[tuple[float, int]] = field(default_factory=list)  # the time and the step of each checkpoint
     node: Node | DecentralizedGossipStrategy | None = None
 
     def start(self, join=None, machine=None, **line):
@@ -55,21 +59,33 @@ class Climber:
     def height(self):
         return float(self.module.weight.detach().mean()) - START
 
+    @property
+    def folder(self):
+        return self.lab.folder / f"disk of {self.machine.address}"
+
     def train(self):
         module = Slope(self)
         if self.epoch_samples:
-            trainer = make_trainer(
-                DecentralizedGossipStrategy(**{"pace": PACE} | self.settings), 1, max_steps=self.steps
-            )
+            strategy, saving = DecentralizedGossipStrategy(**{"pace": PACE} | self.settings), {}
+            if self.save_every:
+                saver = ModelCheckpoint(self.folder, every_n_train_steps=self.save_every)
+                saving = {"callbacks": [saver], "enable_checkpointing": True, "plugins": [NotingIO(self)]}
+            trainer = make_trainer(strategy, 1, max_steps=self.steps, **saving)
             trainer.fit(module, DataLoader(torch.zeros(self.epoch_samples)))
             return
         optimizer = module.configure_optimizers()
         module.weight.grad = torch.full_like(module.weight, -self.slope)
         with Node(module, [optimizer], **{"pace": PACE} | self.settings) as node:
+            if self.save_every and (file := self.folder / "node.pt").exists():
+                node.load_state_dict(torch.load(file))
             while node.progress < self.steps:
                 self.compute(node)
                 optimizer.step()
                 node.step()
+                if self.save_every and node.rank == 0 and node.progress % self.save_every == 0:
+                    self.folder.mkdir(exist_ok=True)
+                    torch.save(node.state_dict(), self.folder / "node.pt")
+                    self.saves.append((self.lab.kernel.now, node.progress))
 
     def compute(self, node):
         self.node = node
@@ -80,6 +96,15 @@ class Climber:
         time.sleep(self.seconds * self.lab.random.uniform(0.97, 1.03))
         if self.error:
             raise self.error
+
+
+class NotingIO(TorchCheckpointIO):
+    def __init__(self, climber):
+        self.climber = climber
+
+    def save_checkpoint(self, checkpoint, path, storage_options=None):
+        super().save_checkpoint(checkpoint, path, storage_options)
+        self.climber.saves.append((self.climber.lab.kernel.now, checkpoint["global_step"]))
 
 
 class Slope(LightningModule):

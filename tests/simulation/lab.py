@@ -132,6 +132,11 @@ class Lab:
             self._start(program, machine, common | own | dict(variables))
         return self.workers[-len(programs) :]
 
+    def restart(self, worker, program, may_begin):
+        """Start a worker in the place of one that has ended, as its `decgan run` does."""
+        variables = {"DECGAN_WAIT": "60", "DECGAN_MAY_BEGIN": "1" if may_begin else "0"}
+        return self._start(program, worker.machine, worker.environment | variables)
+
     def torchrun(self, program, machines):
         """Start a worker for each entry of `machines`, as torchrun does."""
         for rank, machine in enumerate(machines):
@@ -173,6 +178,7 @@ class Lab:
 
     def _start(self, program, machine, environment):
         self.workers.append(worker := Worker(self, machine))
+        worker.environment = environment
         kernel.Thread(worker.main, (program, environment), "main", process=worker).start()
         return worker
 

@@ -4,6 +4,7 @@
     python -m tests.simulation.storm 17        # prints the faults and all terminals of one seed
     python -m tests.simulation.storm 0 100 --devices 2 3    # machines have two and three workers in turn, on one uplink
     python -m tests.simulation.storm 0 100 --devices 2 3 --groups    # and the workers of a machine train as one
+    python -m tests.simulation.storm 0 100 --crashes    # workers die together, and are started again (`crashes.py`)
 
 Two to four machines of different speeds train with a plain loop, or for every fourth seed with a Trainer. Meanwhile
 machines sleep, freeze, join, fail, die, leave, stop the run and change their speed, and the network splits. Then:
@@ -31,6 +32,7 @@ from lightning_decgan.gossip.exchange.asynchronous import AsynchronousExchange
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.errors import GroupBroken
 from tests.simulation.climbers import Climber
+from tests.simulation.crashes import Crashes
 from tests.simulation.runners import play
 
 STEPS, STEP_SECONDS = 64, 0.5  # of the fastest kind of machine
@@ -193,9 +195,12 @@ class Storm:
                 assert one.node.engine.steps == other.node.engine.steps, f"{names} end at different steps"
 
 
-def storm(lab, seed, devices=(1,), has_groups=False):
+def storm(lab, seed, devices=(1,), has_groups=False, has_crashes=False):
     """Run and check one storm, and return all that the workers have recorded."""
-    run = Storm(lab, has_trainer=seed % 4 == 3, devices=devices, has_groups=has_groups)
+    if has_crashes:
+        run = Crashes(lab, has_trainer=seed % 2 == 1, devices=devices, has_groups=has_groups)
+    else:
+        run = Storm(lab, has_trainer=seed % 4 == 3, devices=devices, has_groups=has_groups)
     run.run()
     run.check()
     return lab.story, [climber.batches for climber in run.climbers]
@@ -207,11 +212,12 @@ def main():
     parser.add_argument("end", type=int, nargs="?", help="the seed after the last")
     parser.add_argument("--devices", type=int, nargs="+", default=[1], help="the workers of each machine, in turn")
     parser.add_argument("--groups", action="store_true", help="whether the workers of a machine train as one")
-    first, end, devices, has_groups = vars(parser.parse_args()).values()
+    parser.add_argument("--crashes", action="store_true", help="whether workers die together and are started again")
+    first, end, *options = vars(parser.parse_args()).values()
     torch.set_num_threads(1)
     seeds, failures = range(first, end or first + 1), 0
     for seed in seeds:
-        _, error, story = play(storm, seed, devices, has_groups, seed=seed)
+        _, error, story = play(storm, seed, *options, seed=seed)
         failures += bool(error)
         if end is None:
             print(story, error, sep="\n")

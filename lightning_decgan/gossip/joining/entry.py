@@ -16,6 +16,7 @@ from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import TICK_SECONDS, State
 from lightning_decgan.peers.protocols.transfer import BREAK_TIMEOUTS, check_not_over
 from lightning_decgan.peers.rendezvous.elastic import report_refusal
+from lightning_decgan.peers.rendezvous.election import check_run_lives
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.mesh import Mesh
 
@@ -25,6 +26,7 @@ def check_consistency(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
 
     def ask_the_run() -> Any:
         check_not_over(mesh)
+        check_run_lives(mesh)
         seconds = min(map(mesh.members.silence, mesh.members.rows), default=0.0)
         if not mesh.members.living and seconds > BREAK_TIMEOUTS * mesh.members.timeout:
             raise TimeoutError(
@@ -72,6 +74,7 @@ def announce_first_batch(
         """Return the epoch, the batches of it that this worker leaves out, its seat in the topology, and the run."""
         with mesh.changed:
             check_not_over(mesh)
+            clock.drop_lost_progress()
             epoch, batch = clock.furthest.position
             if is_running((epoch, batch + 1)):
                 batch = clock.ahead(step_seconds)
@@ -86,6 +89,7 @@ def announce_first_batch(
         """Return this worker's `since` once the run is there, and nothing until then."""
         check()
         check_not_over(mesh)
+        clock.drop_lost_progress()
         furthest = clock.furthest
         run_epoch, run_batch = (furthest.epoch + 1, 0) if furthest.is_last else furthest.position
         if (run_epoch, run_batch) < (epoch, batch) and not is_running((run_epoch, run_batch + 1)):
@@ -101,6 +105,7 @@ def announce_first_batch(
     wait = partial(mesh.wait, find_first_batch, _no_workers, "to train on", math.inf)
     first_batch = tuple(group.decide("the wait for a first batch", wait))
     with mesh.changed:
+        clock.drop_lost_progress()  # in a follower too
         mesh.update(since=first_batch, status={**mesh.members.own.status, "is_waiting": False})
 
 

@@ -32,6 +32,7 @@ from lightning_decgan.peers.protocols.transfer import (
     download,
     number_of,
 )
+from lightning_decgan.peers.rendezvous.election import check_run_lives
 from lightning_decgan.peers.transport.mesh import Mesh
 
 _log = logging.getLogger("lightning_decgan")
@@ -120,6 +121,7 @@ class Fetcher:
         self._interrupt()
         self._mesh.check(())
         check_not_over(self._mesh)
+        check_run_lives(self._mesh)
 
     def _wait(self, ready: Callable[[], object], seconds: float) -> bool:
         """Wait until `ready` returns a true value. Returns whether that happened in time."""

@@ -28,7 +28,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from lightning_decgan.peers.membership.members import State
+from lightning_decgan.peers.membership.members import Row, State
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.mesh import Mesh
 
@@ -140,6 +140,8 @@ class Clock:
         self._last_sent_time = -math.inf
         self._is_flush_scheduled = False
         self._random = random.Random()
+        self._witnesses: set[int] = set()  # the names of the workers that were training when this one began to join
+        self._own_record: Callable[[], BatchRecord] = BatchRecord
         self.furthest, self.end = BatchRecord(), BatchRecord(epoch=-1)
         self.on_record: Callable[[], None] = lambda: None
         mesh.on("batch records", self._hear_message)
@@ -162,24 +164,40 @@ class Clock:
                 if record.position > self.furthest.position:
                     self.hear(self._session, [record])
 
+    def _training(self) -> list[Row]:
+        """Return the other active workers, except for those that wait for their first batch."""
+        active = (row for row in self._mesh.members.living if row.state is State.ACTIVE)
+        return [row for row in active if not row.status.get("is_waiting")]
+
     def _furthest_of_others(self) -> list[BatchRecord]:
         """Return the furthest record that each other active worker has published during this `fit` or `Node`."""
-        active = (row for row in self._mesh.members.living if row.state is State.ACTIVE)
-        published = filter(None, (row.status.get("furthest") for row in active))
+        published = filter(None, (row.status.get("furthest") for row in self._training()))
         return [BatchRecord._make(fields) for session, fields in published if session == self._session]
 
-    def begin_anew(self) -> None:
+    def begin_anew(self, own_record: Callable[[], BatchRecord]) -> None:
         """Replace all records by those in the active workers' statuses, because this worker joins the run again.
 
-        While it was cut off, it may have trained further than the run, and in epochs of another length.
+        While it was cut off, it may have trained further than the run, and in epochs of another length. `own_record`
+        returns the progress of the state that this worker holds, which counts if no other worker has published any.
         """
         with self._mesh.changed:
-            self.end = BatchRecord(epoch=-1)
-            if self._furthest_of_others():
-                self._records, self.furthest = {}, BatchRecord()
-                self._unsent.clear()
-                self.read_statuses()
-                self.flush()
+            self._own_record = own_record
+            self._witnesses = {row.name for row in self._training()}
+            self._records, self.furthest, self.end = {}, BatchRecord(), BatchRecord(epoch=-1)
+            self._unsent.clear()
+            self.read_statuses()
+            if not self._furthest_of_others():
+                self.furthest = _frozen(own_record())
+            self.flush()
+
+    def drop_lost_progress(self) -> None:
+        """Begin anew if all workers are gone whose progress this joining worker has followed.
+
+        Their training has gone with them. The run goes on from this worker's copy, or from another's checkpoint.
+        """
+        with self._mesh.changed:
+            if self._witnesses.isdisjoint(row.name for row in self._training()):
+                self.begin_anew(self._own_record)
 
     def hear(self, session: int, records: Iterable[Sequence[Any]]) -> None:
         """Store records and advance `furthest` and `end`; records of another session are ignored."""

@@ -24,6 +24,9 @@ class Status(TypedDict, total=False):
     planned_rank: int
     #: An ID of the `decgan run` command that has started this worker, and the worker's local rank.
     sibling: Sequence[Any]
+    #: What a restarted worker could begin the run again from, and whether it has found that it cannot (election.py).
+    bid: Sequence[int]
+    has_given_up: bool
     #: The flags of `decgan run` that apply to the whole run.
     options: dict[str, Any]
     #: A hash of the script's file.

@@ -25,6 +25,7 @@ from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.membership.members import FINISHED, TICK_SECONDS, Row, View
 from lightning_decgan.peers.rendezvous import meeting
+from lightning_decgan.peers.rendezvous.election import Election, command_of
 from lightning_decgan.peers.rendezvous.entrance import Entrance
 from lightning_decgan.peers.rendezvous.launcher import Launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
@@ -63,6 +64,7 @@ class ElasticLauncher(Launcher):
         self._is_new = not self.journal.has(Note.CONTACTS)  # whether this machine has not taken part yet
         self._invitations, self._first_invitation = launch.contacts(), launch.first_invitations()[0]
         self._entrance = Entrance((self._first_invitation.address, self._first_invitation.port))
+        self._election = Election(self.journal)
         self._view = View()  # the membership that `follow` saw last
         self._script_digest = digest_script()
         # Another command on this machine may have reserved the port, which is closed while it passes to its worker.
@@ -109,6 +111,9 @@ class ElasticLauncher(Launcher):
         mesh = Mesh(place, timeout, world_timeout)
         mesh.tell(sibling=[self._command_id, local_rank], options=self.options, script=self._script_digest)
         mesh.tell(planned_rank=int(os.environ.get("RANK", "0")), gathers=max(founders, _planned("WORLD_SIZE")))
+        if self._launch.may_begin and not self._is_new:
+            mesh.tell(bid=self._election.make_bid())
+        self.restart.on_give_up = lambda: mesh.tell(has_given_up=True)
         mesh.on("refused", functools.partial(_hear_refusal, mesh))
         self.results.serve(mesh)
         try:
@@ -119,7 +124,8 @@ class ElasticLauncher(Launcher):
             self.options = first.status["options"] | self._launch.options
             warn_of_other_script(mesh.members.own, first, self.journal.file(Note.OTHER_SCRIPT))
             if meeting.find_founders(mesh):
-                self.restart.note_alone()
+                if command_of(first) == self._command_id:  # any other machine gets that worker's checkpoint
+                    self.restart.note_alone()
                 return _with_rank_variables(meeting.begin(mesh))
         except BaseException as error:
             mesh.close()
@@ -151,7 +157,15 @@ class ElasticLauncher(Launcher):
             if self.journal.has(Note.OVER):
                 raise PeerError("the training has ended; there is nothing to take part in any more")
             is_nobody_there = all(isinstance(problems.get(contact), ConnectionRefusedError) for contact in others)
-            if may_begin and is_nobody_there and (self._has_port or not self._is_new):
+            is_alone = may_begin and is_nobody_there
+            if "bid" in members.own.status and (is_alone or self._election.has_rivals(mesh)):
+                if reason := self._election.explain_wait(mesh):
+                    began = time.perf_counter()
+                    return reason
+                is_chosen = True
+            else:
+                is_chosen = is_alone and self._has_port
+            if is_chosen:
                 gathers_until = min(gathers_until, time.perf_counter() + _SIBLING_SECONDS)
                 return self._gather(mesh, founders, is_late=time.perf_counter() > gathers_until)
             if members.living:  # the other workers are starting a run, or are joining too
@@ -174,7 +188,7 @@ class ElasticLauncher(Launcher):
         group = self.journal.group(int(os.environ.get("LOCAL_RANK", "0")))
         local_ranks = range(_planned("LOCAL_WORLD_SIZE")) if self._is_new else group
         expected = sum(not self.journal.has(Note.ABSENT, local_rank) for local_rank in local_ranks)
-        siblings = [row for row in mesh.members.living if _command_id(row) == self._command_id]
+        siblings = [row for row in mesh.members.living if command_of(row) == self._command_id]
         if len(siblings) + 1 < expected and not is_late:
             return f"training waits a minute at most for {expected} workers; so far: {len(siblings) + 1}"
         others = sorted(siblings, key=_local_rank)
@@ -187,7 +201,7 @@ class ElasticLauncher(Launcher):
         if len(others) + 1 < founders:
             return f"training waits for {founders} workers; so far: {len(others) + 1}"
         was_told_to_join = self._first_invitation.address != self._launch.address
-        if was_told_to_join:
+        if was_told_to_join and not self._election.has_rivals(mesh):
             address = self._invitations[0].address
             # Two private networks may use the same address.
             advice = explain_private_address(address, self._first_invitation.port)
@@ -195,6 +209,8 @@ class ElasticLauncher(Launcher):
                 advice = f", as this machine has that address. If you meant a machine elsewhere: {advice}"
             _log.warning("nobody answers at %s: a run begins here%s", address, advice)
         own_address = mesh.place.address or self._invitations[0].address
+        if self._election.has_rivals(mesh):  # the first invitation may be another machine's
+            own_address = mesh.members.own.endpoint.address or own_address
         mesh.update(endpoint=mesh.members.own.endpoint._replace(address=own_address))
         meeting.found(mesh, others)
         return ""
@@ -216,6 +232,7 @@ class ElasticLauncher(Launcher):
         self._view = view
         active = [view.rows[worker] for worker in view.workers]
         with mesh.changed:
+            self._election.remember(mesh)
             known = [own, *mesh.members.rows.values()]
             lost = [mesh.members.rows[name] for name, loss in mesh.members.lost.items() if loss.reason != FINISHED]
         self._entrance.follow(own, active, known)
@@ -256,7 +273,7 @@ class ElasticLauncher(Launcher):
         """Whether this worker is the oldest that takes part, among those that its `decgan run` has started."""
         rows = peers.mesh.view.rows
         older = (rows[worker] for worker in peers.world.workers if worker < peers.mesh.worker and worker in rows)
-        return all(_command_id(row) != self._command_id for row in older)
+        return all(command_of(row) != self._command_id for row in older)
 
 
 def _oldest_row(mesh: Mesh) -> Row:
@@ -265,19 +282,13 @@ def _oldest_row(mesh: Mesh) -> Row:
     return mesh.members.rows[name]
 
 
-def _command_id(row: Row) -> str:
-    """Return the ID of the `decgan run` command that has started a worker, or "" if it has not published one."""
-    command_id, _ = row.status.get("sibling", ("", 0))
-    return str(command_id)
-
-
 def _local_rank(row: Row) -> int:
     _, local_rank = row.status["sibling"]
     return int(local_rank)
 
 
 def _planned_place(row: Row) -> tuple[int, str]:
-    return row.status.get("planned_rank", 0), _command_id(row)
+    return row.status.get("planned_rank", 0), command_of(row)
 
 
 def _planned(size: str) -> int:

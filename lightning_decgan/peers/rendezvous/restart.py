@@ -10,6 +10,7 @@ import logging
 import math
 import os
 import time
+from collections.abc import Callable
 from typing import NoReturn
 
 from lightning_decgan.launch.exits import BAD_INPUT
@@ -21,7 +22,11 @@ _NOTE_SECONDS = 1.0  # between two records of the step
 
 
 class Restart:
-    """Records this worker's progress in the journal, and checks where it goes on if it replaces a dead worker."""
+    """Records this worker's progress in the journal, and checks where it goes on if it replaces a dead worker.
+
+    Attributes:
+        on_give_up: tells the workers that wait for this one that the run will not go on.
+    """
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
@@ -29,6 +34,7 @@ class Restart:
         self._number = self._interrupted.number if self._interrupted else 0  # of this worker's current training
         self._has_begun = self._is_alone = self._has_resumed = False
         self._noted_at = -math.inf
+        self.on_give_up: Callable[[], object] = bool
 
     @property
     def must_resume(self) -> bool:
@@ -131,6 +137,7 @@ class Restart:
             reason.rstrip("."),
         )
         self._journal.add(Note.GIVEN_UP)
+        self.on_give_up()
         raise SystemExit(BAD_INPUT)
 
 
