@@ -6,40 +6,14 @@ import argparse
 import math
 import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
 from lightning_decgan.launch.invitation import Invitation, is_open_run
-
-SMALL_GENERATOR = Path(__file__).with_name("clothes.ckpt")
-"""What is drawn from where no run is named; `make generator` makes it anew."""
-
-
-class UsageError(Exception):
-    """What the user gave cannot be used; the text is one line that says why."""
-
-
-def one_line(error: BaseException) -> str:
-    r"""An exception's text in one line.
-
-    Example:
-        >>> one_line(ValueError("first\n  second ")), one_line(KeyError("name"))
-        ('first second', "KeyError: 'name'")
-    """
-    text = " ".join(str(error).split())
-    # the text of these says nothing without the type
-    return f"{type(error).__name__}: {text}" if isinstance(error, KeyError | AssertionError) or not text else text
-
-
-@contextmanager
-def as_usage_error(*kinds: type[Exception], prefix: str = "") -> Iterator[None]:
-    """Within the block, errors of these kinds mean bad input: raise a UsageError with their text after the prefix."""
-    try:
-        yield
-    except kinds as error:
-        raise UsageError(prefix + one_line(error)) from error
+from lightning_decgan.runs.folder import SMALL_GENERATOR
+from lightning_decgan.utils.errors import UsageError
 
 
 def announce_torch(command: str) -> None:

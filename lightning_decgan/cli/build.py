@@ -27,8 +27,8 @@ from torch.nn import Module
 
 from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.callbacks.fidelity import is_mirrored
-from lightning_decgan.cli.arguments import UsageError, as_usage_error, one_line
 from lightning_decgan.cli.callbacks.absent_sites import AbsentSites
+from lightning_decgan.cli.callbacks.embed_config import EmbedConfig
 from lightning_decgan.cli.callbacks.forget_scores import ForgetScores
 from lightning_decgan.cli.callbacks.health import Health
 from lightning_decgan.cli.callbacks.log_file import LogFile
@@ -36,11 +36,9 @@ from lightning_decgan.cli.callbacks.own_curves import OwnCurves
 from lightning_decgan.cli.callbacks.sites import OwnResults, SharedClasses
 from lightning_decgan.cli.callbacks.stopping import SaveAndStop
 from lightning_decgan.cli.changes import Changes
-from lightning_decgan.cli.checkpoint import EmbedConfig
 from lightning_decgan.cli.contradictions import contradictions
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.spelling import nearest
-from lightning_decgan.cli.run_folder.runs import OWN_CURVES, TROUBLE
 from lightning_decgan.compat.lightning_api import (
     Checkpoint,
     LightningEnvironment,
@@ -55,8 +53,10 @@ from lightning_decgan.gan import DecentralizedGANModule, ProjectedDiscriminator
 from lightning_decgan.gan.checks import check_classes
 from lightning_decgan.gan.networks.pretrained import feature_maps
 from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.runs.folder import OWN_CURVES, TROUBLE
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.introspection.hooks import is_library
+from lightning_decgan.utils.errors import UsageError, as_usage_error, one_line
 from lightning_decgan.utils.files import import_from_here
 
 log = logging.getLogger(__name__)
@@ -156,7 +156,7 @@ def make(config: DictConfig, key: str, **arguments: Any) -> Any:
         >>> config = OmegaConf.create({"delay": {"_target_": "datetime.timedelta", "seconds": "soon"}})
         >>> make(config, "delay")
         Traceback (most recent call last):
-        lightning_decgan.cli.arguments.UsageError: delay: unsupported type for timedelta seconds component: str
+        lightning_decgan.utils.errors.UsageError: delay: unsupported type for timedelta seconds component: str
     """
     # Hydra resolves the sections that this one links to in place, and config.yaml must keep their ${...}.
     section = OmegaConf.select(copy.deepcopy(config), key)

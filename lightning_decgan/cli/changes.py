@@ -16,23 +16,23 @@ import torch
 from omegaconf import DictConfig, OmegaConf, open_dict
 from torch.nn import Module
 
-from lightning_decgan.cli.arguments import UsageError, one_line
-from lightning_decgan.cli.callbacks.sites import TABLE_KEY
-from lightning_decgan.cli.checkpoint import CLASSES_KEY, SPLIT_KEY, version_advice
-from lightning_decgan.cli.image_record import ImageRecord, contents_of, match_classes
 from lightning_decgan.cli.options.advice import Advice, resume_command
 from lightning_decgan.cli.options.presets import TRANSLATE
 from lightning_decgan.cli.options.recipe import AUGMENTED_PASSES, images_a_step
 from lightning_decgan.cli.options.stored_run import trained_steps
-from lightning_decgan.cli.run_folder.migration import has_other_split, read_options, stored_classes, upgrade
-from lightning_decgan.cli.run_folder.runs import CONFIG, run_folder
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.folder.left_out import listed
 from lightning_decgan.gan.networks.r3gan import halve_as_in
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.journal import Note
+from lightning_decgan.runs.embedded import CLASSES_KEY, SPLIT_KEY, TABLE_KEY
+from lightning_decgan.runs.folder import CONFIG, run_folder
+from lightning_decgan.runs.image_record import ImageRecord, contents_of, match_classes
+from lightning_decgan.runs.migration import has_other_split, read_options, stored_classes, upgrade
+from lightning_decgan.runs.trained import version_advice
 from lightning_decgan.strategy.checkpoints.format import CheckpointError, lacks_shards, verify
+from lightning_decgan.utils.errors import UsageError, one_line
 
 _MORE_STEPS = {"steps": "+2000"}
 

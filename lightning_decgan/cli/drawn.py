@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.sampling import seeded
+from lightning_decgan.utils.errors import UsageError
 
 BATCH_SIZE = 256
 """So many samples have one seed for their latents."""
@@ -86,19 +86,6 @@ def truncated(model: DecentralizedGANModule, latents: Tensor, psi: float) -> Ten
     is_standard_normal = type(model).sample_latent is DecentralizedGANModule.sample_latent
     mean = 0.0 if is_standard_normal else latents_of(model, seed=0, batch=0).mean(0)
     return mean + psi * (latents - mean)
-
-
-def taking_turns(labels: Tensor) -> Tensor:
-    """Reorder sorted classes so that they come in turn, each until it is used up.
-
-    Example:
-        >>> taking_turns(torch.tensor([0, 0, 0, 1, 2, 2]))
-        tensor([0, 1, 2, 0, 2, 0])
-    """
-    if labels.ndim != 1:
-        return labels
-    turns = torch.arange(len(labels)) - torch.searchsorted(labels, labels)
-    return labels[turns.argsort(stable=True)]
 
 
 def _some(labels: Tensor | int | None, first: int, count: int) -> Tensor | int | None:

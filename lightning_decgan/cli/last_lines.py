@@ -14,11 +14,9 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.options.advice import Advice, resume_command
 from lightning_decgan.cli.options.stored_run import trained_steps
-from lightning_decgan.cli.run_folder.migration import read_options
-from lightning_decgan.cli.run_folder.runs import (
+from lightning_decgan.runs.folder import (
     BEFORE_SITE_LEFT,
     CONFIG,
     TRACEBACK,
@@ -26,6 +24,8 @@ from lightning_decgan.cli.run_folder.runs import (
     find_checkpoint,
     run_folder,
 )
+from lightning_decgan.runs.migration import read_options
+from lightning_decgan.utils.errors import UsageError
 
 _NO_ROOM = os.strerror(errno.ENOSPC), "Disk quota exceeded"
 _PLAYERS = "generator", "discriminator"

@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Sequence
 from importlib import import_module, metadata
 
-from lightning_decgan.cli.arguments import UsageError, one_line
+from lightning_decgan.utils.errors import UsageError, one_line
 from lightning_decgan.version import __version__
 
 COMMANDS = {

@@ -26,9 +26,9 @@ from optuna.exceptions import ExperimentalWarning
 from optuna.trial import FrozenTrial, Trial, TrialState
 from sqlalchemy.exc import SQLAlchemyError
 
-from lightning_decgan.cli.arguments import UsageError, as_usage_error
-from lightning_decgan.cli.run_folder.runs import runs_below
 from lightning_decgan.compat.patches import patched
+from lightning_decgan.runs.folder import runs_below
+from lightning_decgan.utils.errors import UsageError, as_usage_error
 from lightning_decgan.utils.files import write_json_atomically
 from lightning_decgan.utils.temporary import changed
 

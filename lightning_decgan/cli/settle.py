@@ -20,7 +20,6 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.cli import sweep
-from lightning_decgan.cli.arguments import UsageError, as_usage_error
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.advice import Advice
 from lightning_decgan.cli.options.conf_folder import config_dir
@@ -29,10 +28,11 @@ from lightning_decgan.cli.options.own_networks import drop_recipe_settings
 from lightning_decgan.cli.options.parse import CommandLine, quoted
 from lightning_decgan.cli.options.spelling import check_keys
 from lightning_decgan.cli.options.stored_run import RESUMED, keep_stored_betas, register_resumed, trained_steps
-from lightning_decgan.cli.run_folder.runs import CONFIG, find_checkpoint, path_option
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.runs.folder import CONFIG, find_checkpoint, path_option
 from lightning_decgan.utils.checks import check_integer
+from lightning_decgan.utils.errors import UsageError, as_usage_error
 
 if TYPE_CHECKING:
     from lightning_decgan.cli.changes import Changes

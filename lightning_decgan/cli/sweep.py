@@ -17,12 +17,12 @@ from hydra.core.hydra_config import HydraConfig
 from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 
-from lightning_decgan.cli.arguments import UsageError, one_line
 from lightning_decgan.cli.last_lines import explain_briefly
 from lightning_decgan.cli.options.parse import CommandLine, parse
 from lightning_decgan.cli.options.stored_run import trained_steps
-from lightning_decgan.cli.run_folder.runs import CONFIG, JOB_ERROR, leaves, read_summary
 from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.runs.folder import CONFIG, JOB_ERROR, leaves, read_summary
+from lightning_decgan.utils.errors import UsageError, one_line
 from lightning_decgan.utils.files import write_json_atomically
 
 log = logging.getLogger(__name__)

@@ -79,6 +79,19 @@ def full_precision(tensor: Tensor) -> Tensor:
     return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor
 
 
+def taking_turns(labels: Tensor) -> Tensor:
+    """Reorder sorted classes so that they come in turn, each until it is used up.
+
+    Example:
+        >>> taking_turns(torch.tensor([0, 0, 0, 1, 2, 2]))
+        tensor([0, 1, 2, 0, 2, 0])
+    """
+    if labels.ndim != 1:
+        return labels
+    turns = torch.arange(len(labels)) - torch.searchsorted(labels, labels)
+    return labels[turns.argsort(stable=True)]
+
+
 def in_proportion(labels: Tensor, n: int) -> Tensor:
     """``n`` classes, each as often in proportion as among ``labels``: scores compare images that are mixed alike.
 

@@ -8,7 +8,7 @@ from collections import namedtuple
 import pytest
 import torch.distributed as dist
 
-from lightning_decgan.cli.launch.inviting import _reserved
+from lightning_decgan.cli.agent.inviting import _reserved
 from lightning_decgan.cli.main import main
 
 GOSSIP = ("debug=default", "image_size=8", "strategy.start_method=fork", "~callbacks.progress_bar")

@@ -12,8 +12,6 @@ import yaml
 from PIL import Image
 from torch import nn
 
-from lightning_decgan.cli.arguments import UsageError
-from lightning_decgan.cli.checkpoint import load_trained
 from lightning_decgan.cli.commands import evaluate
 from lightning_decgan.cli.commands.copies import find_copies
 from lightning_decgan.cli.commands.evaluate import features_of_samples
@@ -27,6 +25,8 @@ from lightning_decgan.metrics import (
     real_features,
     train_classifier_features,
 )
+from lightning_decgan.runs.trained import load_trained
+from lightning_decgan.utils.errors import UsageError
 from tests.checkpoints import tiny_checkpoint, with_shards
 from tests.cli.conftest import FEATURE_EPOCHS
 

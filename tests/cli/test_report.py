@@ -15,8 +15,8 @@ import pytest
 
 from lightning_decgan.cli.callbacks import own_curves
 from lightning_decgan.cli.drawing.charts import draw_chart, over_seeds
-from lightning_decgan.cli.run_folder.run_facts import read_metrics
-from lightning_decgan.cli.run_folder.runs import OWN_CURVES
+from lightning_decgan.runs.facts import read_metrics
+from lightning_decgan.runs.folder import OWN_CURVES
 from tests.cli.reports import SCORE, Page, change_summary, column, course
 
 

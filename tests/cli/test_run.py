@@ -12,13 +12,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from lightning_decgan.cli.agent.inviting import reserve
 from lightning_decgan.cli.commands.run import _AddressWatch
-from lightning_decgan.cli.launch.inviting import reserve
 from lightning_decgan.cli.options.stored_run import trained_steps
-from lightning_decgan.cli.run_folder.run_facts import read_metrics
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import Invitation, is_here
 from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher
+from lightning_decgan.runs.facts import read_metrics
 from tests.cli.conftest import GOSSIP
 from tests.distributed.workers import free_port
 
@@ -43,8 +43,8 @@ sys.exit(int(sys.argv[1]))
 
 @pytest.fixture(autouse=True)
 def quick_looks(monkeypatch):
-    monkeypatch.setattr("lightning_decgan.cli.launch.supervisor._LOOK_SECONDS", 0.01)
-    monkeypatch.setattr("lightning_decgan.cli.launch.rendezvous._CALL_AGAIN_SECONDS", 0.05)
+    monkeypatch.setattr("lightning_decgan.cli.agent.supervisor._LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("lightning_decgan.cli.agent.rendezvous._CALL_AGAIN_SECONDS", 0.05)
 
 
 @pytest.fixture(autouse=True)
@@ -186,7 +186,7 @@ def test_the_workers_of_a_machine_begin_together_however_short_the_run(decgan, t
 def test_a_member_that_outlives_its_group_is_ended_unless_the_training_is_over(
     decgan, tmp_path, monkeypatch, is_over, code, starts, ends
 ):
-    monkeypatch.setattr("lightning_decgan.cli.launch.supervisor._GRACE_SECONDS", 0.2)
+    monkeypatch.setattr("lightning_decgan.cli.agent.supervisor._GRACE_SECONDS", 0.2)
     source = f"""{AS_A_WORKER}
 import sys, time
 journal.add(Note.GROUP, rank := os.environ["LOCAL_RANK"], "0 1")

@@ -9,11 +9,11 @@ import pytest
 import torch
 from PIL import Image
 
-from lightning_decgan.cli.checkpoint import load_trained
 from lightning_decgan.cli.commands.interpolate import slerp, walk
 from lightning_decgan.cli.drawing.pictures import save_animation
-from lightning_decgan.cli.drawn import draw, latents_of, taking_turns
-from lightning_decgan.gan.sampling import in_proportion
+from lightning_decgan.cli.drawn import draw, latents_of
+from lightning_decgan.gan.sampling import in_proportion, taking_turns
+from lightning_decgan.runs.trained import load_trained
 from tests.checkpoints import tiny_checkpoint
 
 

@@ -17,13 +17,14 @@ from lightning.pytorch import Callback
 from lightning_decgan import load_generator
 from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.callbacks.batches import find_callback
-from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.build import make, make_run
-from lightning_decgan.cli.callbacks.sites import TABLE_KEY
-from lightning_decgan.cli.checkpoint import EmbedConfig, load_trained
+from lightning_decgan.cli.callbacks.embed_config import EmbedConfig
 from lightning_decgan.cli.drawn import drawn_batches
 from lightning_decgan.cli.options import joining
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
+from lightning_decgan.runs.embedded import TABLE_KEY
+from lightning_decgan.runs.trained import load_trained
+from lightning_decgan.utils.errors import UsageError
 from lightning_decgan.utils.local_state import LOCAL_KEY
 from tests.cli.options import compose, settled, told
 from tests.distributed.workers import free_port

@@ -15,7 +15,7 @@ import pytest
 from omegaconf import OmegaConf
 
 from lightning_decgan.cli.commands import train
-from lightning_decgan.cli.run_folder.runs import claim_folder
+from lightning_decgan.runs.folder import claim_folder
 from tests.cifar_files import write_cifar
 from tests.cli.conftest import GOSSIP, SCORED
 from tests.cli.reports import SCORE, Page, change_summary, column, course

@@ -20,13 +20,13 @@ from lightning.pytorch import Callback
 from omegaconf import OmegaConf
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.build import make_run
 from lightning_decgan.cli.contradictions import without_effect
 from lightning_decgan.cli.main import bad_input, main
 from lightning_decgan.cli.options.parse import parse
-from lightning_decgan.cli.run_folder.runs import claim_folder
 from lightning_decgan.cli.settle import prepare
+from lightning_decgan.runs.folder import claim_folder
+from lightning_decgan.utils.errors import UsageError
 from tests.cli.conftest import GOSSIP, SCORED
 from tests.cli.options import compose
 

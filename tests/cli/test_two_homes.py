@@ -19,7 +19,7 @@ def started(tmp_path, monkeypatch):
         "lightning_decgan.cli.commands.run.Supervisor",
         lambda command, *_: commands.append(command) or Mock(wait=lambda _: 0),
     )
-    monkeypatch.setattr("lightning_decgan.cli.launch.inviting.own_address", lambda: "192.168.1.2")
+    monkeypatch.setattr("lightning_decgan.cli.agent.inviting.own_address", lambda: "192.168.1.2")
     return commands
 
 

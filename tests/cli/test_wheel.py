@@ -35,9 +35,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     subprocess.run([sys.executable, *install], check=True, capture_output=True, timeout=200)
     names = zipfile.ZipFile(wheel).namelist()
     assert "lightning_decgan/conf/train.yaml" in names
-    assert {f"lightning_decgan/{name}" for name in ("py.typed", "cli/commands/report.html", "cli/clothes.ckpt")} <= set(
-        names
-    )
+    assert {
+        f"lightning_decgan/{name}" for name in ("py.typed", "cli/commands/report.html", "runs/clothes.ckpt")
+    } <= set(names)
     assert not [name for name in names if name.startswith(("tests/", "conf/"))]
     return folder / "site"
 

@@ -92,7 +92,7 @@ def facts_of(checkpoint: Path) -> dict:
     """The number of each image's class in a checkpoint's data, and images of its generator."""
     from hydra.utils import instantiate
 
-    from lightning_decgan.cli.checkpoint import load_trained
+    from lightning_decgan.runs.trained import load_trained
 
     trained = load_trained(checkpoint)
     data = instantiate(trained.config["data"])

@@ -9,9 +9,9 @@ from typing import Any
 
 from lightning_decgan.callbacks.batches import find_callback
 from lightning_decgan.callbacks.best_checkpoint import BestCheckpoint
-from lightning_decgan.cli.run_folder.runs import BEFORE_SITE_LEFT
 from lightning_decgan.compat.lightning_api import Checkpoint
 from lightning_decgan.peers.membership.members import View
+from lightning_decgan.runs.folder import BEFORE_SITE_LEFT
 from lightning_decgan.utils.files import replaced
 
 log = logging.getLogger(__name__)

@@ -19,12 +19,11 @@ from lightning_decgan.data.folder.left_out import listed
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.protocols.transfer import check_not_over
 from lightning_decgan.peers.transport.dispatcher import Message
+from lightning_decgan.runs.embedded import SITE_KEY, TABLE_KEY
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 
 log = logging.getLogger(__name__)
 
-TABLE_KEY, SITE_KEY = "decgan_class_table", "decgan_site"
-"""In checkpoints: the table of classes, and the name of the site that has written the file."""
 
 _TOPIC, _ASK_SECONDS = "classes", 2.0
 _SILENT_SECONDS = 3.0  # a site counts as absent before it is evicted, because a GPU forgets much until then

@@ -22,8 +22,9 @@ from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
 
-from lightning_decgan.cli.arguments import Parser, UsageError, integer, usable_cores
+from lightning_decgan.cli.arguments import Parser, integer, usable_cores
 from lightning_decgan.cli.selfcheck.check_worker import PARTS, WORKERS, Job, Result
+from lightning_decgan.utils.errors import UsageError
 
 _PACKAGES = "lightning_decgan", "torch", "lightning", "pytorch_lightning", "numpy"
 _LOOK_SECONDS = 0.1

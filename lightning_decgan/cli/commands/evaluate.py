@@ -17,25 +17,17 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lightning_decgan.cli.arguments import (
-    Parser,
-    UsageError,
-    announce_torch,
-    as_usage_error,
-    file,
-    integer,
-    one_line,
-    picture,
-)
+from lightning_decgan.cli.arguments import Parser, announce_torch, file, integer, picture
 from lightning_decgan.cli.options.advice import is_folder
-from lightning_decgan.cli.run_folder.runs import run_folder
+from lightning_decgan.runs.folder import run_folder
+from lightning_decgan.utils.errors import UsageError, as_usage_error, one_line
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from lightning_decgan.cli.checkpoint import TrainedModel
     from lightning_decgan.data import ImageDataModule
     from lightning_decgan.gan import DecentralizedGANModule
+    from lightning_decgan.runs.trained import TrainedModel
 
 LOWER_IS_BETTER = ("frechet_distance", "kernel_distance", "fid", "kid")
 PUBLISHED_SAMPLES = 50_000
@@ -46,7 +38,7 @@ def main(argv: Sequence[str]) -> int:
     """Runs `decgan evaluate`."""
     arguments = _parse(argv)
     announce_torch("evaluate")
-    from lightning_decgan.cli.checkpoint import load_trained
+    from lightning_decgan.runs.trained import load_trained
     from lightning_decgan.utils.files import write_json_atomically
 
     trained = load_trained(arguments.run, trust_targets=arguments.trust_targets)
@@ -230,8 +222,8 @@ def _load_data(arguments: argparse.Namespace, trained: TrainedModel) -> ImageDat
 
 def _class_order(trained: TrainedModel, data: ImageDataModule, stored: list[int] | None) -> list[int] | None:
     """Return the order that gives a folder's classes the model's numbers, if they were renamed."""
-    from lightning_decgan.cli.image_record import contents_of, match_classes
     from lightning_decgan.data.base import names_of_classes
+    from lightning_decgan.runs.image_record import contents_of, match_classes
 
     is_comparable = trained.model.class_table is None and len(trained.class_names) == len(names_of_classes(data)) > 0
     if not is_comparable or contents_of(data) is None:

@@ -12,8 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lightning_decgan.cli.arguments import Parser, UsageError, announce_torch, as_usage_error
-from lightning_decgan.cli.run_folder.runs import find_checkpoint, run_folder
+from lightning_decgan.cli.arguments import Parser, announce_torch
+from lightning_decgan.runs.folder import find_checkpoint, run_folder
+from lightning_decgan.utils.errors import UsageError, as_usage_error
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -42,8 +43,8 @@ def main(argv: Sequence[str]) -> int:
         _check_installed()
     import torch
 
-    from lightning_decgan.cli.checkpoint import generator_of, load_trained
     from lightning_decgan.data.folder.left_out import printable
+    from lightning_decgan.runs.trained import generator_of, load_trained
     from lightning_decgan.utils.files import write_bytes_atomically
 
     if (
@@ -95,7 +96,7 @@ def run_exported(path: Path, *inputs: Tensor, trust_targets: bool = False) -> Te
     """What an exported generator makes of latents, and of classes where it has some."""
     import torch
 
-    from lightning_decgan.cli.checkpoint import load_generator
+    from lightning_decgan.runs.trained import load_generator
 
     if path.suffix.lower() == ".onnx":
         import onnxruntime

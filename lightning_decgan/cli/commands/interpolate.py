@@ -9,8 +9,9 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from lightning_decgan.cli.arguments import Parser, UsageError, announce_torch, integer
-from lightning_decgan.cli.run_folder.runs import run_folder
+from lightning_decgan.cli.arguments import Parser, announce_torch, integer
+from lightning_decgan.runs.folder import run_folder
+from lightning_decgan.utils.errors import UsageError
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -50,9 +51,9 @@ def main(argv: Sequence[str]) -> int:
     import torch
 
     from lightning_decgan.callbacks.sample_grid import image_grid, save_png, to_pil
-    from lightning_decgan.cli.checkpoint import load_trained
     from lightning_decgan.cli.drawing.pictures import save_animation
     from lightning_decgan.cli.drawn import latents_of, truncated
+    from lightning_decgan.runs.trained import load_trained
 
     trained = load_trained(arguments.run, trust_targets=arguments.trust_targets)
     model, label = trained.model, trained.label(arguments.label)

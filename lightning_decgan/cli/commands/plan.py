@@ -8,9 +8,10 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from lightning_decgan.cli.arguments import Parser, UsageError, announce_torch, as_usage_error, number
-from lightning_decgan.cli.launch.inviting import hide_key, invite, printed
+from lightning_decgan.cli.agent.inviting import hide_key, invite, printed
+from lightning_decgan.cli.arguments import Parser, announce_torch, number
 from lightning_decgan.launch.invitation import Invitation
+from lightning_decgan.utils.errors import UsageError, as_usage_error
 
 if TYPE_CHECKING:
     from lightning_decgan.peers.transport.speed import Speed

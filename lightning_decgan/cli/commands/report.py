@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lightning_decgan.cli.arguments import Parser
-from lightning_decgan.cli.run_folder.comparison import differing_options, group_by_setting, label_runs, option
-from lightning_decgan.cli.run_folder.runs import failed_jobs, find_runs, run_folder
+from lightning_decgan.runs.comparison import differing_options, group_by_setting, label_runs, option
+from lightning_decgan.runs.folder import failed_jobs, find_runs, run_folder
 from lightning_decgan.utils.files import write_bytes_atomically
 
 if TYPE_CHECKING:
     from jinja2 import Template
 
-    from lightning_decgan.cli.run_folder.run_facts import Run
+    from lightning_decgan.runs.facts import Run
 
 REFRESH_SECONDS = 10
 MOST_GRIDS = 40
@@ -66,7 +66,7 @@ def write_report(paths: Sequence[Path], output: Path, live: bool = False) -> lis
         UsageError: if a folder has no run.
     """
     from lightning_decgan.cli.drawing import report_figures
-    from lightning_decgan.cli.run_folder.run_facts import Run
+    from lightning_decgan.runs.facts import Run
 
     folders = list(dict.fromkeys(folder for path in paths for folder in find_runs(path)))
     common = Path(os.path.commonpath([folder.parent for folder in folders]))

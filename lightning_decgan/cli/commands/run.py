@@ -18,10 +18,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from lightning_decgan.cli.arguments import Parser, UsageError, integer, number, usable_cores
-from lightning_decgan.cli.launch.command import check_flags, worker_command
-from lightning_decgan.cli.launch.inviting import hide_key, invite, own_address, printed, reserve
-from lightning_decgan.cli.launch.supervisor import RETURN_SECONDS, SIBLING_SECONDS, Supervisor, say
+from lightning_decgan.cli.agent.command import check_flags, worker_command
+from lightning_decgan.cli.agent.inviting import hide_key, invite, own_address, printed, reserve
+from lightning_decgan.cli.agent.supervisor import RETURN_SECONDS, SIBLING_SECONDS, Supervisor, say
+from lightning_decgan.cli.arguments import Parser, integer, number, usable_cores
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.exits import WORKERS_LOST
 from lightning_decgan.launch.invitation import (
@@ -34,6 +34,7 @@ from lightning_decgan.launch.invitation import (
     is_here,
 )
 from lightning_decgan.launch.journal import Journal
+from lightning_decgan.utils.errors import UsageError
 
 _TYPED_EVERYWHERE = re.compile(r"data(\..+)?|experiment|num_classes|(model|optim|strategy)\b.*\._target_")
 _TORCH_SECONDS = 120  # to import torch and count the GPUs
@@ -161,7 +162,7 @@ def words_for_others(words: Sequence[str]) -> list[str]:
         (['photos', 'steps=500'], ['data=photos'])
     """
     from lightning_decgan.cli.options.parse import parse
-    from lightning_decgan.cli.run_folder.runs import run_folder, typed_options
+    from lightning_decgan.runs.folder import run_folder, typed_options
 
     line = parse(words)
     typed = line.typed

@@ -9,13 +9,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lightning_decgan.cli.arguments import Parser, UsageError, announce_torch, file, integer
-from lightning_decgan.cli.run_folder.runs import run_folder
+from lightning_decgan.cli.arguments import Parser, announce_torch, file, integer
+from lightning_decgan.runs.folder import run_folder
+from lightning_decgan.utils.errors import UsageError
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from lightning_decgan.cli.checkpoint import TrainedModel
+    from lightning_decgan.runs.trained import TrainedModel
 
 _MOST_SAMPLES, _MOST_IN_GRID = 100_000_000, 10_000
 
@@ -24,7 +25,7 @@ def main(argv: Sequence[str]) -> int:
     """Runs `decgan sample`."""
     arguments = _parse(argv)
     announce_torch("sample")
-    from lightning_decgan.cli.checkpoint import load_trained
+    from lightning_decgan.runs.trained import load_trained
 
     trained = load_trained(arguments.run, trust_targets=arguments.trust_targets)
     how = {"seed": arguments.seed, "ema": not arguments.no_ema, "truncation": arguments.truncation}

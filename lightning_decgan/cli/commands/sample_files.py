@@ -16,7 +16,7 @@ import numpy as np
 from PIL import Image
 from torch import Tensor
 
-from lightning_decgan.cli.arguments import UsageError
+from lightning_decgan.utils.errors import UsageError
 from lightning_decgan.utils.files import replaced
 
 

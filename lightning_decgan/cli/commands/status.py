@@ -6,14 +6,15 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from lightning_decgan.cli.arguments import Parser, UsageError, invitation
-from lightning_decgan.cli.launch.inviting import hide_key
-from lightning_decgan.cli.launch.rendezvous import call
+from lightning_decgan.cli.agent.inviting import hide_key
+from lightning_decgan.cli.agent.rendezvous import call
+from lightning_decgan.cli.arguments import Parser, invitation
 from lightning_decgan.engine import figures
 from lightning_decgan.launch.invitation import Invitation, explain_failed_call
 from lightning_decgan.peers.membership.members import Members, Row, State, Table
 from lightning_decgan.peers.membership.tables import decode
 from lightning_decgan.peers.transport import dial
+from lightning_decgan.utils.errors import UsageError
 
 _SILENT_SECONDS = 3.0
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from lightning_decgan.cli.arguments import Parser, UsageError, integer
-from lightning_decgan.cli.run_folder.runs import run_folder, sample_grids
+from lightning_decgan.cli.arguments import Parser, integer
+from lightning_decgan.runs.folder import run_folder, sample_grids
+from lightning_decgan.utils.errors import UsageError
 
 LAST_FRAMES = 5
 """How often the last grid is repeated, so that it is seen."""

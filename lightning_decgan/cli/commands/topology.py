@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
-from lightning_decgan.cli.arguments import Parser, as_usage_error, integer, number, picture
+from lightning_decgan.cli.arguments import Parser, integer, number, picture
 from lightning_decgan.topology import TOPOLOGIES, Topology, build_topology
+from lightning_decgan.utils.errors import as_usage_error
 
 TOLERANCE = 1e-2
 """The fraction of the disagreement to which rounds and steps are counted."""

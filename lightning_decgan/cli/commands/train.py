@@ -27,24 +27,25 @@ from omegaconf import DictConfig
 from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.cli import last_lines, sweep
-from lightning_decgan.cli.arguments import UsageError, announce_torch, usable_cores
+from lightning_decgan.cli.arguments import announce_torch, usable_cores
 from lightning_decgan.cli.commands.report import write_report
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.parse import parse
 from lightning_decgan.cli.options.spelling import check_typed
-from lightning_decgan.cli.run_folder.runs import claim_folder, failed_jobs, holds_run, runs_below
 from lightning_decgan.cli.settle import Request, Settled, prepare, settle
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.exits import WORKERS_LOST
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.launch.journal import Note
+from lightning_decgan.runs.folder import claim_folder, failed_jobs, holds_run, runs_below
+from lightning_decgan.utils.errors import UsageError
 from lightning_decgan.utils.temporary import changed, restored_environment
 from lightning_decgan.utils.terminal import log_detail
 
 if TYPE_CHECKING:
-    from lightning_decgan.cli.run_folder.run_facts import Run
     from lightning_decgan.compat.lightning_api import Trainer
+    from lightning_decgan.runs.facts import Run
 
 log = logging.getLogger(__name__)
 

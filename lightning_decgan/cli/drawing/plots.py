@@ -10,9 +10,9 @@ from typing import Any
 import networkx as nx
 from matplotlib.figure import Figure
 
-from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.drawing.pictures import INK, MUTED, PAPER, save_figure
 from lightning_decgan.topology import GraphTopology, Hypercube, MatrixTopology, Topology, Torus
+from lightning_decgan.utils.errors import UsageError
 
 MOST_WORKERS, MOST_ROUNDS = 128, 4
 EDGE = "#2a7fba"

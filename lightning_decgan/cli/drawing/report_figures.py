@@ -9,8 +9,8 @@ from matplotlib import style
 from lightning_decgan.cli.drawing.charts import COLORS, Chart, draw_chart
 from lightning_decgan.cli.drawing.pictures import inline_svg
 from lightning_decgan.cli.drawing.plots import draw_topology
-from lightning_decgan.cli.run_folder.comparison import Setting
-from lightning_decgan.cli.run_folder.run_facts import Run
+from lightning_decgan.runs.comparison import Setting
+from lightning_decgan.runs.facts import Run
 
 _FIRST = {
     "losses": ["d_loss", "g_loss", "penalty"],

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from lightning_decgan.cli.options.conf_folder import options_of
-from lightning_decgan.cli.run_folder.runs import run_folder, typed_options
 from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.runs.folder import run_folder, typed_options
 
 _FOLDERS = "hydra.run.dir", "run_dir"  # each command needs a new one
 _OF_AN_EARLIER_RUN = "resume", "ckpt_path", "init_from", "data.class_order"

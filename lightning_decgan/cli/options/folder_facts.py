@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lightning_decgan.cli.arguments import UsageError, as_usage_error
 from lightning_decgan.cli.options.parse import CommandLine
 from lightning_decgan.cli.options.recipe import Folder, size_for
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.checks import check_integer
+from lightning_decgan.utils.errors import UsageError, as_usage_error
 
 if TYPE_CHECKING:
     from lightning_decgan.data.folder.contents import Contents

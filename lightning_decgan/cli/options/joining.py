@@ -25,14 +25,14 @@ from unicodedata import normalize
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
-from lightning_decgan.cli.arguments import UsageError, as_usage_error
 from lightning_decgan.cli.options.advice import is_folder
 from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.trust import is_trusted
-from lightning_decgan.cli.run_folder.runs import leaves
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import Invitation, WrongKey, explain_failed_call
 from lightning_decgan.launch.journal import Note
+from lightning_decgan.runs.folder import leaves
+from lightning_decgan.runs.trust import is_trusted
+from lightning_decgan.utils.errors import UsageError, as_usage_error
 
 log = logging.getLogger(__name__)
 
@@ -206,7 +206,7 @@ def fetch_offer() -> RunOffer | None:
 
 
 def _ask_for_offer(run: Invitation, seconds: float) -> Any:
-    from lightning_decgan.cli.launch.rendezvous import call
+    from lightning_decgan.cli.agent.rendezvous import call
     from lightning_decgan.peers.transport import dial
 
     began, give_up_at, has_told = time.perf_counter(), math.inf, False

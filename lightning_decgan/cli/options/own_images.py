@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from hydra.core.config_store import ConfigStore
 from omegaconf import OmegaConf
 
-from lightning_decgan.cli.arguments import UsageError, usable_cores
+from lightning_decgan.cli.arguments import usable_cores
 from lightning_decgan.cli.options.advice import resume_command
 from lightning_decgan.cli.options.conf_folder import config_dir, options_of
 from lightning_decgan.cli.options.folder_facts import look_at
@@ -31,8 +31,9 @@ from lightning_decgan.cli.options.recipe import (
 )
 from lightning_decgan.cli.options.spelling import nearest
 from lightning_decgan.cli.options.stored_run import optim_option, similar_model, stored_recipe
-from lightning_decgan.cli.run_folder.runs import holds_run, leaves, path_option
 from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.runs.folder import holds_run, leaves, path_option
+from lightning_decgan.utils.errors import UsageError
 
 if TYPE_CHECKING:
     from lightning_decgan.cli.options.pretrained import Pretrained

@@ -11,7 +11,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.spelling import unread_keys
-from lightning_decgan.cli.run_folder.runs import leaves
+from lightning_decgan.runs.folder import leaves
 from lightning_decgan.utils.files import import_from_here
 
 

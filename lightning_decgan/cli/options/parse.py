@@ -17,9 +17,10 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import ChoiceSweep, Override, Quote, QuotedString
 from hydra.errors import OverrideParseException
 
-from lightning_decgan.cli.arguments import Parser, UsageError, as_usage_error
+from lightning_decgan.cli.arguments import Parser
 from lightning_decgan.cli.options.conf_folder import config_dir, options_of, top_level_keys
-from lightning_decgan.cli.run_folder.runs import path_option
+from lightning_decgan.runs.folder import path_option
+from lightning_decgan.utils.errors import UsageError, as_usage_error
 
 # Hydra's flags, each with its short form. Any other flag stands for an option.
 _SWITCHES = "--help -h", "--hydra-help", "--version", "--resolve", "--run -r", "--multirun -m", "--shell-completion -sc"

@@ -15,17 +15,16 @@ import torch
 from omegaconf import DictConfig, OmegaConf, open_dict
 from torch import Tensor, nn
 
-from lightning_decgan.cli.arguments import UsageError, as_usage_error
-from lightning_decgan.cli.callbacks.sites import TABLE_KEY
 from lightning_decgan.cli.options.advice import Advice
-from lightning_decgan.cli.options.embedded import read_checkpoint
-from lightning_decgan.cli.options.trust import is_trusted
-from lightning_decgan.cli.run_folder.runs import find_checkpoint, leaves
 from lightning_decgan.data.class_table import ClassTable
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.networks.layers import ConditionalBatchNorm2d
 from lightning_decgan.gan.networks.r3gan import halve_as_in
+from lightning_decgan.runs.embedded import TABLE_KEY, read_checkpoint
+from lightning_decgan.runs.folder import find_checkpoint, leaves
+from lightning_decgan.runs.trust import is_trusted
 from lightning_decgan.strategy.checkpoints.format import CheckpointError, verify
+from lightning_decgan.utils.errors import UsageError, as_usage_error
 
 PLAYERS = "generator", "discriminator"
 _SHAPE = "image_size", "channels"

@@ -21,10 +21,10 @@ from hydra.plugins.search_path_plugin import SearchPathPlugin
 from hydra.utils import get_object
 from omegaconf import DictConfig, OmegaConf
 
-from lightning_decgan.cli.arguments import UsageError, as_usage_error
 from lightning_decgan.cli.options.conf_folder import config_dir, defaults, options_of, top_level_keys
 from lightning_decgan.cli.options.parse import CommandLine
-from lightning_decgan.cli.run_folder.runs import CONFIG, leaves, run_folder
+from lightning_decgan.runs.folder import CONFIG, leaves, run_folder
+from lightning_decgan.utils.errors import UsageError, as_usage_error
 
 ARGUMENTS = Path(__file__).with_name("arguments.json")
 """For each section, the arguments of all classes that conf/ can put there. tests/cli/test_spelling.py writes it."""

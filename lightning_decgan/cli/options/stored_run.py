@@ -11,12 +11,12 @@ from typing import Any
 from hydra.core.config_store import ConfigStore
 from omegaconf import DictConfig, OmegaConf
 
-from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.cli.options.advice import Advice
 from lightning_decgan.cli.options.conf_folder import config_dir, defaults
 from lightning_decgan.cli.options.parse import CommandLine
-from lightning_decgan.cli.run_folder.migration import read_options
-from lightning_decgan.cli.run_folder.runs import CONFIG, leaves, run_folder
+from lightning_decgan.runs.folder import CONFIG, leaves, run_folder
+from lightning_decgan.runs.migration import read_options
+from lightning_decgan.utils.errors import UsageError
 
 RESUMED = "resumed"
 """The name by which Hydra finds the options of the run that is resumed."""
@@ -82,7 +82,7 @@ def _cannot_change(name: str, advice: Advice, checkpoint: str) -> UsageError:
 
 def _with_weights_of(checkpoint: str) -> str:
     """Return a command that begins a run with a checkpoint's weights, on the folder that they were trained on."""
-    from lightning_decgan.cli.options.embedded import read_checkpoint
+    from lightning_decgan.runs.embedded import read_checkpoint
 
     root = None
     with suppress(UsageError):
@@ -121,8 +121,7 @@ def stored_recipe(checkpoint: str) -> dict[str, Any]:
     Only plain values and names of this package's options are returned, so the checkpoint cannot name code to run.
     `num_classes` is there only if the classes were groups of similar images, or there were none.
     """
-    from lightning_decgan.cli.callbacks.sites import TABLE_KEY
-    from lightning_decgan.cli.options.embedded import read_checkpoint
+    from lightning_decgan.runs.embedded import TABLE_KEY, read_checkpoint
 
     try:
         content, config = read_checkpoint(Path(checkpoint), trust_targets=True)

@@ -12,12 +12,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.compression import Auto
 from lightning_decgan.gossip.compression.line import Size
 from lightning_decgan.gossip.tensors.fragments import Fragments
 from lightning_decgan.node import Node
+from lightning_decgan.utils.errors import UsageError
 
 _CPU = torch.device("cpu")
 _SHAPES = (300, 500), (16, 8, 3, 3), (77,)  # none of them fills its last block

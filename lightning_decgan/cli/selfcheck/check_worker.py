@@ -16,7 +16,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from lightning_decgan.cli.arguments import UsageError, one_line
+from lightning_decgan.utils.errors import UsageError, one_line
 
 WORKERS = 2
 WIDTHS = {"1 bit": 1, "2 bits": 2, "4 bits": 4, "8 bits": 8, "exact": 32}

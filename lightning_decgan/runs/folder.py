@@ -12,8 +12,11 @@ from urllib.parse import quote, unquote
 
 from omegaconf import DictConfig, OmegaConf
 
-from lightning_decgan.cli.arguments import SMALL_GENERATOR, UsageError
 from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.utils.errors import UsageError
+
+SMALL_GENERATOR = Path(__file__).with_name("clothes.ckpt")
+"""What is drawn from where no run is named; `make generator` makes it anew."""
 
 CONFIG = "config.yaml"
 """The options of a run. Where this file is, nobody else trains."""

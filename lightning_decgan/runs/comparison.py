@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
-    from lightning_decgan.cli.run_folder.run_facts import Run
+    from lightning_decgan.runs.facts import Run
 
 
 class Spread(NamedTuple):

@@ -19,8 +19,8 @@ import numpy as np
 from omegaconf import OmegaConf
 from PIL import Image
 
-from lightning_decgan.cli.run_folder.migration import read_options, with_members
-from lightning_decgan.cli.run_folder.runs import (
+from lightning_decgan.engine.figures import table
+from lightning_decgan.runs.folder import (
     CONFIG,
     OWN_CURVES,
     holds_run,
@@ -31,7 +31,7 @@ from lightning_decgan.cli.run_folder.runs import (
     sample_grids,
     typed_options,
 )
-from lightning_decgan.engine.figures import table
+from lightning_decgan.runs.migration import read_options, with_members
 from lightning_decgan.topology import TOPOLOGIES, Topology, build_topology
 
 Metrics: TypeAlias = dict[str, dict[int, float]]

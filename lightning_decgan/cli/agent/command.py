@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from lightning_decgan.cli.arguments import UsageError
+from lightning_decgan.utils.errors import UsageError
 
 _LAUNCHERS = "torchrun", "deepspeed", "accelerate launch", "torch.distributed.run", "torch.distributed.launch"
 _PYTHONS = "python", "python3"

@@ -8,13 +8,19 @@ from typing import Any
 import torch
 import yaml  # type: ignore[import-untyped]
 
-from lightning_decgan.cli.arguments import SMALL_GENERATOR, UsageError, as_usage_error, one_line
-from lightning_decgan.cli.options.trust import TRUSTED_PACKAGES, is_trusted
-from lightning_decgan.cli.run_folder.migration import upgrade
-from lightning_decgan.cli.run_folder.runs import leaves
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
+from lightning_decgan.runs.folder import SMALL_GENERATOR, leaves
+from lightning_decgan.runs.migration import upgrade
+from lightning_decgan.runs.trust import TRUSTED_PACKAGES, is_trusted
+from lightning_decgan.utils.errors import UsageError, as_usage_error, one_line
 
-KEY = "decgan"
+# What `decgan train` adds to a checkpoint. `image_record.py` has one more entry.
+KEY = "decgan"  # the options of the model and the data, as YAML
+VERSION_KEY = "decgan_version"
+SPLIT_KEY = "decgan_split"  # a digest of which images were held back
+CLASSES_KEY = "decgan_classes"  # their names
+TABLE_KEY = "decgan_class_table"  # the classes of all sites
+SITE_KEY = "decgan_site"  # the name of the site that has written the file
 
 
 def read_checkpoint(path: Path, trust_targets: bool) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -14,12 +14,12 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from lightning_decgan.cli.arguments import UsageError
-from lightning_decgan.cli.launch.rendezvous import NotFound, Ranks, Rendezvous, ask_for_ranks
+from lightning_decgan.cli.agent.rendezvous import NotFound, Ranks, Rendezvous, ask_for_ranks
 from lightning_decgan.launch.description import ENDING_SIGNALS, Launch
 from lightning_decgan.launch.exits import BAD_INPUT, JOINS_AGAIN, WORKERS_LOST
 from lightning_decgan.launch.invitation import HOW_TO_CONNECT, Invitation
 from lightning_decgan.launch.journal import Note
+from lightning_decgan.utils.errors import UsageError
 from lightning_decgan.utils.files import remove_unfinished
 
 SIBLING_SECONDS = 600

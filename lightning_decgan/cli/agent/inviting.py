@@ -10,8 +10,8 @@ from contextlib import ExitStack, suppress
 
 import psutil
 
-from lightning_decgan.cli.arguments import UsageError
 from lightning_decgan.launch.invitation import Invitation, listen_to_all
+from lightning_decgan.utils.errors import UsageError
 
 
 def hide_key(run: Invitation) -> None:

@@ -1,1 +1,0 @@
-"""What `decgan run` works out before it starts the workers."""

@@ -1,1 +1,0 @@
-"""Finds a run's folder and reads its files."""
