@@ -13,6 +13,8 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
+from lightning_decgan.utils.casting import convert
+
 Matrices: TypeAlias = Sequence[Tensor | None]
 """A square matrix for each side of a tensor; None for a side that is not rotated."""
 
@@ -58,6 +60,11 @@ def rotate_back(coordinates: Tensor, bases: Matrices) -> Tensor:
     return rotate(coordinates, [None if basis is None else basis.T for basis in bases])
 
 
+def rotate_variances(variances: Tensor, bases: Matrices) -> Tensor:
+    """Return the variances of a tensor's coordinates in these bases, if its entries are uncorrelated."""
+    return rotate(variances, [None if basis is None else basis.square() for basis in bases])
+
+
 def eigenbasis(covariance: Tensor) -> Tensor | None:
     """Return the eigenvectors of a covariance as columns, or None if they cannot be found. The host waits for this."""
     numbers = torch.finfo(covariance.dtype)
@@ -65,8 +72,15 @@ def eigenbasis(covariance: Tensor) -> Tensor | None:
     matrix.diagonal().add_(numbers.eps)  # this changes no eigenvector, and helps solvers with rows of zeros
     if matrix.device.type in _WITHOUT_EIGH:
         matrix = matrix.cpu()
+    vectors = _eigenvectors(matrix)
+    if vectors is None:  # solvers for single precision can fail where many eigenvalues are nearly equal
+        vectors = _eigenvectors(convert(matrix, "cpu", torch.float64))
+    return None if vectors is None else vectors.to(covariance.dtype).to(covariance.device).contiguous()
+
+
+def _eigenvectors(matrix: Tensor) -> Tensor | None:
     try:
         _, vectors = torch.linalg.eigh(matrix)
     except torch.linalg.LinAlgError:
         return None
-    return vectors.to(covariance.device).contiguous() if vectors.sum().isfinite() else None
+    return vectors if vectors.sum().isfinite() else None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import math
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypedDict
 
 import torch
@@ -12,8 +11,9 @@ from torch import Tensor
 from torch.optim.optimizer import ParamsT
 from torch.utils._pytree import tree_map_only
 
-from lightning_decgan.optim.eigenbases import eigenbasis, new_covariances, rotate, rotate_back
+from lightning_decgan.optim.eigenbases import eigenbasis, new_covariances, rotate, rotate_back, rotate_variances
 from lightning_decgan.optim.optimistic import Bucket, OptimisticOptimizer, TensorList
+from lightning_decgan.optim.precision import TF32_SPACING, spacing_of, without_autocast, without_tf32
 from lightning_decgan.utils.casting import convert
 from lightning_decgan.utils.checks import check_integer
 from lightning_decgan.utils.local_state import LOCAL_KEY
@@ -22,6 +22,11 @@ _EARLY_REFRESHES = 3, 6, 11  # the first bases come from a single gradient, so t
 _YOUNG_STEPS = 20  # so many gradients all enter the covariances,
 _COVARIANCE_STEPS = 3  # and then one in so many. This is odd, because lazy penalties come every 2, 4 or 16 steps
 _ROUNDING_ERRORS = 16  # a rotated number is noise below so many rounding errors of the gradient's norm
+_SPACINGS = 3  # a gradient in lower precision is noise below so many of its spacings
+_OF_PRODUCTS = 3 * TF32_SPACING  # TF32 rounds the factors of a gradient, whose errors gather in fewer directions
+# These are powers of a dtype's largest number. In float32 they are 2^32 and 2^48.
+_ORDINARY = 1 / 4  # a state beyond this size or its reciprocal is rescaled, as its squares may overflow or underflow
+_LARGEST = 3 / 8  # the squares of 2^31 numbers of this size have a finite sum
 
 
 class _Local(TypedDict):
@@ -34,6 +39,9 @@ class _Local(TypedDict):
         exp_avg_sq: the second moment in those coordinates.
         covariances: one for each side of the parameter; empty if no side is rotated.
         bases: their eigenvectors, as of the last refresh.
+        scale: the power of two by which gradients are multiplied; 1 unless they are huge or tiny.
+        spacing: the relative precision of the gradients as of the last refresh, if it is less than the state's; else 0.
+        noise: the part of the second moment that may come from that rounding; None while `spacing` is 0.
     """
 
     step: int
@@ -42,6 +50,12 @@ class _Local(TypedDict):
     exp_avg_sq: Tensor
     covariances: list[Tensor | None]
     bases: list[Tensor | None]
+    scale: float
+    spacing: float
+    noise: Tensor | None
+
+
+_AT_FIRST: Any = {"scale": 1.0, "spacing": 0.0, "noise": None}
 
 
 class OptimisticSOAP(OptimisticOptimizer):
@@ -60,9 +74,17 @@ class OptimisticSOAP(OptimisticOptimizer):
     third basis, for the positions in its kernel. Vectors, such as biases, get the steps of optimistic Adam.
 
     The first gradient gives the first bases. They are computed anew before the steps 3, 6 and 11, and after every
-    `refresh_every_steps`. Only in those steps does the host wait for the device. If a decomposition fails, the old
-    basis stays. `v` stays as it is, in the order of the eigenvalues. With momentum, `m` is rotated into the new bases,
-    and `v` follows it as if its entries were uncorrelated.
+    `refresh_every_steps`. Only in those steps does the host wait for the device. A decomposition that fails is
+    repeated in float64, and if that fails too, the old basis stays. `v` stays as it is, in the order of the
+    eigenvalues. With momentum, `m` is rotated into the new bases, and `v` follows it as if its entries were
+    uncorrelated.
+
+    Directions without a gradient do not follow rounding noise. The step itself uses neither autocast nor TF32. If the
+    program allows TF32, or the gradients hold numbers of half precision, directions whose gradients are not well above
+    their rounding errors are damped. That takes a third rotation in each step, and one more number for each weight.
+
+    Gradients may have any finite size, because the state is rescaled with each new basis. Until then, a gradient that
+    has leapt beyond about 1e14 is clipped.
 
     A weight's *sides* are its dimensions, where all those of a kernel count as one. The state has two numbers for each
     weight, three with momentum, and `2 n^2` for each rotated side of length `n`. Moments, covariances and bases are in
@@ -73,8 +95,8 @@ class OptimisticSOAP(OptimisticOptimizer):
         params: Parameters, named parameters, or dictionaries of parameters with settings of their own.
         lr: Learning rate :math:`\gamma`; a tensor of one element is read at each step. Begin with that of Adam.
         betas: Decay rates of the first and second moment, each in [0, 1). The default suits GANs.
-        eps: Added to the denominator. For rotated weights, 16 times the rounding error of the gradient's norm is added
-            too, so that directions without a gradient do not follow rounding noise.
+        eps: Added to the denominator. For rotated weights, 16 times the rounding error of the gradient's norm in the
+            state's precision is added too.
         weight_decay: Weight decay.
         covariance_beta: Decay rate of the covariances, for each gradient that they take.
         refresh_every_steps: Steps between two decompositions of the covariances.
@@ -147,14 +169,15 @@ class OptimisticSOAP(OptimisticOptimizer):
             for name in state.keys() - {"previous_update"}:
                 del state[name]
             if saved := state_dict["state"].get(index, {}).get(LOCAL_KEY):  # torch has rounded it to half precision
-                state[LOCAL_KEY] = _copy_for(parameter, saved)
+                state[LOCAL_KEY] = _AT_FIRST | _copy_for(parameter, saved)  # version 0.10.0 lacked these
 
     @torch.compiler.disable  # steps differ by their count, and each kind would be compiled anew
     def _updates(self, group: dict[str, Any], bucket: Bucket) -> TensorList:
-        with _without_autocast(bucket.points[0].device):  # a GAN's `training_step` takes its steps under autocast
+        # A GAN's `training_step` takes its steps under autocast.
+        with without_autocast(bucket.points[0].device), without_tf32() as allows_tf32:
             gradients = [gradient.to(_precision_for(gradient)) for gradient in bucket.gradients]
-            rotated = [_observe(*each, group) for each in zip(gradients, bucket.states, strict=True)]
-            locals_: list[_Local] = [state[LOCAL_KEY] for state in bucket.states]
+            locals_ = [_count_step(*each, group, allows_tf32) for each in zip(gradients, bucket.states, strict=True)]
+            rotated = [_observe(*each, group) for each in zip(_scaled(gradients, locals_), locals_, strict=True)]
             directions = _adam(rotated, locals_, group)
             updates = [rotate_back(each, local["bases"]) for each, local in zip(directions, locals_, strict=True)]
         if group["weight_decay"] and group["decoupled_weight_decay"]:
@@ -162,29 +185,78 @@ class OptimisticSOAP(OptimisticOptimizer):
         return [update.to(point.dtype) for update, point in zip(updates, bucket.points, strict=True)]
 
 
-def _observe(gradient: Tensor, state: dict[str, Any], group: dict[str, Any]) -> Tensor:
-    """Count a step, bring the bases and covariances up to date, and return the gradient's coordinates in the bases."""
+def _count_step(gradient: Tensor, state: dict[str, Any], group: dict[str, Any], allows_tf32: bool) -> _Local:
+    """Count a step. If new bases are due, adapt the state to the gradient's size and precision, and compute them."""
     if LOCAL_KEY not in state:
         state[LOCAL_KEY] = _begin(gradient, group, is_late=bool(state))
     local: _Local = state[LOCAL_KEY]
     local["step"] += 1
     steps = local["step"]
-    if steps in _EARLY_REFRESHES or (steps > 1 and (steps - 1) % group["refresh_every_steps"] == 0):
-        _refresh(local)
-    if steps > 1 and (steps <= _YOUNG_STEPS or steps % _COVARIANCE_STEPS == 0):
-        return rotate(gradient, local["bases"], local["covariances"], group["covariance_beta"])
-    return rotate(gradient, local["bases"])
+    if not gradient.numel() or (steps not in _EARLY_REFRESHES and (steps - 1) % group["refresh_every_steps"]):
+        return local
+    _rescale(local, gradient, group["eps"])
+    if local["bases"] and gradient.any():  # zeros fit every precision
+        is_tf32 = allows_tf32 and gradient.dtype == torch.float32
+        local["spacing"] = max(spacing_of(gradient), _OF_PRODUCTS if is_tf32 else 0.0)
+    if steps == 1:
+        unrotated = [None] * len(local["bases"])
+        rotate(gradient * local["scale"], unrotated, local["covariances"], group["covariance_beta"])
+    _refresh(local)
+    return local
 
 
 def _begin(gradient: Tensor, group: dict[str, Any], is_late: bool) -> _Local:
-    """Return moments of zero, and the covariances and bases of one gradient."""
+    """Return moments and covariances of zero, and bases that rotate nothing."""
     covariances = new_covariances(gradient, group["max_side"])
     units = [None if each is None else torch.eye(len(each), out=torch.empty_like(each)) for each in covariances]
-    rotate(gradient, [None] * len(covariances), covariances, group["covariance_beta"])
     zeros = gradient.new_zeros(gradient.shape)
-    local = _Local(step=0, is_late=is_late, exp_avg=None, exp_avg_sq=zeros, covariances=covariances, bases=units)
-    _refresh(local)
-    return local
+    return _Local(
+        step=0, is_late=is_late, exp_avg=None, exp_avg_sq=zeros, covariances=covariances, bases=units, **_AT_FIRST
+    )
+
+
+def _rescale(local: _Local, gradient: Tensor, eps: float) -> None:
+    """Choose the `scale` at which the squares of this gradient and of the state fit their dtype, and convert them."""
+    squares = [each for each in (local["exp_avg_sq"], local["noise"], *local["covariances"]) if each is not None]
+    peak, *square_peaks = torch.stack([gradient.abs().max(), *(each.max() for each in squares)]).tolist()
+    size = max(peak, math.sqrt(max(square_peaks)) / local["scale"], eps)
+    largest = torch.finfo(gradient.dtype).max
+    scale = 1.0
+    if 0 < size < largest**-_ORDINARY or largest**_ORDINARY < size < math.inf:
+        scale = math.frexp(size)[0] / size
+    # The scale and its change must be normal numbers of the dtype too.
+    most = 2.0 ** (math.frexp(largest)[1] - 8)
+    scale = min(max(scale, 1 / most, local["scale"] / most), most, local["scale"] * most)
+    if (change := scale / local["scale"]) == 1:
+        return
+    local["scale"] = scale
+    for square in squares:
+        square.mul_(change).mul_(change)
+    if local["exp_avg"] is not None:
+        local["exp_avg"].mul_(change)
+
+
+def _scaled(gradients: list[Tensor], locals_: list[_Local]) -> TensorList:
+    """Return each gradient times its `scale`, or times less if its squares would overflow. The host does not wait."""
+    filled = [gradient if gradient.numel() else gradient.new_zeros(1) for gradient in gradients]
+    peaks = torch.stack(torch._foreach_norm(filled, math.inf))
+    factors = (torch.finfo(peaks.dtype).max ** _LARGEST / peaks).unbind()
+    torch._foreach_clamp_max_(factors, [local["scale"] for local in locals_])
+    return torch._foreach_mul(gradients, factors)
+
+
+def _observe(gradient: Tensor, local: _Local, group: dict[str, Any]) -> Tensor:
+    """Bring the covariances and the noise up to date, and return the gradient's coordinates in the bases."""
+    if local["spacing"]:
+        variances = rotate_variances((_SPACINGS * local["spacing"] * gradient).square_(), local["bases"])
+        before = torch.zeros_like(variances) if local["noise"] is None else local["noise"]
+        local["noise"] = before.lerp_(variances, 1 - float(group["betas"][1]))
+    else:
+        local["noise"] = None
+    steps = local["step"]
+    if steps > 1 and (steps <= _YOUNG_STEPS or steps % _COVARIANCE_STEPS == 0):
+        return rotate(gradient, local["bases"], local["covariances"], group["covariance_beta"])
+    return rotate(gradient, local["bases"])
 
 
 def _refresh(local: _Local) -> None:
@@ -194,7 +266,7 @@ def _refresh(local: _Local) -> None:
         if covariance is None:
             continue
         if (basis := eigenbasis(covariance)) is None:
-            covariance.zero_()  # an overflow would otherwise stay in it for good
+            covariance.zero_()  # a NaN would otherwise stay in it for good
         else:
             local["bases"][side] = basis
     if local["exp_avg"] is None:
@@ -203,7 +275,9 @@ def _refresh(local: _Local) -> None:
     pairs = zip(old_bases, local["bases"], strict=True)
     turns = [None if old is None or new is None else old.T @ new for old, new in pairs]
     local["exp_avg"] = rotate(local["exp_avg"], turns)
-    local["exp_avg_sq"] = rotate(local["exp_avg_sq"], [None if turn is None else turn.square() for turn in turns])
+    local["exp_avg_sq"] = rotate_variances(local["exp_avg_sq"], turns)
+    if local["noise"] is not None:
+        local["noise"] = rotate_variances(local["noise"], turns)
 
 
 def _adam(gradients: list[Tensor], locals_: list[_Local], group: dict[str, Any]) -> list[Tensor]:
@@ -221,13 +295,18 @@ def _adam(gradients: list[Tensor], locals_: list[_Local], group: dict[str, Any])
     # to the size of a single gradient.
     roots = [math.sqrt(1 - second_beta ** local["step"]) for local in locals_]
     corrections = [1 if local["is_late"] else 1 - first_beta ** local["step"] for local in locals_]
-    noise = _ROUNDING_ERRORS * torch.finfo(gradients[0].dtype).eps
+    numbers = torch.finfo(gradients[0].dtype)
+    noise = _ROUNDING_ERRORS * numbers.eps
     floors = torch._foreach_norm(gradients)
     torch._foreach_mul_(floors, [noise * bool(local["bases"]) for local in locals_])
-    torch._foreach_add_(floors, group["eps"])
+    least = math.sqrt(numbers.tiny)  # the square of a smaller number is missing from the second moment
+    torch._foreach_add_(floors, [max(group["eps"] * local["scale"], least) for local in locals_])
     torch._foreach_mul_(floors, roots)
     divisors = torch._foreach_sqrt(seconds)
     torch._foreach_add_(divisors, floors)
+    for divisor, local in zip(divisors, locals_, strict=True):
+        if local["noise"] is not None:  # the fourth power stops noise, and hardly slows a direction that is above it
+            divisor.addcmul_(divisor, local["noise"].sqrt().div_(divisor).pow_(4))
     updates = torch._foreach_div(firsts, divisors)
     rate = float(group["lr"])
     torch._foreach_mul_(updates, [rate * root / each for root, each in zip(roots, corrections, strict=True)])
@@ -250,8 +329,3 @@ def _copy_for(parameter: Tensor, saved: _Local) -> _Local:
     """Return a copy of a saved state on a parameter's device."""
     dtype = _precision_for(parameter)
     return tree_map_only(Tensor, lambda tensor: convert(tensor, parameter.device, dtype), copy.deepcopy(saved))
-
-
-def _without_autocast(device: torch.device) -> AbstractContextManager[object]:
-    is_on = torch.amp.is_autocast_available(device.type) and torch.is_autocast_enabled(device.type)
-    return torch.autocast(device.type, enabled=False) if is_on else nullcontext()

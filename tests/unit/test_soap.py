@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from torch.nn import Parameter
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from lightning_decgan.optim import OptimisticAdam, OptimisticSOAP, soap
 from lightning_decgan.utils.local_state import LOCAL_KEY, without_local_state
@@ -232,3 +233,108 @@ def test_an_optimizer_without_bases_learns_its_own_without_a_jolt(first_beta, so
     sizes = update_sizes(newcomer, gradients[300:])
     assert max(sizes) < 1.5 * usual  # no second step of Adam is above √2
     assert np.mean(sizes[20:]) == pytest.approx(usual, rel=0.15)
+
+
+def rounded_to_tf32(matrix):
+    return ((matrix.contiguous().view(torch.int32) + 0x1000) & ~0x1FFF).view(torch.float32)
+
+
+class LikeAGpu(TorchDispatchMode):
+    """Rounds the factors of a product of float32 matrices while TF32 is allowed."""
+
+    def __torch_dispatch__(self, function, types, arguments=(), keywords=None):
+        is_product = function in (torch.ops.aten.mm.default, torch.ops.aten.addmm_.default)
+        if is_product and arguments[-1].dtype == torch.float32 and torch.backends.cuda.matmul.allow_tf32:
+            arguments = (*arguments[:-2], *map(rounded_to_tf32, arguments[-2:]))
+        return function(*arguments, **keywords or {})
+
+
+@pytest.fixture
+def tf32():
+    torch.set_float32_matmul_precision("high")
+    with LikeAGpu():
+        yield
+    assert torch.get_float32_matmul_precision() == "high"
+    torch.set_float32_matmul_precision("highest")
+
+
+def last_update(gradients, dtype, **settings):
+    weight = Parameter(torch.zeros(gradients[0].shape, dtype=dtype))
+    optimizer = OptimisticSOAP([weight], lr=1, **settings)
+    for gradient in gradients:
+        weight.grad = gradient.to(dtype)
+        optimizer.step()
+    return optimizer.anchor_offset(weight).double()
+
+
+def error(found, expected):
+    return float((found - expected).norm() / expected.norm())
+
+
+def factors_of_gradients(rank):
+    """Return the outputs' gradients and the inputs of a layer, which lie in `rank` of its 64 directions and shrink."""
+    left, right = (torch.linalg.qr(normal(64, rank, seed=seed)).Q for seed in (1, 2))
+    shrinking = 0.9 ** torch.arange(25).view(-1, 1, 1)
+    return left @ normal(25, rank, 128, seed=3) * shrinking, normal(25, 128, rank, seed=4) @ right.T
+
+
+@pytest.mark.parametrize("rank", [4, 64])
+def test_under_tf32_the_steps_are_those_of_float64(rank, tf32):
+    outputs, inputs = factors_of_gradients(rank)
+    rounded = [*map(torch.mm, outputs.float(), inputs.float())]
+    assert error(last_update(rounded, torch.float32), last_update(outputs @ inputs, torch.float64)) < 0.1
+
+
+@pytest.mark.parametrize("first_beta", [0.0, 0.9])
+@pytest.mark.parametrize("weights", [torch.bfloat16, torch.float32], ids=["true", "mixed"])
+def test_gradients_in_bfloat16_give_the_steps_of_float64(weights, first_beta):
+    gradients, betas = torch.bmm(*factors_of_gradients(4)), (first_beta, 0.99)
+    found = last_update(gradients.bfloat16(), weights, betas=betas)
+    assert error(found, last_update(gradients, torch.float64, betas=betas)) < 0.05
+
+
+def test_small_rows_of_a_gradient_in_bfloat16_are_not_taken_for_noise():
+    gradients = normal(25, 32, 8) * torch.logspace(0, -4, 32)[:, None]
+    found = last_update(gradients.bfloat16(), torch.float32, max_side=8)
+    assert error(found, last_update(gradients, torch.float64, max_side=8)) < 0.05
+
+
+@pytest.mark.parametrize("shape", [(8, 8), (8,)])
+@pytest.mark.parametrize("first_beta", [0.0, 0.9])
+@pytest.mark.parametrize(("size", "eps"), [(5e37, 1e-8), (1e20, 1e-8), (1e-25, 1e-25), (1e-25, 0), (1e-39, 0)])
+def test_huge_and_tiny_gradients_give_the_steps_of_float64(size, eps, first_beta, shape):
+    gradients, settings = size * normal(25, *shape), {"eps": eps, "betas": (first_beta, 0.99)}
+    found, expected = (last_update(gradients, dtype, **settings) for dtype in (torch.float32, torch.float64))
+    assert error(found, expected) < 1e-2
+
+
+@pytest.mark.parametrize("step", [20, 22], ids=["with new bases", "between them"])
+def test_training_goes_on_after_one_huge_gradient(step):
+    gradients = normal(250, 6, 4, dtype=torch.float32)
+    gradients[step] *= 1e37
+    optimizer = OptimisticSOAP([Parameter(torch.zeros(6, 4))], betas=(0.0, 0.3), covariance_beta=0.01)
+    sizes = update_sizes(optimizer, gradients)
+    assert all(size < 2 for size in sizes)
+    assert sizes[-1] > 0.5
+
+
+def test_a_decomposition_that_fails_is_repeated_in_float64(monkeypatch):
+    def eigh(matrix, original=torch.linalg.eigh):
+        if matrix.dtype == torch.float32:
+            raise torch.linalg.LinAlgError("The algorithm failed to converge")
+        return original(matrix)
+
+    monkeypatch.setattr("torch.linalg.eigh", eigh)
+    gradients = normal(25, 6, 6)
+    assert error(last_update(gradients, torch.float32), last_update(gradients, torch.float64)) < 1e-2
+
+
+def test_a_state_of_the_last_release_goes_on_as_it_would_have():
+    gradients, first = normal(8, 6, 4), OptimisticSOAP([Parameter(normal(6, 4))])
+    update_sizes(first, gradients[:4])
+    stored = copy.deepcopy(first.state_dict())
+    for name in ("scale", "spacing", "noise"):
+        del stored["state"][0][LOCAL_KEY][name]
+    second = OptimisticSOAP([Parameter(normal(6, 4))])
+    second.load_state_dict(stored)
+    assert update_sizes(second, gradients[4:]) == update_sizes(first, gradients[4:])
