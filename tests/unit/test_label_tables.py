@@ -1,11 +1,15 @@
 """Tables of labels in other code pages and forms give the classes of a clean one, or say what to do."""
 
+import csv
 import json
 import re
 import shlex
 
+import numpy as np
 import pytest
+import torch
 
+from lightning_decgan.cli.commands.sample_files import Classes, write_folder
 from tests.pictures import classes_of, fill, read, write
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -248,3 +252,37 @@ def test_a_part_whose_table_cannot_be_used_is_told(tmp_path):
     folder(tmp_path / "test", "date", ["2024-03-01"])
     found, said = labels(tmp_path)
     assert (found, "test/labels.csv has dates" in said) == (PETS, True)
+
+
+@pytest.mark.parametrize("cell", ["{}.png", "images/{}.png", "../images/{}.png"])
+@pytest.mark.parametrize("name", ["labels/labels.csv", "meta/v1/metadata.csv"])
+def test_a_table_in_a_folder_beside_the_images_is_read_once_it_is_named(tmp_path, name, cell):
+    write(tmp_path, *(f"images/{number}.png" for number in range(4)))
+    (tmp_path / name).parent.mkdir(parents=True)
+    (tmp_path / name).write_text("\n".join(f"{cell.format(number)},{pet}" for number, pet in enumerate(PETS)))
+    found, said = labels(tmp_path)
+    assert (found, advised(said)) == (["images"] * 4, name)  # as in the runs of earlier releases
+    assert labels(tmp_path, labels=name)[0] == PETS
+    assert labels(tmp_path / "images", labels=f"../{name}")[0] == PETS
+
+
+def test_a_table_beside_the_images_of_one_part_labels_only_that_part(tmp_path):
+    for part, pets in {"test": PETS[:2], "train": PETS[2:]}.items():
+        (write(tmp_path / part, "images/0.png", "images/1.png") / "labels").mkdir()
+        (tmp_path / part / "labels/labels.csv").write_text(f"0.png,{pets[0]}\n1.png,{pets[1]}")
+    assert labels(tmp_path, labels=advised(labels(tmp_path)[1]))[0] == PETS
+
+
+def test_a_table_beside_the_images_adds_nothing_to_one_that_gives_classes(tmp_path):
+    (write(folder(tmp_path, "label", PETS), "4.png") / "old").mkdir()
+    (tmp_path / "old/labels.csv").write_text("0.png,owl\n4.png,owl")
+    assert labels(tmp_path)[0] == labels(tmp_path, labels="labels.csv")[0] == PETS
+
+
+def test_no_class_of_samples_is_a_formula_and_all_are_read_back(tmp_path):
+    names = ["=1+1", "+a", "-1", "@b", "\t=c", "'=d", "'e"]
+    write_folder([torch.rand(7, 1, 8, 8)], 7, tmp_path / "samples", Classes(np.arange(7), names))
+    with (tmp_path / "samples.labels.csv").open() as file:
+        assert [row["label"] for row in csv.DictReader(file)] == ["'=1+1", "'+a", "'-1", "'@b", "'\t=c", "''=d", "'e"]
+    assert labels(tmp_path / "samples", labels="../samples.labels.csv")[0] == [name.strip() for name in names]
+    assert labels(folder(tmp_path / "own", "label", ["'=a", "b"]))[0] == ["'=a", "b"]

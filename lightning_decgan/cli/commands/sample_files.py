@@ -16,6 +16,7 @@ import numpy as np
 from PIL import Image
 from torch import Tensor
 
+from lightning_decgan.utils import label_table
 from lightning_decgan.utils.errors import UsageError
 from lightning_decgan.utils.files import replaced
 
@@ -49,7 +50,8 @@ def _write_table(path: Path, rows: Iterable[tuple[str, str]]) -> None:
     """Write each file's class beside the folder, where no scorer takes the table for an image."""
     try:
         with replaced(path) as unfinished, unfinished.open("w", newline="", encoding="utf-8") as file:
-            csv.writer(file).writerows(itertools.chain([("file", "label")], rows))
+            file.write(label_table.HEADER)
+            csv.writer(file).writerows((name, label_table.escape(label)) for name, label in rows)
     except OSError as error:
         print(f"the classes cannot be written to {path}: {error.strerror}; an .npz has them inside", file=sys.stderr)
     else:

@@ -6,12 +6,14 @@ import bisect
 import csv
 import io
 import json
+import os
 import re
 import sys
 import unicodedata
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import islice, takewhile
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import chardet
 
@@ -23,9 +25,11 @@ from lightning_decgan.data.folder.columns import (
     Columns,
     choose_columns,
     column_key,
+    option,
 )
 from lightning_decgan.data.folder.left_out import listed, printable
 from lightning_decgan.data.folder.sources import Source
+from lightning_decgan.utils import label_table
 
 _EXPORTS = ("metadata.jsonl", "_classes.csv")
 """The tables of Hugging Face and Roboflow. They are read only if the user has no other table that gives classes."""
@@ -35,6 +39,13 @@ MOST_TABLE_BYTES = 2**28
 
 _TRIED_ROWS = 2000
 _MOST_CELL_CHARACTERS = 4096
+
+
+class _File(NamedTuple):
+    path: str
+    folder: str  # whose images it labels
+    size_bytes: int
+    open: Callable[[], Any]
 
 
 class _Table(NamedTuple):
@@ -48,6 +59,8 @@ def read_tables(
     source: Source, paths: Sequence[str], labels_option: str, encoding: str | None
 ) -> tuple[list[str] | None, str, list[str]]:
     """Read the labels of the images. A table labels the images in its folder and below.
+
+    If none does, one that `labels_option` asks for may label the images beside its folder.
 
     Args:
         source: Has the tables.
@@ -64,42 +77,91 @@ def read_tables(
     """
     named = re.fullmatch(r"(.+\.(?:csv|tsv|jsonl?))(?::(.*))?", labels_option, re.IGNORECASE)
     choice = Choice(named[1], named[2] or "") if named else Choice("", labels_option)
+    problems: dict[str, str] = {}
+    for names in [[choice.file]] if choice.file else [[name for name in TABLES if name not in _EXPORTS], _EXPORTS]:
+        if found := _read_all(_tables_named(source, names), paths, choice, encoding, problems):
+            return found
+    # Earlier releases did not read these tables. So that their runs keep their classes, the user must ask for one.
+    beside = [_widened(file, paths) for file in _tables_named(source, [choice.file] if choice.file else TABLES)]
+    files = [*filter(None, beside)] or _outside(source, choice.file)
+    if found := _read_all(files, paths, choice, encoding, problems):
+        if labels_option:
+            return found
+        name = found[1].partition(",")[0]
+        raise ValueError(f"{name} lies in another folder than the images; to take its classes: {option(name)}")
+    if problems or labels_option:
+        raise ValueError(next(iter(problems.values()), "there is no such table"))
+    return None, "", []
+
+
+def _tables_named(source: Source, names: Iterable[str]) -> list[_File]:
+    """Return the tables of a source whose paths end in one of these names. Each labels the images in its own folder."""
+    endings = tuple(f"/{name.lower()}" for name in names)
+    return [
+        _File(path, path[: path.rfind("/") + 1], int(source.sizes[place]), partial(source.open, place))
+        for place, path in enumerate(source.paths)
+        if f"/{path.lower()}".endswith(endings)
+    ]
+
+
+def _widened(file: _File, paths: Sequence[str]) -> _File | None:
+    """Return a table as one for the nearest folder above it that has more images; None if there is no such folder."""
+    folder = file.folder
+    while folder:
+        folder = folder[: folder.rfind("/", 0, -1) + 1]
+        if len(_rows_below(folder, paths)) > len(_rows_below(file.folder, paths)):
+            return file._replace(folder=folder)
+    return None
+
+
+def _outside(source: Source, name: str) -> list[_File]:
+    """Return the table that a name such as `../labels/train.csv` leads to, if it lies outside the source."""
+    path = source.root / os.path.expanduser(name)
+    if name in source.paths or not path.is_file():
+        return []
+    return [_File(name, "", path.stat().st_size, partial(path.open, "rb"))]
+
+
+def _rows_below(folder: str, paths: Sequence[str]) -> range:
+    """Return the rows of the sorted paths that are in a folder or below it."""
+    end = bisect.bisect_left(paths, f"{folder[:-1]}0") if folder else len(paths)  # "0" follows "/"
+    return range(bisect.bisect_left(paths, folder), end)
+
+
+def _read_all(
+    files: Iterable[_File], paths: Sequence[str], choice: Choice, encoding: str | None, problems: dict[str, str]
+) -> tuple[list[str], str, list[str]] | None:
+    """Return the result of `read_tables` for these tables, or None. `problems` gets what is wrong with each."""
     labels, origin, column = [""] * len(paths), "", ""
     notes: list[str] = []
-    problems: list[str] = []
-    for names in [[choice.file]] if choice.file else [[name for name in TABLES if name not in _EXPORTS], _EXPORTS]:
-        endings = tuple(f"/{name.lower()}" for name in names)
-        for place in [row for row, path in enumerate(source.paths) if f"/{path.lower()}".endswith(endings)]:
-            name = source.paths[place]
-            folder = name[: name.rfind("/") + 1]
-            first = bisect.bisect_left(paths, folder)
-            end = bisect.bisect_left(paths, f"{folder[:-1]}0") if folder else len(paths)  # "0" follows "/"
-            images = _Images(path[len(folder) :] for path in paths[first:end])
-            try:
-                table = _read(source, place, images, choice, encoding)
-            except ValueError as error:
-                problems.append(f"{printable(name)} {error}")
-                continue
-            for row, label in table.pairs:
-                if labels[first + row] not in ("", label):
-                    both = printable(f"{paths[first + row]} has two labels, {labels[first + row]} and {label}")
-                    raise ValueError(f"{both}, in {printable(name)}")
-                labels[first + row] = label
-            notes += [f"{printable(name[len(folder) :])} {note}" for note in table.notes]
-            if table.pairs and not origin:
-                origin = printable(name[len(folder) :] + table.about)
-                column = "+".join(table.columns.names.values())
-        if origin:
-            break
+    for file in files:
+        rows, name = _rows_below(file.folder, paths), file.path.removeprefix(file.folder)
+        images = _Images(paths[row].removeprefix(file.folder) for row in rows)
+        problems.pop(file.path, None)
+        try:
+            table = _read(file, images, choice, encoding)
+        except ValueError as error:
+            problems[file.path] = f"{printable(file.path)} {error}"
+            continue
+        for place, label in table.pairs:
+            row = rows[place]
+            if labels[row] not in ("", label):
+                both = printable(f"{paths[row]} has two labels, {labels[row]} and {label}")
+                raise ValueError(f"{both}, in {printable(file.path)}")
+            labels[row] = label
+        notes += [f"{printable(name)} {note}" for note in table.notes]
+        if table.pairs and not origin:
+            origin = printable(name + table.about)
+            column = "+".join(table.columns.names.values())
     if not origin:
-        if problems or labels_option:
-            raise ValueError(problems[0] if problems else "there is no such table")
-        return None, "", []
+        return None
     classes, labelled = len(set(labels) - {""}), len(labels) - labels.count("")
     if 2 * classes > labelled > 20 and not choice.column:
         advice = column and f"; if they are classes: {choice.option(column)}"
         raise ValueError(f"{origin} has {classes:,} different values for {labelled:,} images{advice}")
-    return labels, origin, [*dict.fromkeys(notes), *problems * (labelled < len(paths))][:5]
+    if labelled == len(paths):
+        problems = {}
+    return labels, origin, [*dict.fromkeys(notes), *problems.values()][:5]
 
 
 class _Images:
@@ -141,17 +203,17 @@ def _tails(path: str) -> list[str]:
     return ["/".join(parts[first:]) for first in range(len(parts))]
 
 
-def _read(source: Source, place: int, images: _Images, choice: Choice, encoding: str | None) -> _Table:
-    """Read the table at this place of the source."""
-    if source.sizes[place] > MOST_TABLE_BYTES:
+def _read(file: _File, images: _Images, choice: Choice, encoding: str | None) -> _Table:
+    """Read one table."""
+    if file.size_bytes > MOST_TABLE_BYTES:
         raise ValueError(f"is larger than {MOST_TABLE_BYTES // 2**20} MiB")
     try:
-        with source.open(place) as opened:
+        with file.open() as opened:
             content = opened.read(MOST_TABLE_BYTES)
     except Exception as error:  # of the disk, or of a damaged archive
         raise ValueError(f"cannot be read: {error}") from error
     text, guess = _decode(content, encoding)
-    name = source.paths[place].rpartition("/")[2]
+    name = file.path.rpartition("/")[2]
     try:
         if name.lower().endswith(".json"):
             columns, cells = Columns({}), iter(_of_json(text))
@@ -287,7 +349,8 @@ def _of_csv(text: str, images: _Images, table: str, choice: Choice) -> tuple[Col
             if len(row) > place and images.find(row[place]) is not None:
                 if header and any(row[len(header) :]):
                     raise ValueError(printable(f"has more cells than columns in the row of {row[place]}"))
-                yield row[place], columns.label(row, row[place])
+                cells = [*map(label_table.unescape, row)] if text.startswith(label_table.HEADER) else row
+                yield row[place], columns.label(cells, row[place])
 
     return columns, pairs()
 
