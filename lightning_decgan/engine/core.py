@@ -192,12 +192,14 @@ class Engine:
         """Raise an error if the workers differ; returns the description with which a joining worker compares itself."""
         training = self._training
         settings = self.settings
+        layers = dict(module.named_modules(prefix="self"))
         lines = [
             *self.sites.describe_module(module),
             *(f"gossips {name}" for name in self.gossiper.vector.all_tensors()),
             f"topology: {self.exchanges.topology.describe()}",
             *settings.describe(),
             *training.describe(),
+            *consistency.declared_texts(layers, self.sharing.between_sites(settings.data == "own")),
             *(f"optimizer {type(optimizer).__name__}" for optimizer in training.optimizers()),
         ]
         code_digests = {}

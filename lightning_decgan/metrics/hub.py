@@ -53,7 +53,7 @@ def hub_features(name: str = "facebook/dinov2-small") -> ExtractorFeatures:
     """
     try:
         import transformers
-        from huggingface_hub import constants, get_session, try_to_load_from_cache
+        from huggingface_hub import try_to_load_from_cache
     except ImportError as error:
         raise ImportError(
             f"features of {name} need transformers ({error}): pip install 'lightning-decgan[hub]'"
@@ -62,8 +62,6 @@ def hub_features(name: str = "facebook/dinov2-small") -> ExtractorFeatures:
         # Behind some firewalls the hub never answers. transformers would wait for it, even for what is here already.
         found = [try_to_load_from_cache(name, file) for file in _FILES if not Path(name).is_dir()]
         is_here = all(isinstance(path, str) for path in found)
-        if found and found[0] is None:
-            get_session().head(constants.ENDPOINT, timeout=10)
         model, loaded = transformers.AutoModel.from_pretrained(
             name,
             use_safetensors=True,

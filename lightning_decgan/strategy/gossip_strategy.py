@@ -409,11 +409,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         SiteMetrics.declare(sharing.is_shared_metric)
         lines = self.run.sites.describe_module(model, with_buffers=self.is_fitting and not self.engine)
         consistency.compare_workers(collectives, [*lines, f"launch {self.launches} of the script"])
-        # Each worker keeps the tensors that it has restored, and gets the other buffers from worker 0.
+        # Each worker keeps the tensors that it has restored, and gets the others from worker 0.
         kept: set[int] = set()
-        if self.checkpoints.loader.restored is not None:
-            saved = model.state_dict()  # users may override `state_dict`
-            kept = {id(value) for name, value in Module.state_dict(model, keep_vars=True).items() if name in saved}
+        if (restored := self.checkpoints.loader.restored) is not None:
+            kept = start.restored_tensors(model, restored["average"].keys())
         if self.is_fitting or self.evaluations.model == "consensus" or self.engine is None:
             consistency.start_from_first(collectives, model, sharing, kept)
         if self.is_fitting and self.checkpoints.loader.restored is None:

@@ -1,6 +1,9 @@
 """The discriminator on a pretrained ResNet. Its weights are random here, and transformers' ResNet is the reference."""
 
 import re
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 
 import pytest
 import torch
@@ -9,7 +12,7 @@ from safetensors.torch import load_file, save_file
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan.gan import DCGANGenerator, DecentralizedGANModule, ProjectedDiscriminator
-from lightning_decgan.gan.networks.pretrained import feature_maps, mix
+from lightning_decgan.gan.networks.pretrained import digest_weights, feature_maps, mix
 
 NAMES = {
     r"embedder\.embedder\.convolution": "conv1",
@@ -106,14 +109,54 @@ def test_a_gan_trains_after_a_validation_and_its_checkpoint_draws_without_the_re
     assert torch.equal(loaded.sample(2, seed=0), gan.sample(2, seed=0))
 
 
-def test_a_download_that_fails_is_refused_in_one_line(monkeypatch):
-    def fail(*_, **__):
-        raise ConnectionError("Network is unreachable\nand much more")
+@pytest.fixture
+def failures(file, tmp_path, monkeypatch):
+    """Makes a server on this machine the hub, and returns a list for the statuses of its first answers."""
+    statuses, content = [], Path(file).read_bytes()
 
-    monkeypatch.setattr("huggingface_hub.try_to_load_from_cache", lambda *_: None)
-    monkeypatch.setattr("huggingface_hub.get_hf_file_metadata", fail)
-    with pytest.raises(ValueError, match=r"or None to download timm/.*\(Network is unreachable\)$"):
-        feature_maps(torch.zeros(1, 3, 32, 32, dtype=torch.float16), None)  # no other test has read it in this dtype
+    class Hub(BaseHTTPRequestHandler):
+        def do_HEAD(self):
+            self.send_response(statuses.pop(0) if statuses and self.path.endswith(".safetensors") else 200)
+            for name, value in {"Content-Length": len(content), "X-Repo-Commit": "a" * 40, "ETag": '"1"'}.items():
+                self.send_header(name, value)
+            self.end_headers()
+
+        def do_GET(self):
+            self.do_HEAD()
+            self.wfile.write(content)
+
+    with HTTPServer(("127.0.0.1", 0), Hub) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        address = f"http://127.0.0.1:{server.server_port}"
+        settings = {"ENDPOINT": address, "HF_HUB_CACHE": str(tmp_path / "hub"), "HF_HUB_OFFLINE": False}
+        settings |= {"HUGGINGFACE_CO_URL_TEMPLATE": address + "/{repo_id}/resolve/{revision}/{filename}"}
+        settings |= {"HF_HUB_DISABLE_IMPLICIT_TOKEN": True, "HF_HUB_DISABLE_TELEMETRY": True}
+        for name, value in settings.items():
+            monkeypatch.setattr(f"huggingface_hub.constants.{name}", value)
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        yield statuses
+        server.shutdown()
+
+
+def test_a_hub_that_is_busy_once_is_asked_again(failures, file):
+    failures.append(503)
+    assert digest_weights.__wrapped__(None) == digest_weights(file)  # without the cache, which other tests share
+    assert not failures
+
+
+def test_a_download_that_fails_is_refused_in_one_line_with_the_cause(failures):
+    failures.append(403)
+    with pytest.raises(ValueError, match=r"or None to download timm/.*\(.*403 Forbidden.*\)$"):
+        digest_weights.__wrapped__(None)
+
+
+def test_workers_compare_the_resnets_weights_and_not_its_file(file, tmp_path):
+    weights = load_file(file)
+    save_file(weights | {"fc.bias": torch.ones(1)}, tmp_path / "with a head")
+    save_file(weights | {"layer3.1.bn2.bias": torch.ones(256)}, tmp_path / "other")
+    files = file, tmp_path / "with a head", tmp_path / "other"
+    own, same, other = (ProjectedDiscriminator(weights=str(each)).same_for_all for each in files)
+    assert own == same != other
 
 
 def test_other_weights_are_refused(file, tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from functools import cache
 
 import numpy as np
@@ -10,6 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from lightning_decgan.gan.networks.memory_format import channels_last
+from lightning_decgan.utils.checksum import checksum
 
 WIDTHS = (64, 128, 256)
 MIXED_WIDTH = 64
@@ -39,6 +41,15 @@ def feature_maps(images: Tensor, file: str | None) -> list[Tensor]:
         inner = convolve(f"{block}.conv2", F.relu(convolve(f"{block}.conv1", maps, 1 + halves)))
         outputs.append(F.relu(inner + (convolve(f"{block}.downsample.0", maps, 2) if halves else maps)))
     return outputs[2::2]
+
+
+@cache
+def digest_weights(file: str | None) -> str:
+    """Return a hash of the weights that `feature_maps` uses. Their file's name and its other tensors do not count."""
+    used = (*_NORMS, *_NORMS.values())
+    tensors = sorted(item for item in _read(file).items() if item[0].rpartition(".")[0] in used)
+    checksums = [checksum(tensor.float()) for _, tensor in tensors if tensor.is_floating_point()]
+    return hashlib.sha256("".join(checksums).encode()).hexdigest()[:16]
 
 
 def mix(maps: list[Tensor]) -> list[Tensor]:
@@ -86,7 +97,8 @@ def _read(file: str | None) -> dict[str, Tensor]:
     try:
         return load_file(file or _download())
     except Exception as error:  # a network has errors of its own
-        reason = (str(error).strip() or type(error).__name__).splitlines()[0]
+        cause = error.__cause__ or error  # the hub's own message is the same for all failures of a connection
+        reason = (str(cause).strip() or type(cause).__name__).splitlines()[0]
         raise ValueError(
             f"weights must be a .safetensors file with a ResNet-18, or None to download {_ON_THE_HUB[0]}, found"
             f" {file} ({reason})"
@@ -99,6 +111,4 @@ def _download() -> str:
 
     if isinstance(cached := hub.try_to_load_from_cache(*_ON_THE_HUB), str):  # the hub may never answer
         return cached
-    # Without a network this fails at once, whereas the download would try again for half a minute.
-    hub.get_hf_file_metadata(hub.hf_hub_url(*_ON_THE_HUB), timeout=hub.constants.HF_HUB_ETAG_TIMEOUT)
     return hub.hf_hub_download(*_ON_THE_HUB)

@@ -16,7 +16,7 @@ from lightning_decgan.gan.networks.dcgan import DCGANDiscriminator
 from lightning_decgan.gan.networks.layers import LabelledSequential, ProjectionHead, normalize_spectra
 from lightning_decgan.gan.networks.memory_format import may_put_channels_last
 from lightning_decgan.gan.networks.patches import PatchDiscriminator
-from lightning_decgan.gan.networks.pretrained import MIXED_WIDTH, WIDTHS, feature_maps, mix
+from lightning_decgan.gan.networks.pretrained import MIXED_WIDTH, WIDTHS, digest_weights, feature_maps, mix
 from lightning_decgan.utils.checks import check_choice, check_integer
 
 _LEAST_SIZE = 64  # smaller images are enlarged: the last maps are a 16th of it
@@ -26,7 +26,7 @@ class ProjectedDiscriminator(nn.Module):
     """Images to four logits each, ``(n, 4)``: one of the pixels, and one of each of three stages of a ResNet-18.
 
     The ResNet is no part of the module, so it is neither sent to other workers nor saved. It is read at the first
-    call: drawing images from a checkpoint does not need it.
+    call: drawing images from a checkpoint does not need it. Workers whose ResNets differ are refused.
 
     Args:
         channels: Channels of an image, 1 or 3.
@@ -35,7 +35,7 @@ class ProjectedDiscriminator(nn.Module):
             width judges the pixels.
         num_classes: Classes of the projections; None: called without classes.
         weights: A ``.safetensors`` file with a ResNet-18 in timm's or torchvision's names. None downloads
-            ``timm/resnet18.a1_in1k`` (47 MB) once from the Hugging Face hub.
+            ``timm/resnet18.a1_in1k`` (47 MB) once from the Hugging Face hub, under Apache 2.0.
         patches: Judge as the paper does: the features are mixed at random, and each judge gives a logit for each of
             at least 4 x 4 places. The result is then ``(n, 4, places)``. With classes, give ``pixel_width``.
         pixel_width: Judge the pixels by a :class:`PatchDiscriminator` of this width, which alone is told the classes.
@@ -46,6 +46,8 @@ class ProjectedDiscriminator(nn.Module):
         >>> ProjectedDiscriminator(channels=3, image_size=64)(torch.randn(2, 3, 64, 64)).shape  # doctest: +SKIP
         torch.Size([2, 4])
     """
+
+    shared_attributes = ("same_for_all",)
 
     def __init__(
         self,
@@ -77,6 +79,11 @@ class ProjectedDiscriminator(nn.Module):
             for stage, features in enumerate(WIDTHS)
         )
         normalize_spectra(self.judges)
+
+    @property
+    def same_for_all(self) -> str:
+        """What the gossip strategy compares between workers: their judges must see the same features."""
+        return f"discriminator.weights: the ResNet-18 with the hash {digest_weights(self.weights)}"
 
     @override
     def forward(self, images: Tensor, labels: Tensor | None = None) -> Tensor:

@@ -4,5 +4,6 @@ entry.py                compares the worker with the run, ranks the workers to c
 fetching.py, server.py  the two ends of a copy of the training state
 packing.py              makes that copy small, and restores it
 roles.py                decides which tensors may be rounded
-training.py             what a front end provides for all this
+unsaved.py              adds the parameters and buffers that a state dict lacks
+front_end.py            what a front end provides for all this
 """

@@ -17,6 +17,7 @@ from lightning_decgan.gossip.joining.entry import sources
 from lightning_decgan.gossip.joining.front_end import Training, optimizer_states
 from lightning_decgan.gossip.joining.roles import is_large, parameters_of
 from lightning_decgan.gossip.joining.server import COPY, Age, Request, digest_layout
+from lightning_decgan.gossip.joining.unsaved import UNSAVED_KEY, load_unsaved
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.profile import is_known
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
@@ -56,7 +57,9 @@ class Copy(NamedTuple):
         if self.form == "without weights":
             for optimizer, saved in zip(training.optimizers(), optimizer_states(self.state), strict=True):
                 saved.update(optimizer.state_dict() | (saved if is_known(optimizer) else {}))
+        unsaved = self.state.pop(UNSAVED_KEY)
         training.take_over(self.state, is_new)
+        load_unsaved(training.modules()[0], unsaved)
 
 
 class Fetcher:
@@ -232,7 +235,8 @@ class Fetcher:
         own = self._own | {fingerprint: self._own[name] for name, fingerprint in self._fingerprints.items()}
         if "origin" in copy:  # missing tensors are filled in from the current weights
             origin.tensors = packing.restore(copy["origin"], own, {}, reserve)
-        self._use_in_place(copy["training"]["state_dict"])
+        for key in ("state_dict", UNSAVED_KEY):
+            self._use_in_place(copy["training"][key])
         return Copy(packing.restore(copy.pop("training"), own, origin.tensors, reserve), Age(*copy["age"]), form)
 
     def _use_in_place(self, weights: dict[str, Any]) -> None:

@@ -95,6 +95,11 @@ def parameters_of(training: Training) -> dict[str, Tensor]:
 
 def is_large(tensor: Tensor) -> bool:
     """Whether a tensor is a plain array, and large enough that it pays to round it or to leave it out."""
+    return is_array(tensor) and tensor.numel() >= _LEAST_NUMBERS
+
+
+def is_array(tensor: Tensor) -> bool:
+    """Whether a tensor is a plain array, whose bytes are all that it holds."""
     if is_lazy(tensor) or type(tensor.data) is not Tensor or tensor.layout != torch.strided:
         return False
-    return tensor.numel() >= _LEAST_NUMBERS and not (tensor.is_quantized or tensor.is_meta or tensor.is_conj())
+    return not (tensor.is_quantized or tensor.is_meta or tensor.is_conj())

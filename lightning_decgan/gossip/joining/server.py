@@ -19,6 +19,7 @@ from torch import Tensor
 from lightning_decgan.gossip.joining import packing
 from lightning_decgan.gossip.joining.front_end import Training, optimizer_states
 from lightning_decgan.gossip.joining.roles import Roles, parameters_of
+from lightning_decgan.gossip.joining.unsaved import UNSAVED_KEY, find_unsaved
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
@@ -101,10 +102,12 @@ class CopyServer:
             if request.layout != digest_layout(training):
                 request = request._replace(layout="")
             is_private = self._sharing.is_private()
-            state = {"training": training.copy(), "age": [*age]}
+            module, copy = training.modules()[0], training.copy()
+            copy[UNSAVED_KEY] = find_unsaved(module, copy["state_dict"], self._sharing.kept_buffers(module))
+            state = {"training": copy, "age": [*age]}
             if request.origin_digest != origin.digest():  # before the first step they equal the current weights
                 state["origin"] = origin.tensors if age.step else {}
-            devices = {each.device for each in training.modules()[0].parameters()}
+            devices = {each.device for each in module.parameters()}
             to_cpu = any(map(needs_training_thread, devices))
             state, parts = packing.split(state, self._roles.find(origin.tensors) if age.step else {}, to_cpu)
             arguments = message, request, state, parts, {**origin.tensors}, is_private

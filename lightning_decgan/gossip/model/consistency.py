@@ -13,7 +13,7 @@ from contextlib import suppress
 import torch
 
 from lightning_decgan.gossip.model.layout import caches
-from lightning_decgan.gossip.sharing.policy import SharingPolicy
+from lightning_decgan.gossip.sharing.policy import SharingPolicy, token_for
 from lightning_decgan.gossip.tensors.vector import describe_tensors
 from lightning_decgan.peers.protocols.averages import copy_from_first
 from lightning_decgan.peers.protocols.collectives import Collectives
@@ -30,6 +30,21 @@ def describe_module(module: torch.nn.Module, with_buffers: bool = True, left_out
     unsaved = caches(module).union(left_out)
     buffers = [(name, buffer) for name, buffer in module.named_buffers() if name not in unsaved and with_buffers]
     return [*describe_tensors(module.named_parameters(), "parameter"), *describe_tensors(buffers, "buffer")]
+
+
+def declared_texts(owners: Mapping[str, object], sharing: SharingPolicy) -> list[str]:
+    """Return the texts in the optional attribute `same_for_all` of these objects, which are given by their paths.
+
+    With `data="own"` a hash stands for each text, unless the attribute is declared shared.
+    """
+    lines = []
+    for name, owner in owners.items():
+        path, texts = f"{name}.same_for_all", getattr(owner, "same_for_all", None) or []
+        texts = [texts] if isinstance(texts, str) else [*texts]
+        if texts and not sharing.allows(path.removeprefix("self."), texts):
+            texts = [f"{path}, hashed for --data own: {token_for(text)}" for text in texts]
+        lines += texts
+    return lines
 
 
 def digest_lines(lines: Sequence[str]) -> str:

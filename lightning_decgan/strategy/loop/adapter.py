@@ -15,16 +15,18 @@ from torch.optim.lr_scheduler import LRScheduler
 from lightning_decgan.compat.lightning_api import BaseFinetuning, ModelCheckpoint, Timer, move_data_to_device
 from lightning_decgan.compat.patches import patch
 from lightning_decgan.engine.connection import refuse_to_join
+from lightning_decgan.gossip.model.consistency import declared_texts
 from lightning_decgan.gossip.model.inventory import shadow_weights
 from lightning_decgan.gossip.optimizers.optimizers import held
 from lightning_decgan.gossip.progress.clock import BatchRecord, move_schedules, read_schedules, set_rates
-from lightning_decgan.gossip.sharing.policy import SharingPolicy, token_for, without_rest_of_storage
+from lightning_decgan.gossip.sharing.policy import SharingPolicy, without_rest_of_storage
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_filter, site_paths
 from lightning_decgan.strategy.checkpoints.format import with_plain_settings
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.attributes import Attributes
 from lightning_decgan.strategy.introspection.state_transfer import COPY_BYTES, StateLacking, StateTransfer
+from lightning_decgan.strategy.introspection.unregistered import UnregisteredNetworks
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.strategy.traits import monitored_names
 
@@ -52,6 +54,7 @@ class TrainerAdapter:
 
     attributes: Attributes
     state_transfer: StateTransfer
+    _unregistered: UnregisteredNetworks
 
     def __init__(self, run: Run, files: Files, evaluate: str) -> None:
         self._run, self._files, self._evaluate = run, files, evaluate
@@ -61,6 +64,9 @@ class TrainerAdapter:
     def begin_training(self) -> None:
         """Note the user's state. Call this after the start hooks, before the engine begins or joins."""
         self.attributes = Attributes(self._trainer, self._run.sharing)
+        self._unregistered = UnregisteredNetworks(self._run, self.attributes)
+        if not self._run.is_outside:
+            self._unregistered.compare_at_start()
         if self._run.settings.mode.is_open:
             self.state_transfer = StateTransfer(self.attributes)
 
@@ -94,20 +100,12 @@ class TrainerAdapter:
     def describe(self) -> list[str]:
         """Return the settings that must be the same on all workers, as lines of text.
 
-        They say when the Trainer validates and stops. A callback, the module or the DataModule can add settings of its
-        own to this comparison, as text in an optional attribute `same_for_all`. With `data="own"` only a hash of that
-        text is sent, unless the attribute is declared shared.
+        They say when the Trainer validates and stops, and what the callbacks and the DataModule declare the same.
         """
         trainer = self._trainer
         sharing = self._run.sharing.between_sites(self._run.settings.data == "own")
         lines = [f"evaluate: {self._evaluate}", *(f"Trainer({name}={getattr(trainer, name)})" for name in _LIMITS)]
-        owners = {**sharing.declarations.callbacks, "self": trainer.lightning_module, "DataModule": trainer.datamodule}
-        for name, owner in owners.items():
-            path, texts = f"{name}.same_for_all", getattr(owner, "same_for_all", None) or []
-            texts = [texts] if isinstance(texts, str) else [*texts]
-            is_readable = sharing.allows(path.removeprefix("self."), texts)
-            lines += [text if is_readable else f"{path}, hashed for --data own: {token_for(text)}" for text in texts]
-        return lines
+        return lines + declared_texts({**sharing.declarations.callbacks, "DataModule": trainer.datamodule}, sharing)
 
     # ---- counters ----
 
@@ -142,6 +140,7 @@ class TrainerAdapter:
             "record": [*self.batch_record()],
             "program": self.describe_program(COPY_BYTES),
             "files": self._files.describe(),
+            "frozen": self._unregistered.describe_frozen(),
         }
         return site_filter.for_others(checkpoint, self._run) | {"joining": joining}
 
@@ -163,6 +162,9 @@ class TrainerAdapter:
         self._load_savers(program["savers"])
         internals.load_checkpoint(trainer, site_filter.from_other(copy, self._run), prepare_optimizers)
         self.take_over_program(program, is_first_copy=is_new)
+        if is_new:
+            with self.refusing_lack():
+                self._unregistered.check_joined(joining["frozen"])
         self._files.join(joining["files"])
         # Drop the queued messages about changes that hooks made to the first worker's model: the copy includes them.
         self._run.peers.mesh.inbox["edits"].clear()

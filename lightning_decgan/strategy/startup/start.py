@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import KeysView, Sequence
 from typing import Any
 
 import torch
-from torch.nn import UninitializedParameter
+from torch.nn import Module, UninitializedParameter
 from torch.optim import Optimizer
 
 from lightning_decgan.compat.lightning_api import (
@@ -161,3 +161,13 @@ class OpenEnvironment(LightningEnvironment):
 
     def teardown(self) -> None:
         """Do nothing, so that WORLD_SIZE stays set; the base class would delete it."""
+
+
+def restored_tensors(model: Module, in_file: KeysView[str]) -> set[int]:
+    """Return the ids of the tensors that a model has loaded from a checkpoint whose state dict has these names."""
+    saved = model.state_dict().keys()  # users may override `state_dict`
+    tensors = Module.state_dict(model, keep_vars=True)
+    names = saved & tensors.keys()
+    if in_file < saved:  # a hook has left some out, as those of a frozen network
+        names = {name for name in names if name in in_file or getattr(tensors[name], "requires_grad", False)}
+    return {id(tensors[name]) for name in names}
