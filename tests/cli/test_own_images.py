@@ -181,11 +181,13 @@ def test_grey_images_need_no_download():
 
 def test_without_the_resnet_one_line_says_that_the_other_networks_train(photos, resnet):
     def fail(*_):
-        raise ValueError("weights must be a .safetensors file with a ResNet-18, or None to download it")
+        cause = ConnectionError("Network is unreachable")
+        raise ValueError("weights must be a .safetensors file with a ResNet-18, or None to download it") from cause
 
     resnet.setattr("lightning_decgan.gan.networks.pretrained.feature_maps", fail)
     (line,) = [line for line in told([f"data={photos}"]).splitlines() if "ResNet" in line]
     assert "cannot be downloaded, so model=patches trains" in line
+    assert line.endswith("The cause: Network is unreachable")
     assert compose([f"data={photos}"]).model == compose([f"data={photos}", "model=patches"]).model
     for word in ("model=projected", "model.discriminator.weights=mine.safetensors"):  # what was asked for stays
         assert compose([f"data={photos}", word]).model.discriminator._target_.endswith("ProjectedDiscriminator")

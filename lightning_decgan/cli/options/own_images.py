@@ -33,7 +33,7 @@ from lightning_decgan.cli.options.spelling import nearest
 from lightning_decgan.cli.options.stored_run import optim_option, similar_model, stored_recipe
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.runs.folder import holds_run, leaves, path_option
-from lightning_decgan.utils.errors import UsageError
+from lightning_decgan.utils.errors import UsageError, one_line
 
 if TYPE_CHECKING:
     from lightning_decgan.cli.options.pretrained import Pretrained
@@ -175,26 +175,28 @@ def _choose_model(folder: Folder, fixed: _Fixed) -> tuple[str, list[str]]:
     gpus = _count_gpus(given)
     model = default_model(folder, gpus, image_size, given)
     # A run that is joined has its networks, and a file that the user names is refused later if it is wrong.
-    if model != "projected" or fixed.offer or "model.discriminator.weights" in given or _can_read_resnet():
+    if model != "projected" or fixed.offer or "model.discriminator.weights" in given:
+        return model, []
+    if not (cause := _why_no_resnet()):
         return model, []
     model = model_without_download(gpus)
     return model, [
         f"the ResNet of model=projected cannot be downloaded, so model={model} trains, which draws less well;"
-        " model.discriminator.weights=FILE gives it a copy"
+        f" model.discriminator.weights=FILE gives it a copy. The cause: {cause}"
     ]
 
 
-def _can_read_resnet() -> bool:
-    """Whether the pretrained ResNet is on this machine, or can be downloaded now."""
+def _why_no_resnet() -> str:
+    """Download the pretrained ResNet unless this machine has it. Returns why that has failed, or ""."""
     import torch
 
     from lightning_decgan.gan.networks.pretrained import feature_maps
 
     try:
         feature_maps(torch.zeros(1, 3, 32, 32), None)
-    except ValueError:
-        return False
-    return True
+    except ValueError as error:
+        return one_line(error.__cause__ or error)
+    return ""
 
 
 def _count_gpus(given: Mapping[str, str]) -> int:

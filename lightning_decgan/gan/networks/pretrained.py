@@ -102,7 +102,7 @@ def _read(file: str | None) -> dict[str, Tensor]:
         raise ValueError(
             f"weights must be a .safetensors file with a ResNet-18, or None to download {_ON_THE_HUB[0]}, found"
             f" {file} ({reason})"
-        ) from error
+        ) from cause
 
 
 def _download() -> str:
