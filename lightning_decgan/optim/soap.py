@@ -240,9 +240,9 @@ def _scaled(gradients: list[Tensor], locals_: list[_Local]) -> TensorList:
     """Return each gradient times its `scale`, or times less if its squares would overflow. The host does not wait."""
     filled = [gradient if gradient.numel() else gradient.new_zeros(1) for gradient in gradients]
     peaks = torch.stack(torch._foreach_norm(filled, math.inf))
-    factors = (torch.finfo(peaks.dtype).max ** _LARGEST / peaks).unbind()
-    torch._foreach_clamp_max_(factors, [local["scale"] for local in locals_])
-    return torch._foreach_mul(gradients, factors)
+    limits = torch.finfo(peaks.dtype).max ** _LARGEST / peaks
+    factors = {scale: limits.clamp(max=scale) for scale in {local["scale"] for local in locals_}}  # mostly one
+    return torch._foreach_mul(gradients, [factors[local["scale"]][index] for index, local in enumerate(locals_)])
 
 
 def _observe(gradient: Tensor, local: _Local, group: dict[str, Any]) -> Tensor:
