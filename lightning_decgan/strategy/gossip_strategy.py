@@ -412,7 +412,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         # Each worker keeps the tensors that it has restored, and gets the others from worker 0.
         kept: set[int] = set()
         if (restored := self.checkpoints.loader.restored) is not None:
-            kept = start.restored_tensors(model, restored["average"].keys())
+            kept = start.restored_tensors(model, restored["names"])
         if self.is_fitting or self.evaluations.model == "consensus" or self.engine is None:
             consistency.start_from_first(collectives, model, sharing, kept)
         if self.is_fitting and self.checkpoints.loader.restored is None:

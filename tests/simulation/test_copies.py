@@ -266,7 +266,8 @@ def test_gossip_catches_a_sleeper_up_and_the_other_loses_nothing(lab, has_traine
     lab.until(lambda: friend.node.engine.freshness.is_stale)
     lost_before = first.node.engine.steps - first.steps_in_weights()
     lab.until(lambda: not friend.node.engine.freshness.is_stale, 60)
-    assert friend.steps_in_weights() == pytest.approx(first.steps_in_weights(), abs=2)
+    steps_ahead = friend.node.engine.steps - first.node.engine.steps  # each trains at its own pace
+    assert friend.steps_in_weights() == pytest.approx(first.steps_in_weights() + steps_ahead, abs=1)
     lab.wait(10)
     assert first.node.engine.steps - first.steps_in_weights() < lost_before + 1
     assert sent[first.machine] < NUMBERS / 10

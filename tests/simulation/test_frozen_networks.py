@@ -1,6 +1,7 @@
 """Workers that begin with different frozen networks get the first one's, or are refused."""
 
 import copy
+import os
 import time
 from functools import partial
 
@@ -129,14 +130,13 @@ def test_the_same_network_a_workers_own_and_a_moving_average_are_accepted(lab, i
 
 @simulated
 def test_workers_that_resume_get_the_first_ones_frozen_tensors_too(lab, tmp_path):
-    def save_and_resume(seed):
+    def save_and_resume():
         for steps, path in ((2, None), (4, tmp_path / "last.ckpt")):
-            trainer = make_trainer(DecentralizedGossipStrategy(data="shared", min_workers=2), 1, max_steps=steps)
-            trainer.fit(module := Student(seed), DataLoader(torch.ones(4, 2)), ckpt_path=path)
+            trainer = make_trainer(DecentralizedGossipStrategy(), 1, num_nodes=2, max_steps=steps)
+            trainer.fit(module := Student(int(os.environ["RANK"])), DataLoader(torch.ones(4, 2)), ckpt_path=path)
             trainer.save_checkpoint(tmp_path / "last.ckpt")
         return module.frozen()
 
-    first = lab.run(partial(save_and_resume, 0))
-    second = lab.run(partial(save_and_resume, 1), join=first.machine)
+    first, second = lab.torchrun(save_and_resume, [lab.network.add(), lab.network.add()])
     lab.finish()
     assert first.result == second.result == Student(0).frozen()

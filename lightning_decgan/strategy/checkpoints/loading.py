@@ -160,8 +160,9 @@ class Loader:
         # Shards omit what is the same on all workers.
         common_tensors = {name: checkpoint["state_dict"][name] for name in shard.get("in_file", ())}
         shard["checkpoint"].get("state_dict", {}).update(common_tensors)
-        self.restored = shard | {"average": checkpoint["state_dict"]}
-        return checkpoint | shard["checkpoint"]
+        own = checkpoint | shard["checkpoint"]
+        self.restored = shard | {"average": checkpoint["state_dict"], "names": {*own["state_dict"]}}
+        return own
 
 
 def is_weights_only(given: bool | None) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import KeysView, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -163,9 +163,9 @@ class OpenEnvironment(LightningEnvironment):
         """Do nothing, so that WORLD_SIZE stays set; the base class would delete it."""
 
 
-def restored_tensors(model: Module, in_file: KeysView[str]) -> set[int]:
+def restored_tensors(model: Module, in_file: set[str]) -> set[int]:
     """Return the ids of the tensors that a model has loaded from a checkpoint whose state dict has these names."""
-    saved = model.state_dict().keys()  # users may override `state_dict`
+    saved = {*model.state_dict()}  # users may override `state_dict`
     tensors = Module.state_dict(model, keep_vars=True)
     names = saved & tensors.keys()
     if in_file < saved:  # a hook has left some out, as those of a frozen network
