@@ -210,9 +210,9 @@ def _begin(gradient: Tensor, group: dict[str, Any], is_late: bool) -> _Local:
     covariances = new_covariances(gradient, group["max_side"])
     units = [None if each is None else torch.eye(len(each), out=torch.empty_like(each)) for each in covariances]
     zeros = gradient.new_zeros(gradient.shape)
-    return _Local(
-        step=0, is_late=is_late, exp_avg=None, exp_avg_sq=zeros, covariances=covariances, bases=units, **_AT_FIRST
-    )
+    local: _Local = _AT_FIRST | {"step": 0, "is_late": is_late, "exp_avg": None, "exp_avg_sq": zeros}
+    local["covariances"], local["bases"] = covariances, units
+    return local
 
 
 def _rescale(local: _Local, gradient: Tensor, eps: float) -> None:

@@ -18,7 +18,7 @@ from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.gossip.sharing.policy import token_for
 from lightning_decgan.launch.exits import refuse
-from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.introspection.attributes import Attributes
 from lightning_decgan.strategy.introspection.state_transfer import StateLacking
 from lightning_decgan.utils.checksum import checksum
@@ -34,17 +34,17 @@ Digests = Mapping[str, str]
 class UnregisteredNetworks:
     """Compares these networks with those of other workers. Create it after the start hooks, which may load them."""
 
-    def __init__(self, run: Run, attributes: Attributes) -> None:
-        self._run, self._attributes = run, attributes
+    def __init__(self, module: Module, attributes: Attributes) -> None:
+        self._module, self._attributes = module, attributes
         self._at_start = _digests(self._find())
 
-    def compare_at_start(self) -> None:
+    def compare_at_start(self, peers: Peers) -> None:
         """End the workers that begin together, if their networks differ. All must call this."""
-        reports = self._run.peers.collectives.gather_values("a comparison of networks", self._at_start)
+        reports = peers.collectives.gather_values("a comparison of networks", self._at_start)
         for path, weights in self._differing(reports.values()).items():
             if self._may_be_average(weights):
                 _log.warning("%s. The run goes on, as it may be a moving average", _explain(path))
-            elif self._run.settings.mode.is_open:
+            elif peers.mesh.members.is_open:
                 refuse(_explain(path))
             else:
                 raise RuntimeError(_explain(path))
@@ -62,7 +62,7 @@ class UnregisteredNetworks:
 
     def _find(self) -> dict[str, list[Tensor]]:
         """Return the unregistered parameters in each attribute that has any, and is not declared a worker's own."""
-        registered, found = {*self._run.module.parameters()}, {}
+        registered, found = {*self._module.parameters()}, {}
         for path, attribute in self._attributes.read(is_thorough=False).items():
             is_layer = isinstance(attribute.holder, Module) and attribute.entries is attribute.holder._modules
             if is_layer or not path.startswith("self."):
@@ -83,7 +83,7 @@ class UnregisteredNetworks:
     def _may_be_average(self, weights: Sequence[Tensor]) -> bool:
         """Whether weights have the shapes of a trained network. Only the training shows whether they follow it."""
         shapes = {weight.shape for weight in weights}
-        own = [*filter(is_array, self._run.module.parameters())]
+        own = [*filter(is_array, self._module.parameters())]
         trained = {each.shape for each in own if each.requires_grad}
         return shapes <= {each.shape for each in own} and not shapes.isdisjoint(trained)
 

@@ -64,9 +64,9 @@ class TrainerAdapter:
     def begin_training(self) -> None:
         """Note the user's state. Call this after the start hooks, before the engine begins or joins."""
         self.attributes = Attributes(self._trainer, self._run.sharing)
-        self._unregistered = UnregisteredNetworks(self._run, self.attributes)
+        self._unregistered = UnregisteredNetworks(self._run.module, self.attributes)
         if not self._run.is_outside:
-            self._unregistered.compare_at_start()
+            self._unregistered.compare_at_start(self._run.peers)
         if self._run.settings.mode.is_open:
             self.state_transfer = StateTransfer(self.attributes)
 
