@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import difflib
 import enum
+from collections import ChainMap
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
+from torch.jit import ScriptModule
 from torch.nn import Module, ModuleList
 from torch.optim.swa_utils import AveragedModel
 
@@ -32,8 +34,10 @@ def children(owner: Any) -> Mapping[Any, Any]:
     if isinstance(owner, dict):
         return owner
     if isinstance(owner, Module):
-        # In a TorchScript module these three are no real dictionaries.
-        return vars(owner) | dict([*owner._parameters.items(), *owner._buffers.items(), *owner._modules.items()])
+        registries: list[Any] = [owner._modules, owner._buffers, owner._parameters]
+        if isinstance(owner, ScriptModule):  # its registries are no real dictionaries
+            registries = [dict(registry.items()) for registry in registries]
+        return ChainMap(*registries, vars(owner))  # a copy would make a walk over a list of layers quadratic
     return getattr(owner, "__dict__", {})
 
 

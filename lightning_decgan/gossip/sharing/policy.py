@@ -16,7 +16,7 @@ import hashlib
 import logging
 import re
 import traceback
-from collections import OrderedDict, defaultdict
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cached_property
 from typing import Any
@@ -71,7 +71,7 @@ class SharingPolicy:
         parts = path.split(".")
         owner: Any = self.declarations.module
         for index, part in enumerate(parts):
-            attributes = {**children(owner), **(self.declarations.callbacks if not index else {})}
+            attributes = children(owner) if index else {**children(owner), **self.declarations.callbacks}
             value = attributes.get(part, attributes.get(f"_{part}"))
             if part == "_extra_state":  # its entries count if they are named after the layer's attributes
                 continue
@@ -127,18 +127,18 @@ class SharingPolicy:
         return is_single_number(value) and self.known_part(path) == path
 
     @cached_property
-    def _parameters_by_shape(self) -> dict[torch.Size, list[str]]:
-        names = defaultdict(list)
-        for name, parameter in self.declarations.module.named_parameters(remove_duplicate=False):
-            if not is_lazy(parameter):
-                names[parameter.shape].append(name)
-        return names
+    def _stems_and_shapes(self) -> set[tuple[str, torch.Size]]:
+        """Each ending of each parameter's name, without what `_AVERAGE` ignores, together with its shape."""
+        return {
+            (_AVERAGE.sub("", ending), parameter.shape)
+            for name, parameter in self.declarations.module.named_parameters(remove_duplicate=False)
+            if not is_lazy(parameter)
+            for ending in _endings(name)
+        }
 
     def _is_average(self, name: str, value: Any) -> bool:
         """Whether a tensor has the shape of a parameter and is named after it, as in `weight_ema`."""
-        stem = _AVERAGE.sub("", name)
-        candidates = self._parameters_by_shape.get(value.shape, ()) if isinstance(value, Tensor) else ()
-        return any(stem == _AVERAGE.sub("", ending) for candidate in candidates for ending in _endings(candidate))
+        return isinstance(value, Tensor) and (_AVERAGE.sub("", name), value.shape) in self._stems_and_shapes
 
     # ---- buffers ----
 

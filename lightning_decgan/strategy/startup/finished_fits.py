@@ -107,7 +107,8 @@ def _read_weights(path: str, sharing: SharingPolicy, others: list[Mapping[str, A
     # What was read of a mapped file stays in this process's memory, so a large one is mapped anew for each part.
     parts = min(math.ceil(os.path.getsize(path) / _MAPPED_BYTES), _MOST_MAPPINGS)
     for part in range(parts):
-        compared = [*map_file().items()][part::parts]
+        mapped = weights if parts == 1 else map_file()
+        compared = [*mapped.items()][part::parts]
         for other in others:
             weights.update({name: other[name] for name, it in compared if _is_same(it, other.get(name))})
     return weights
