@@ -91,10 +91,10 @@ CLOSED_PORTS: set[int] = set()
 """Which this process cannot call, as behind a firewall."""
 
 
-async def _call(call, address, port, *args):
+async def _call(call, address, port, *args, **kwargs):
     if port in CLOSED_PORTS:
         raise TimeoutError
-    return await call(address, port, *args)
+    return await call(address, port, *args, **kwargs)
 
 
 def meet_in_vain(place: Place) -> None:

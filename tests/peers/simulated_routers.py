@@ -107,6 +107,7 @@ class Worker:
         self.pause_seconds = 0.0
         self.applied: dict[int, list[tuple[int, float]]] = defaultdict(list)
         self.mesh = SimulatedMesh(timeout=TIMEOUT_SECONDS, name=name)
+        self.mesh.later = lambda seconds, function: network.later(seconds, partial(self.when_awake, function))
         self.mesh.members.is_open = True
         self.mesh.update(number=number, seat=number, state=State.ACTIVE, run="a")
         self.swaps = Peers.over(self.mesh).swaps

@@ -45,7 +45,9 @@ class TableStream:
         for row, age in table:
             before = self._sent.get(row.name, {})
             self._sent[row.name] = vars(row)
-            changes = {key: value for key, value in vars(row).items() if not before or before[key] != value}
+            changes = _changes(before, vars(row))
+            if before and "status" in changes and before["status"].keys() <= row.status.keys():
+                changes["status_changes"] = _changes(before["status"], changes.pop("status"))
             encoded.append((changes | {"name": row.name}, round(age, 2)))
         return encoded
 
@@ -61,6 +63,13 @@ class TableStream:
         return [first, *others]
 
     def _update(self, changes: dict[str, Any]) -> Row:
-        row = Row.from_json(self._received.get(changes["name"], {}) | changes)
+        fields = self._received.get(changes["name"], {}) | changes
+        if "status_changes" in fields:
+            fields["status"] = fields["status"] | fields.pop("status_changes")
+        row = Row.from_json(fields)
         self._received[row.name] = vars(row)
         return row
+
+
+def _changes(before: dict[str, Any], now: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in now.items() if key not in before or before[key] != value}

@@ -28,7 +28,7 @@ from lightning_decgan.peers.transport.tcp import Flow
 
 _log = logging.getLogger("lightning_decgan")
 
-VERSION = 19
+VERSION = 20
 """The version of the protocol."""
 
 CALL_SECONDS = 4.0
@@ -38,6 +38,8 @@ FAILURES = (OSError, EOFError, ValueError, MemoryError)
 """The errors that end a connection attempt or a link: network failures, and bytes that no worker would send."""
 
 _GREETING_SECONDS = 10.0  # the timeout for the handshake and the greeting together
+# The same within a machine. Its workers all connect to each other at once, which takes minutes if they share few cores.
+_LOCAL_GREETING_SECONDS = 300.0
 _MOST_STRANGERS = 64  # limit on callers that have not authenticated yet
 # Checking a guessed key takes about 20 ms of CPU time. So an address may fail 30 times, and then once a second.
 _MOST_GUESSES, _REMEMBERED_ADDRESSES = 30, 1024
@@ -46,19 +48,21 @@ _STRIPES_AT_ONCE = 4  # each handshake takes CPU time, and counts as a guess unt
 _KEEPALIVE_SECONDS = 30  # idle time after which the system sends a TCP keep-alive
 
 
-async def call(address: str, port: int, kind: Key, key: str, greeting: Head) -> tuple[Link, Head]:
+async def call(
+    address: str, port: int, kind: Key, key: str, greeting: Head, is_worker: bool = False
+) -> tuple[Link, Head]:
     """Connect to an address, prove the key, send a greeting, and return the link and the answer.
 
-    Raises one of `FAILURES` if any step fails.
+    A caller that `is_worker` waits long for an answer from its own machine. Raises one of `FAILURES` if any step fails.
     """
-    link = await _connect(address, port, kind, key)
+    link = await _connect(address, port, kind, key, is_worker)
     try:
         if link.flow:
             token = secrets.token_hex(16)
             greeting = greeting | {"token": token}
             link.open_stripes = partial(_open_stripes, address, port, kind, key, token)
         link.post({**greeting, "version": VERSION})
-        async with asyncio.timeout(_GREETING_SECONDS):
+        async with asyncio.timeout(_greeting_seconds(link.writer, is_worker)):
             answer, _ = await link.receive()
         return link, answer
     except BaseException:
@@ -66,21 +70,27 @@ async def call(address: str, port: int, kind: Key, key: str, greeting: Head) -> 
         raise
 
 
-async def _connect(address: str, port: int, kind: Key, key: str) -> Link:
+async def _connect(address: str, port: int, kind: Key, key: str, is_worker: bool = False) -> Link:
     """Connect to an address, and prove the key."""
     try:
         opening = asyncio.open_connection(address, port, limit=_BUFFER_BYTES, happy_eyeballs_delay=0.25)
-        reader, writer = await asyncio.wait_for(opening, CALL_SECONDS)
+        seconds = _LOCAL_GREETING_SECONDS if is_worker and address == "127.0.0.1" else CALL_SECONDS
+        reader, writer = await asyncio.wait_for(opening, seconds)
     except UnicodeError as error:  # Python does not even look up a malformed name, such as one with two dots in a row
         raise socket.gaierror(socket.EAI_NONAME, str(error)) from error
     try:
-        async with asyncio.timeout(_GREETING_SECONDS):
+        async with asyncio.timeout(_greeting_seconds(writer, is_worker)):
             flow = _configure_socket(writer)
             await security.prove(reader, writer, kind, key)
             return Link(reader, writer, is_caller=True, flow=flow)
     except BaseException:
         writer.transport.abort()
         raise
+
+
+def _greeting_seconds(writer: asyncio.StreamWriter, is_worker: bool) -> float:
+    own_end, other_end = (writer.get_extra_info(end)[0] for end in ("sockname", "peername"))
+    return _LOCAL_GREETING_SECONDS if is_worker and own_end == other_end else _GREETING_SECONDS
 
 
 async def _open_stripes(address: str, port: int, kind: Key, key: str, token: str, link: Link) -> None:
@@ -148,7 +158,7 @@ class Door:
                 oldest = next(stranger for stranger, network in self._strangers.items() if network == busiest)
                 del self._strangers[oldest]
                 oldest.transport.abort()
-            async with asyncio.timeout(_GREETING_SECONDS):
+            async with asyncio.timeout(_greeting_seconds(writer, is_worker=True)):
                 flow = _configure_socket(writer)
                 kind = await self._check_key(reader, writer, origin)
                 if origin in self._guesses_expire:

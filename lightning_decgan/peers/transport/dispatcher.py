@@ -16,7 +16,7 @@ import numpy as np
 
 from lightning_decgan.peers.membership.members import Members, Messages, Row, State, Table, View
 from lightning_decgan.peers.membership.status import Status
-from lightning_decgan.peers.membership.tables import decode, encode
+from lightning_decgan.peers.membership.tables import decode
 from lightning_decgan.peers.transport.limits import Limits, TooLarge, has_body
 from lightning_decgan.peers.transport.link import NOTHING, Head, Lane, Link
 from lightning_decgan.peers.transport.router import Router
@@ -25,7 +25,7 @@ from lightning_decgan.peers.transport.tunnel import PIECE_BYTES
 _log = logging.getLogger("lightning_decgan")
 
 _KEPT_MESSAGES = 4096  # in the inbox, per topic without a body; older messages are dropped
-_MOST_BACKLOG = 64  # a link with this many queued control messages, plus one per member, gets no more tables
+_COLLECT_SECONDS = 0.002  # a relay collects rows for this long times its links, so it sends about 500 tables a second
 
 
 class Message(NamedTuple):
@@ -148,14 +148,18 @@ class Dispatcher(ABC):
 
     def dispatch(self, messages: Messages) -> None:
         """Send the messages that a method of `Members` has returned; call this with the lock held."""
+        onward = defaultdict[Link, list[int]](list)  # by first hop, the workers that need only this worker's row
         for name, table in messages:
             link = self.router.first_hop(name)
             if link is None and name in self.members.lost and self.members.is_open:
                 self._soon(self._connect_to, self.members.rows[name])
-            elif link is not None and link.backlog < _MOST_BACKLOG + len(self.members.rows):
-                # Only the other end of a link can decode the changes, so a relayed table is sent whole.
-                envelope = {"table": link.tables.encode(table) if link.name == name else encode(table)}
-                self._soon(link.post, self.router.address(name, envelope, Lane.CONTROL))
+            elif link is not None and self.router.takes_tables(link):
+                if link.name != name and len(table) == 1:
+                    onward[link].append(name)
+                else:
+                    self._soon(self.router.post_table, link, name, table)
+        for link, names in onward.items():
+            self._soon(self.router.post_table, link, link.name, [(self.members.own, 0.0)], names)
         # When two parts of a run meet, one may count the other in a moment earlier, and then waits for answers.
         for name in self._ignored - self.members.lost.keys():
             self._ignored.remove(name)
@@ -237,6 +241,10 @@ class Dispatcher(ABC):
                 is_direct = envelope["hops"] == 1
                 table = link.tables.decode(envelope["table"]) if is_direct else decode(envelope["table"])
                 self._hear_table(table)
+                if "onward" in envelope:
+                    if not self.router.news:
+                        self.later(_COLLECT_SECONDS * len(self.links), self.router.send_news)
+                    self.router.relay_row(link.name, envelope["onward"])
             elif message := self.router.receive(envelope, body):
                 envelope, body = message
                 if envelope["topic"] == "failed" or envelope["from"] not in self.members.lost:

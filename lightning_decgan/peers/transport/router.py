@@ -2,23 +2,29 @@
 
 So the higher layers need not know which workers can connect to each other. A worker relays pieces on the mesh's thread,
 however slowly it trains, and keeps no copy of them.
+
+A worker that changes its row of the membership table sends it once to each relay, with the names of the recipients.
+The relay collects such rows for a moment, and sends them in one table. They still arrive before any later message.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
 import numpy as np
 
-from lightning_decgan.peers.membership.members import Members, View
+from lightning_decgan.peers.membership.members import Members, Table, View
 from lightning_decgan.peers.membership.routes import Route, find_routes
-from lightning_decgan.peers.transport.link import Admit, Head, Lane, Link
+from lightning_decgan.peers.membership.tables import encode
+from lightning_decgan.peers.transport.link import NOTHING, Admit, Head, Lane, Link
 from lightning_decgan.peers.transport.speed import Speed, Speedometer
 from lightning_decgan.peers.transport.tunnel import Tunnel
 
 _WINDOW_PIECES = 32  # pieces in flight per lane, over all of a worker's tunnels: 2 MB, or 160 Mbit/s at 100 ms
+_MOST_BACKLOG = 64  # a link with this many queued control messages, plus one per member, gets no more tables
 
 
 class Router:
@@ -28,11 +34,15 @@ class Router:
         members: the membership table, which also says which workers cannot connect to each other.
         links: the direct links, by the name of the worker at the other end. The switchboard keeps them up to date.
         admit: returns the memory for a message that arrives through a tunnel, or None to skip that message.
+
+    Attributes:
+        news: for each neighbour, the names of the workers whose rows have yet to be relayed to it.
     """
 
     def __init__(self, members: Members, links: Mapping[int, Link], admit: Admit) -> None:
         self._members, self._links, self._admit = members, links, admit
         self._tunnels: dict[int, Tunnel] = {}
+        self.news = defaultdict[int, set[int]](set)
         self._routes: dict[int, Route] = {}
         # The membership and the links for which `_routes` was computed.
         self._routes_for: tuple[View | None, set[int]] = None, set()
@@ -41,6 +51,7 @@ class Router:
         """Send a message to the worker that `envelope["to"]` names; `sent` is set when the body may change again."""
         name = envelope["to"]
         if name in self._links:
+            self._send_news_to(name)
             self._links[name].post(envelope, body, lane, sent)
         elif name in self._members.rows and name not in self._members.lost:
             self._tunnel(name).post(envelope, body, lane, sent)
@@ -57,7 +68,42 @@ class Router:
         The number of hops is limited, because a route can loop while workers disagree about the links.
         """
         if envelope["hops"] < len(self._members.rows) and (link := self.first_hop(envelope["to"])):
+            self._send_news_to(link.name)
             link.pass_on(envelope | {"hops": envelope["hops"] + 1}, body, Lane(envelope["lane"]))
+
+    def takes_tables(self, link: Link) -> bool:
+        """Whether a link's queue is short enough for another table. Later heartbeats make up for a lost one."""
+        return link.backlog < _MOST_BACKLOG + len(self._members.rows)
+
+    def post_table(self, link: Link, name: int, table: Table, onward: Sequence[int] = ()) -> None:
+        """Send a table over a link to a worker, which relays this worker's row to the workers in `onward`."""
+        self._send_news_to(link.name)
+        # Only the other end of a link can decode the changes, so a table for anybody else is sent whole.
+        envelope: Head = {"table": link.tables.encode(table) if link.name == name else encode(table)}
+        if onward:
+            envelope["onward"] = onward
+        link.post(self.address(name, envelope, Lane.CONTROL))
+
+    def relay_row(self, sender: int, recipients: Iterable[int]) -> None:
+        """Relay a neighbour's row. For recipients that are neighbours too, it waits in `news`."""
+        for name in recipients:
+            if name in self._links:
+                self.news[name].add(sender)
+            else:
+                envelope = {"table": encode([(self._members.rows[sender], 0.0)])}
+                self.pass_on(self.address(name, envelope, Lane.CONTROL), NOTHING)
+
+    def send_news(self) -> None:
+        """Send all rows that are waiting in `news`."""
+        for name in [*self.news]:
+            self._send_news_to(name)
+
+    def _send_news_to(self, name: int) -> None:
+        members, link = self._members, self._links.get(name)
+        senders = self.news.pop(name, None)
+        if senders and link and self.takes_tables(link):
+            rows = [(members.rows[sender], members.silence(sender)) for sender in senders & members.rows.keys()]
+            self.post_table(link, name, [(members.own, 0.0), *rows])
 
     def receive(self, envelope: Head, body: np.ndarray) -> tuple[Head, np.ndarray] | None:
         """Accept a message, or a piece of one, for this worker. Returns the envelope and body once it is complete."""

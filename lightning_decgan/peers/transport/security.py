@@ -35,6 +35,7 @@ from lightning_decgan.launch.invitation import WrongKey
 
 _MAGIC = b"decgan\x02"
 _SPAKE_BYTES, _NONCE_BYTES = 33, 32
+_DAY_SECONDS = 86_400.0  # `dial.py` keeps the deadline of a handshake
 _ALL_BYTES = 1 << 30  # a read of this size empties asyncio's buffer
 
 
@@ -146,7 +147,7 @@ def _finish(finish: Callable[[bytes], bytes], message: bytes) -> bytes:
 
 async def _encrypt(writer: asyncio.StreamWriter, secret: bytes, protocol: ssl._SSLMethod) -> None:
     try:
-        await writer.start_tls(_tls_context(secret, protocol))
+        await writer.start_tls(_tls_context(secret, protocol), ssl_handshake_timeout=_DAY_SECONDS)
     except ssl.SSLError as error:
         raise WrongKey from error
 

@@ -29,6 +29,7 @@ from lightning_decgan.peers.transport.place import Address, Place
 _log = logging.getLogger("lightning_decgan")
 
 _OLDER_WAITS_SECONDS = 1.0  # how long the older of two workers waits before it connects to the younger
+_PAIR_SECONDS = 0.25  # within a machine it waits this much longer for each pair of that machine's other workers
 _RETRY_SECONDS = 3.0  # the pause after a failed attempt to connect to a worker
 _UNREACHABLE_RETRY_SECONDS = 30.0  # the pause if the worker is already known to be unreachable
 _CONTACT_RETRY_SECONDS = 1.5  # the pause between two attempts at a contact address
@@ -74,11 +75,15 @@ class Switchboard:
             return
         if not self.links:
             self._place.read_file()
+        # A machine's workers may need long to connect to each other, and calls in both directions would double that.
+        local = {row.name for row in members.living if row.endpoint.machine == own.endpoint.machine}
+        busy_seconds = _PAIR_SECONDS * math.comb(len(local), 2)
         for row in members.living:
             if row.name not in self.links and row.endpoint.port:
                 is_older = _join_order(own) < _join_order(row)
                 first_attempt = now + _OLDER_WAITS_SECONDS if is_older else now
-                if self._due.setdefault(row.name, first_attempt) <= now:
+                delay = busy_seconds if is_older and row.name in local else 0.0
+                if self._due.setdefault(row.name, first_attempt) + delay <= now:
                     self.call(row)
         # Keep trying the contacts, so that a restarted first machine is found even by workers that it cannot reach.
         if members.is_open or not own.run:
@@ -185,7 +190,7 @@ class Switchboard:
         If `name` is not 0, only the worker with that name accepts the link.
         """
         ((kind, key),) = self._place.keys.items()
-        link, answer = await dial.call(*address, kind, key, self._greeting() | {"to": name})
+        link, answer = await dial.call(*address, kind, key, self._greeting() | {"to": name}, is_worker=True)
         if "refusal" in answer:
             link.close()
             if answer.get("is_final"):
