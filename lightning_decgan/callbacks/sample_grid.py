@@ -35,6 +35,8 @@ GAP_PIXELS, GAP_VALUE = 2, 96
 MOST_NAMED_ROWS = 20
 """Classes that have a row of their own."""
 
+_MOST_NAME_LETTERS = 80  # a longer name would widen every row of a picture
+
 REAL, LEGEND = "real.png", "legend.txt"
 """Beside the grids: the sheet of real images, and the names for which pictures have numbers."""
 
@@ -61,7 +63,7 @@ def image_grid(images: Tensor, columns: int = 8) -> Tensor:
     """
     if images.ndim != 4 or images.shape[1] not in (1, 3) or 0 in images.shape:
         raise ValueError(f"images must have the shape (n, 1 or 3, height, width), found {tuple(images.shape)}")
-    pixels = ((images.detach().float().cpu().clamp(-1, 1) + 1) * 127.5).round().to(torch.uint8)
+    pixels = images.detach().float().cpu().clamp(-1, 1).add_(1).mul_(127.5).round_().to(torch.uint8)
     factor = math.ceil(VISIBLE_SIDE_PIXELS / max(images.shape[2:]))
     pixels = pixels.repeat_interleave(factor, dim=2).repeat_interleave(factor, dim=3)
     count, channels, height, width = pixels.shape
@@ -104,6 +106,7 @@ def row_names(names: Sequence[str]) -> tuple[list[str], list[str]]:
     """Names for a picture, and a line of a legend for each that became a number.
 
     The font lacks some scripts, and those that run from right to left need a library that not every machine has.
+    A very long name becomes a number too.
 
     Example:
         >>> row_names(["кошка", "犬"])
@@ -114,7 +117,8 @@ def row_names(names: Sequence[str]) -> tuple[list[str], list[str]]:
     glyphs = FT2Font(_font_file()).get_charmap()
     shown, legend = [unicodedata.normalize("NFC", name) for name in names], []
     for number, name in enumerate(shown):
-        if any(ord(letter) not in glyphs or unicodedata.bidirectional(letter) in ("R", "AL") for letter in name):
+        is_unwritable = any(ord(each) not in glyphs or unicodedata.bidirectional(each) in ("R", "AL") for each in name)
+        if is_unwritable or len(name) > _MOST_NAME_LETTERS:
             shown[number] = f"#{number}"
             legend.append(f"in pictures, #{number} is {name}")
     return shown, legend

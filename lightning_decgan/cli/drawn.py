@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_decgan.callbacks.sample_grid import VISIBLE_SIDE_PIXELS
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.gan.sampling import seeded
 from lightning_decgan.utils.errors import UsageError
@@ -16,6 +17,7 @@ BATCH_SIZE = 256
 """So many samples have one seed for their latents."""
 
 _MOST_BATCHES = 2**20
+_MOST_PICTURE_PIXELS = 100_000_000  # of all frames together; drawing so many takes about 3 GB
 # The generator always gets this many latents, so that neither its own noise nor its rounding depends on the count.
 _AT_A_TIME = 32
 
@@ -67,6 +69,16 @@ def drawn_batches(
 def draw(model: DecentralizedGANModule, samples: int, **how: Any) -> Tensor:
     """Return all images of `drawn_batches`, on the CPU."""
     return torch.cat([batch.cpu() for batch in drawn_batches(model, samples, **how)])
+
+
+def check_picture_size(model: DecentralizedGANModule, images: int, options: str) -> None:
+    """Raise a UsageError if so many images are too large for one picture. `options` names what makes them fewer."""
+    height, width = model.sample(1, seed=0, ema=True, labels=model.classes_in_turn(1)).shape[-2:]
+    most = max(1, _MOST_PICTURE_PIXELS // max(height * width, VISIBLE_SIDE_PIXELS**2))
+    if images > most:
+        raise UsageError(
+            f"a picture holds at most {most:,} images of {width} x {height} pixels, found {images:,}; lower {options}"
+        )
 
 
 def latents_of(model: DecentralizedGANModule, seed: int, batch: int) -> Tensor:

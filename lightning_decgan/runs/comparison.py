@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -108,13 +107,12 @@ def _telling_keys(runs: Sequence[Run]) -> list[str]:
     """Return the typed options that differ, and as many others as it takes to tell all runs apart."""
     typed = dict.fromkeys(key for run in runs for key in run.typed or () if not key.startswith("hydra"))
     keys = [key for key in typed if key not in ("seed", "run_dir") and len({_value(run, key) for run in runs}) > 1]
+
+    def count_names(keys: Sequence[str]) -> int:
+        return len({tuple(_value(run, key) for key in keys) for run in runs})
+
     for key in differing_options(runs):
-        alike = (
-            pair
-            for pair in itertools.combinations(runs, 2)
-            if all(_value(pair[0], known) == _value(pair[1], known) for known in keys)
-        )
-        if any(_value(one, key) != _value(other, key) for one, other in alike):
+        if count_names([*keys, key]) > count_names(keys):
             keys.append(key)
     return keys
 

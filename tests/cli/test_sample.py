@@ -114,19 +114,37 @@ def test_a_class_is_found_also_if_its_umlaut_was_written_in_two_parts(checkpoint
 
 def test_a_row_for_each_class_and_for_each_worker(checkpoint, run, decgan, tmp_path):
     assert decgan("sample", checkpoint, "--by-class", "--columns", 3, "-o", "c.png", cwd=tmp_path).code == 0
-    assert size_of(tmp_path / "c.png")[1] > 10 * 48, "ten rows that can be seen"
+    assert size_of(tmp_path / "c.png")[1] == 10 * 50 + 2, "ten rows, no larger than their images"
     lines = decgan("sample", run, "--per-worker", "-o", "w.png", cwd=tmp_path).out.splitlines()
     assert [line.split(":")[0] for line in lines] == ["worker 0", "worker 1", "w.png"]
     assert all(0 < float(line.split()[6]) < 1 for line in lines[:2]), "near each other, and not the same"
     assert size_of(tmp_path / "w.png")[0] > 400
 
 
-def test_long_names_of_classes_leave_room_for_the_images(checkpoint, decgan, tmp_path, recwarn):
+def test_long_names_of_classes_leave_room_for_the_images(checkpoint, decgan, tmp_path):
     content = torch.load(checkpoint, weights_only=True)
     worm = "Animalia_Annelida_Clitellata_Haplotaxida_Lumbricidae_Lumbricus_terrestris"
-    torch.save(content | {"decgan_classes": [f"{number:05}_{worm}" for number in range(10)]}, tmp_path / "gan.ckpt")
-    assert decgan("sample", "gan.ckpt", "--by-class", "--columns", 3, cwd=tmp_path).code == 0
-    assert not [warning for warning in recwarn if "collapsed" in str(warning.message)]
+    names = [*(f"{number:05}_{worm}" for number in range(9)), 50 * worm]
+    torch.save(content | {"decgan_classes": names}, tmp_path / "gan.ckpt")
+    ended = decgan("sample", "gan.ckpt", "--by-class", "--columns", 3, cwd=tmp_path)
+    assert ended.out.splitlines()[:-1] == [f"in pictures, #9 is {50 * worm}"]
+    assert 400 < size_of(tmp_path / "classes.png")[0] - 3 * 50 < 800
+
+
+@pytest.mark.parametrize(
+    ("words", "images"),
+    [
+        ("sample CKPT -n 21", 21),
+        ("sample CKPT --by-class", 80),
+        ("sample RUN --per-worker", 24),
+        ("interpolate CKPT", 80),
+    ],
+)
+def test_a_picture_that_is_too_large_is_refused_at_once(run, checkpoint, refused, monkeypatch, words, images):
+    monkeypatch.setattr("lightning_decgan.cli.drawn._MOST_PICTURE_PIXELS", 20 * 48 * 48)
+    monkeypatch.delattr("lightning_decgan.cli.drawn.drawn_batches")
+    line = refused(*(str({"RUN": run, "CKPT": checkpoint}.get(word, word)) for word in words.split()))
+    assert f"a picture holds at most 20 images of 8 x 8 pixels, found {images}; lower --" in line
 
 
 # Walks
@@ -192,6 +210,14 @@ def test_the_timeline_of_a_run(run, decgan, tmp_path):
     with Image.open(tmp_path / "t.gif") as image:
         assert image.n_frames == 3, "one a grid; the last, repeated, becomes one that lasts longer"
         assert size_of(run / "samples" / "step-000004-consensus.png") == image.size
+
+
+def test_a_timeline_of_large_grids_has_fewer_frames(run, decgan, tmp_path, monkeypatch):
+    width, height = size_of(run / "samples" / "step-000004-consensus.png")
+    monkeypatch.setattr("lightning_decgan.cli.commands.timeline.MOST_PIXELS", 2 * width * height)
+    assert decgan("timeline", run, "-o", "t.gif", cwd=tmp_path).code == 0
+    with Image.open(tmp_path / "t.gif") as image:
+        assert image.n_frames == 2
 
 
 # What is refused

@@ -84,6 +84,11 @@ def test_every_topology_reports(workers, told):
         assert told(f"{name} --workers {workers}")[0].startswith(f"{name}, {workers} worker")
 
 
+def test_the_spectral_gap_of_very_many_workers_is_left_out(told):
+    _, facts = told("one_peer_exponential --workers 513")
+    assert facts["spectral gap"] == "computed for at most 512 workers"
+
+
 def test_many_workers_are_shortened(told):
     out, _ = told("complete --workers 300")
     assert "... and 236 more" in out
@@ -98,6 +103,7 @@ def test_many_workers_are_shortened(told):
         ("ring", "the following arguments are required: --workers"),
         ("ring --workers eight", "argument --workers: must be an integer from 1 to 100000, found eight"),
         ("ring --workers 0", "argument --workers: must be an integer from 1 to 100000, found 0"),
+        ("ring --workers 2000 --rounds 1000", "--workers times --rounds must be at most 1,000,000, found 2,000,000"),
         ("ring --workers 4 --colour", "unrecognized arguments: --colour"),
         ("ring --workers 4 --plot ring.docx", "argument --plot: must end in .png or .svg or .pdf, found ring.docx"),
         ("ring --workers 600 --plot ring.png", "workers must be at most 128 for a picture, found 600"),

@@ -52,11 +52,13 @@ def main(argv: Sequence[str]) -> int:
 
     from lightning_decgan.callbacks.sample_grid import image_grid, save_png, to_pil
     from lightning_decgan.cli.drawing.pictures import save_animation
-    from lightning_decgan.cli.drawn import latents_of, truncated
+    from lightning_decgan.cli.drawn import check_picture_size, latents_of, truncated
     from lightning_decgan.runs.trained import load_trained
 
     trained = load_trained(arguments.run, trust_targets=arguments.trust_targets)
     model, label = trained.model, trained.label(arguments.label)
+    frame_count = points * arguments.steps if moves else (points - 1) * arguments.steps + 1
+    check_picture_size(model, arguments.walks * frame_count, "--walks, --points or --steps")
     # Walk n begins at sample n of `decgan sample`, and is the same beside any number of others.
     anchors = torch.stack([latents_of(model, arguments.seed, point)[: arguments.walks] for point in range(points)])
     # A subclass may draw latents with more axes, and angles are those between whole latents.

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from lightning_decgan.cli.agent.inviting import hide_key, invite, printed
-from lightning_decgan.cli.arguments import Parser, announce_torch, number
+from lightning_decgan.cli.arguments import Parser, announce_torch, integer, number
 from lightning_decgan.launch.invitation import Invitation
 from lightning_decgan.utils.errors import UsageError, as_usage_error
 
@@ -51,8 +51,9 @@ def main(argv: Sequence[str]) -> int:
         help="of all workers, or of each (default: 100)",
     )  # fmt: skip
     parser.add_argument(
-        "--workers", type=int, metavar="N", help="default: as many as --step-ms or --gpus has numbers, or 2"
-    )
+        "--workers", type=integer(2, 100_000), metavar="N",
+        help="default: as many as --step-ms or --gpus has numbers, or 2",
+    )  # fmt: skip
     parser.add_argument(
         "--gpus", type=int, nargs="+", default=[1], metavar="N",
         help="of all machines, or of each; a machine with its GPUs counts as one worker (default: 1)",
@@ -66,8 +67,8 @@ def main(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(argv)
     steps, gpus, workers = arguments.step_ms, arguments.gpus, arguments.workers
     workers = max(len(steps), len(gpus), 2) if workers is None else workers
-    if workers < 2 or len(steps) not in (1, workers):
-        raise UsageError(f"--workers must be 2 or more, and as many as --step-ms has numbers, found {workers}")
+    if len(steps) not in (1, workers):
+        raise UsageError(f"--workers must be as many as --step-ms has numbers, found {workers}")
     if min(gpus) < 1 or len(gpus) not in (1, workers):
         raise UsageError(
             f"--gpus must be one number above 0, or one for each of {workers} machines, found {_words(gpus)}"

@@ -104,15 +104,16 @@ def _output(text: str) -> Path:
 
 def _grid(trained: TrainedModel, arguments: argparse.Namespace, path: Path, how: dict[str, Any]) -> None:
     from lightning_decgan.callbacks.sample_grid import image_grid, save_png
-    from lightning_decgan.cli.drawn import draw
+    from lightning_decgan.cli.drawn import check_picture_size, draw
 
+    check_picture_size(trained.model, arguments.samples, "--samples, or write them with -o FOLDER/")
     save_png(image_grid(draw(trained.model, arguments.samples, **how), arguments.columns), path)
 
 
 def _by_site(trained: TrainedModel, arguments: argparse.Namespace, path: Path, how: dict[str, Any]) -> None:
     sites = trained.table("--by-site").trained()
     rows = [(site.name, trained.labels_of_site(site.name, arguments.columns)) for site in sites]
-    _draw_rows(trained, rows, arguments.columns, path, "site by site", how)
+    _draw_rows(trained, rows, arguments.columns, path, how)
     for site in sites:
         print(f"{site.name}: {site.weight / sum(each.weight for each in sites):.0%} of the samples")
 
@@ -123,36 +124,40 @@ def _by_class(trained: TrainedModel, arguments: argparse.Namespace, path: Path, 
     names = dict(zip(trained.classes, trained.class_names, strict=False))
     labels = names if arguments.site is None else trained.table("--site").shares(arguments.site)
     rows = [(names[label], label) for label in labels]
-    for line in _draw_rows(trained, rows, arguments.columns, path, "class by class", how):
+    for line in _draw_rows(trained, rows, arguments.columns, path, how):
         print(line)
 
 
 def _draw_rows(
-    trained: TrainedModel, rows: Sequence[tuple[str, Any]], columns: int, path: Path, title: str, how: dict[str, Any]
+    trained: TrainedModel, rows: Sequence[tuple[str, Any]], columns: int, path: Path, how: dict[str, Any]
 ) -> list[str]:
     """Draw rows with these names and labels, all from the same latents. Return the legend, if names need one."""
+    from lightning_decgan.cli.drawn import check_picture_size, draw
+
+    check_picture_size(trained.model, len(rows) * columns, "--columns, or choose one --class or --site")
+    images = [draw(trained.model, columns, **how | {"labels": labels}) for _, labels in rows]
+    return _save_rows(images, [name for name, _ in rows], path)
+
+
+def _save_rows(rows: list[Tensor], names: Sequence[str], path: Path) -> list[str]:
+    """Write rows of images with a name beside each. Return the legend, if names need one."""
     import torch
 
-    from lightning_decgan.callbacks.sample_grid import row_names
-    from lightning_decgan.cli.drawing.pictures import Rows, draw_rows
-    from lightning_decgan.cli.drawn import draw
+    from lightning_decgan.callbacks.sample_grid import image_grid, row_names, save_png, with_row_names
 
-    images = torch.stack([draw(trained.model, columns, **how | {"labels": labels}) for _, labels in rows])
-    names, legend = row_names([name for name, _ in rows])
-    draw_rows(path, title, Rows(images, names))
+    save_png(with_row_names(image_grid(torch.cat(rows), len(rows[0])), names), path)
+    _, legend = row_names(names)
     return legend
 
 
 def _per_worker(trained: TrainedModel, arguments: argparse.Namespace, path: Path, how: dict[str, Any]) -> None:
-    import torch
+    from lightning_decgan.cli.drawn import check_picture_size, draw
 
-    from lightning_decgan.cli.drawing.pictures import Rows, draw_rows
-    from lightning_decgan.cli.drawn import draw
-
+    check_picture_size(trained.model, (1 + len(trained.shards)) * arguments.columns, "--columns")
     consensus = draw(trained.model, arguments.columns, **how)
     own = {worker: draw(model, arguments.columns, **how) for worker, model in trained.worker_models()}
     names = ["consensus", *(f"worker {worker}" for worker in own)]
-    draw_rows(path, "the same latents, worker by worker", Rows(torch.stack([consensus, *own.values()]), names))
+    _save_rows([consensus, *own.values()], names, path)
     for worker, images in own.items():
         distance = distance_from(consensus, images)
         print(f"worker {worker}: differs from the consensus {distance:.3f} times as much as two samples do")

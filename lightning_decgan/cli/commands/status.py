@@ -67,14 +67,14 @@ def describe(table: Table, losses: Sequence[Any] = ()) -> list[str]:
         worker: samples / seconds for worker, (seconds, samples) in speeds.items() if seconds and worker not in silent
     }
     lines = [("worker", "machine", "step", "steps/s", "share", "distance", "cannot reach")]
-    pairs = sorted(view.apart)
+    pairs = view.apart
     for worker in view.workers:
         row, cells = view.rows[worker], ("silent" if worker in silent else "begins", "", "", "")
         if worker in work:
             distance = f"{row.status['distance']:.3g}" if "distance" in row.status else ""
             share = f"{100 * work[worker] / sum(work.values()):.0f} %"
             cells = str(row.step), f"{1 / speeds[worker][0]:.1f}", share, distance
-        apart = " ".join(str(sum(pair) - worker) for pair in pairs if worker in pair)
+        apart = " ".join(str(other) for other in sorted(view.rows) if (min(worker, other), max(worker, other)) in pairs)
         lines.append((str(worker), row.endpoint.host, *cells, apart))
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     form = "  ".join(f"{{:{side}{width}}}" for side, width in zip("><>>>><", widths, strict=True))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from lightning_decgan.cli.arguments import Parser, integer
@@ -11,8 +12,8 @@ from lightning_decgan.utils.errors import UsageError
 LAST_FRAMES = 5
 """How often the last grid is repeated, so that it is seen."""
 
-MOST_FRAMES = 300
-"""Of a run that has drawn more grids, as many from its whole course."""
+MOST_FRAMES, MOST_PIXELS = 300, 400_000_000
+"""The limits of an animation. If a run's grids exceed one, fewer are taken from its whole course."""
 
 
 def main(argv: Sequence[str]) -> int:
@@ -32,7 +33,9 @@ def main(argv: Sequence[str]) -> int:
 
     from lightning_decgan.cli.drawing.pictures import save_animation
 
-    every = -(-len(grids) // MOST_FRAMES)
+    with Image.open(grids[-1], formats=("PNG",)) as last:
+        most_frames = min(MOST_FRAMES, math.ceil(MOST_PIXELS / (last.width * last.height)))
+    every = math.ceil(len(grids) / most_frames)
     frames = [Image.open(grid, formats=("PNG",)).copy() for grid in grids[::-every][::-1]]  # the last one always
     path = arguments.output or folder / "timeline.webp"
     print(save_animation([*frames, *frames[-1:] * LAST_FRAMES], path, arguments.milliseconds))

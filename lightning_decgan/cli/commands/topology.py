@@ -7,12 +7,13 @@ from collections.abc import Iterator, Sequence
 
 from lightning_decgan.cli.arguments import Parser, integer, number, picture
 from lightning_decgan.topology import TOPOLOGIES, Topology, build_topology
-from lightning_decgan.utils.errors import as_usage_error
+from lightning_decgan.utils.errors import UsageError, as_usage_error
 
 TOLERANCE = 1e-2
 """The fraction of the disagreement to which rounds and steps are counted."""
 
-MOST_ROUNDS, MOST_MATRIX_WORKERS, MOST_LISTED_WORKERS, MOST_RATED_WORKERS = 4, 16, 64, 2048
+MOST_ROUNDS, MOST_MATRIX_WORKERS, MOST_LISTED_WORKERS, MOST_RATED_WORKERS = 4, 16, 64, 512
+MOST_WORKERS_TIMES_ROUNDS = 1_000_000
 SAMPLED_STEPS = 64
 
 
@@ -53,6 +54,8 @@ def main(argv: Sequence[str]) -> int:
     )
     parser.add_argument("--plot", type=picture(".png", ".svg", ".pdf"), metavar="FILE", help="draw the graph")
     arguments = parser.parse_args(argv)
+    if (work := arguments.workers * arguments.rounds) > MOST_WORKERS_TIMES_ROUNDS:
+        raise UsageError(f"--workers times --rounds must be at most {MOST_WORKERS_TIMES_ROUNDS:,}, found {work:,}")
     with as_usage_error(ValueError, TypeError):
         topology = build_topology(arguments.topology, arguments.workers, seed=arguments.seed, rounds=arguments.rounds)
     if arguments.plot is not None:
@@ -94,6 +97,8 @@ def report(topology: Topology, rounds: int, megabytes: float) -> Iterator[str]:
         yield f"spectral gap               {topology.spectral_gap():.6g}"
         yield f"rounds to {TOLERANCE:g}             {needed}"
         yield f"steps to {TOLERANCE:g}              {math.ceil(needed / rounds)}"
+    else:  # the time for eigenvalues grows with the cube of the workers
+        yield f"spectral gap               computed for at most {MOST_RATED_WORKERS} workers"
     counts = _messages(topology, rounds)
     mean = sum(counts) / len(counts)
     spread = "" if min(counts) == max(counts) else f" on average, {min(counts)} to {max(counts)}"
