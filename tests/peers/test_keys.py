@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from lightning_decgan.engine.collective_calls import broadcast
 from lightning_decgan.peers import PeerError
 from lightning_decgan.peers.rendezvous import meeting
 from lightning_decgan.peers.rendezvous.meeting import meet
@@ -25,7 +26,6 @@ from lightning_decgan.peers.transport.link import Link
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.peers.transport.security import Key, home_key
-from lightning_decgan.strategy.like_ddp import broadcast
 from tests.distributed.workers import free_port, run_workers
 from tests.peers.processes import KEY, meet_in_vain, run
 from tests.peers.stranger import attack_ports, guess

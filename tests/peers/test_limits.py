@@ -14,6 +14,7 @@ import pytest
 import torch
 
 from lightning_decgan import Node
+from lightning_decgan.engine.collective_calls import broadcast
 from lightning_decgan.peers.protocols.transfer import Content, FileSender, download
 from lightning_decgan.peers.rendezvous.meeting import meet
 from lightning_decgan.peers.transport import dispatcher, limits
@@ -21,7 +22,6 @@ from lightning_decgan.peers.transport.limits import TooLarge
 from lightning_decgan.peers.transport.link import Lane, Link
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.peers.transport.place import Place
-from lightning_decgan.strategy.like_ddp import broadcast
 
 SECONDS = 60.0
 
