@@ -103,6 +103,7 @@ test-seeds: $(READY)  ## look for faults with seeds that the tests do not run: m
 		tests/distributed/test_records.py tests/distributed/test_stopped_jobs.py
 	$(BIN)/python -m tests.simulation.storm $(SEEDS)
 	$(BIN)/python -m tests.simulation.storm $(SEEDS) --devices 2 1 --groups
+	$(BIN)/python -m tests.simulation.storm $(SEEDS) --crashes
 	$(BIN)/python -m tests.simulation.composed $(SEEDS)
 
 coverage: $(READY)  ## which lines the tests reach: all but those that only run in worker processes

@@ -101,12 +101,13 @@ def main(folder: str, steps: int, width: int, least: int) -> None:
         older = disk / "lightning_logs" / "version_0"
         older.mkdir(parents=True)
         (older / "metrics.csv").write_text("of last week")
+    seldom = "SELDOM" in os.environ  # then no score is monitored, for which each epoch would end with a mean
     # The worst is that of the first epoch, so nothing is saved later.
-    saver = ModelCheckpoint(monitor="val_loss", mode="max", save_last=True)
+    saver = ModelCheckpoint(monitor=None if seldom else "val_loss", mode="max", save_last=True)
     callbacks = [diary, saver]
     if "AVERAGE" in os.environ:
         callbacks.append(StochasticWeightAveraging(1e-3, swa_epoch_start=1))
-    strategy, seldom = "decentralized_gossip", "SELDOM" in os.environ
+    strategy = "decentralized_gossip"
     if seldom:
         from lightning_decgan import DecentralizedGossipStrategy  # only here: the name must work without an import
 

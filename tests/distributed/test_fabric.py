@@ -250,8 +250,9 @@ def train(fabric):
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9999)
     layer, optimizer, schedule = fabric.setup(layer, optimizer, scheduler=schedule)
     steps = 0
-    while fabric.strategy.progress < 200 or not fabric.broadcast((folder / "end").exists()):
-        assert schedule.last_epoch == fabric.strategy.progress
+    progress = lambda: steps if "COUNTS_ITSELF" in os.environ else fabric.strategy.progress
+    while progress() < 200 or not fabric.broadcast((folder / "end").exists()):
+        assert schedule.last_epoch == progress()
         optimizer.zero_grad()
         fabric.backward((layer(torch.eye(2)[fabric.global_rank]) - 1).square().sum())
         optimizer.step()
@@ -275,7 +276,8 @@ def start(lab: Lab, *options: str, **settings) -> subprocess.Popen:  # noqa: F81
     return lab.start(*options, script=str(script), arguments=(str(lab.folder), json.dumps(settings)))
 
 
-def test_machines_begin_an_ordinary_loop_together_and_a_late_one_is_refused(lab):  # noqa: F811
+def test_machines_begin_an_ordinary_loop_together_and_a_late_one_is_refused(lab, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("COUNTS_ITSELF", "yes")
     for _ in range(2):  # whoever comes first begins the run
         start(lab, "--join", lab.invitation, "--wait", "600", min_workers=2)
     lab.wait_until((lab.folder / "workers-2").exists)

@@ -14,8 +14,8 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 
 class Model(BoringModel):
     def setup(self, stage):
-        small, equal, own = torch.tensor([os.getpid()]), torch.zeros(50 * 1024), torch.full([10 * 1024], os.getpid())
-        for tensor in (small, equal, own):
+        small, large = torch.tensor([os.getpid()]), torch.full([50 * 1024], float(os.environ.get("LARGE", 0)))
+        for tensor in (small, large):
             dist.broadcast(tensor, 0)
         print("the small one is", small.item(), flush=True)
 
@@ -29,7 +29,7 @@ Trainer(
 """
 
 
-def test_a_newcomer_gets_small_broadcasts_and_is_warned_of_a_large_one_that_differs(lab):  # noqa: F811
+def test_a_newcomer_gets_small_broadcasts_and_is_refused_for_a_large_one_that_differs(lab, monkeypatch):  # noqa: F811
     (script := lab.folder / "script.py").write_text(SCRIPT)
     logs = []
     for number, options in enumerate([("--address", "127.0.0.1", "--port", str(lab.port)), ("--join", lab.invitation)]):
@@ -39,5 +39,6 @@ def test_a_newcomer_gets_small_broadcasts_and_is_warned_of_a_large_one_that_diff
     first, late = ([line for line in log.splitlines() if "the small one is" in line] for log in logs)
     assert len(first) == 1
     assert late == first
-    assert "its own value of a broadcast of 80 kB, which differs" in logs[1]
-    assert "broadcast" not in logs[0]
+    monkeypatch.setenv("LARGE", "1")
+    assert lab.start("--join", lab.invitation, script=str(script)).wait(200) == 2
+    assert "broadcast a tensor of shape [51200] before the training" in lab.log(2).read_text()

@@ -238,6 +238,8 @@ def in_a_loop(folder, front_end, data):
     net = Network()
     optimizer = torch.optim.SGD(net.parameters(), 0.01)
     settings = {"data": data, "shared_attributes": ["mask"], "buffers": "average", "pace": "equal", "min_workers": 2}
+    if data is None:  # buffers that differ, and a metric's samples, would be refused
+        settings["own_attributes"] = ["shown", "norm.last"]
     if front_end == "node":
         begin_alone()
         node = Node(net, [optimizer], **settings)
@@ -251,8 +253,9 @@ def in_a_loop(folder, front_end, data):
         optimizer.step()
         if front_end == "node":
             node.step()
-    (metric := CatMetric()).update(sample("metric"))
-    metric.compute()
+    if data is not None:
+        (metric := CatMetric()).update(sample("metric"))
+        metric.compute()
     node.close() if front_end == "node" else node.average()
     return leaks(), [*net.mask.tolist(), *net.norm.running_mean.tolist()], lines.text
 

@@ -22,9 +22,10 @@ from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.errors import GroupBroken
 from tests.simulation.climbers import Climber
 
-STEPS, STEP_SECONDS, SAVE_EVERY = 72, 0.5, 12
+STEPS, STEP_SECONDS, SAVE_EVERY = 72, 0.5, 20
 TIMEOUT = timedelta(seconds=4)
 CRASHES = ("some", "all", "all", "source")
+MOST_TIMEOUTS = 2  # a command that finds nobody runs out of restarts
 LAG_STEPS, LOOK_SECONDS = 6, 0.2
 
 
@@ -51,6 +52,7 @@ class Command:
         for place, climber in self.current.items():
             worker, group = climber.worker, self.journal.group(place)
             is_final = worker.has_succeeded or getattr(worker.error, "code", None) == BAD_INPUT
+            is_final |= sum(isinstance(each.worker.error, TimeoutError) for each in self.all) >= MOST_TIMEOUTS
             is_waiting = place in self._starting or any(self.current[each].worker.is_alive for each in group)
             if not (is_final or is_waiting or self.journal.has(Note.OVER) or self.journal.has(Note.GIVEN_UP)):
                 for member in group:
@@ -88,7 +90,7 @@ class Crashes:
         for _ in range(self.draw.randint(1, 3)):
             until = self.lab.kernel.now + self.draw.uniform(0, 12)
             self.wait(lambda until=until: self.lab.kernel.now > until)
-            if max(batch.step for each in self.climbers for batch in each.batches) < STEPS - SAVE_EVERY:
+            if max(batch.step for each in self.climbers for batch in each.batches) < STEPS - 12:
                 self.crash(self.draw.choice(CRASHES))
         self.finish()
 
@@ -107,12 +109,14 @@ class Crashes:
     def wait(self, condition, seconds=250.0):
         """Let time pass until a condition holds or all commands have ended."""
         deadline = self.lab.kernel.now + seconds
-        while not condition() and not all(command.has_ended for command in self.commands):
+        while not condition():
             if self.lab.kernel.now > deadline:
                 self.lab.until(bool, 0.0)  # this fails, and says where the workers wait
             self.lab.wait(LOOK_SECONDS)
             for command in self.commands:
                 command.look()
+            if all(command.has_ended for command in self.commands):
+                return
 
     def finish(self):
         self.wait(bool)
@@ -139,9 +143,7 @@ class Crashes:
             error, name = climber.worker.error, climber.worker.name
             is_expected = error is None or isinstance(error, RunEnded | GroupBroken | SystemExit | TimeoutError)
             assert is_expected, f"{name}: {error!r}"
-            for batch in (batch for batch in climber.batches if not batch.is_stale):
-                is_whole = batch.height > 0.85 * batch.step - LAG_STEPS
-                assert is_whole, f"{name} has {batch.height:.0f} steps of training at step {batch.step}"
+        self._check_steps()
         self._check_beginnings()
         finished = [climber for climber in self.climbers if climber.worker.has_succeeded]
         assert finished, "the run has not gone on to its end"
@@ -149,9 +151,17 @@ class Crashes:
             assert climber.height > 0.85 * STEPS - LAG_STEPS, f"{climber.worker.name} ends with {climber.height:.0f}"
             assert torch.equal(climber.module.weight, finished[0].module.weight), "workers end with different weights"
 
+    def _check_steps(self):
+        """A dead worker takes its last few steps with it, so the weights may fall behind the step, but never leap."""
+        most_missing = 0.0
+        for batch in sorted(batch for climber in self.climbers for batch in climber.batches if not batch.is_stale):
+            missing = batch.step - batch.height
+            assert missing < most_missing + LAG_STEPS, f"the weights lack {missing:.0f} steps in {batch}"
+            most_missing = max(most_missing, missing)
+
     def _check_beginnings(self):
-        """The run never goes back behind a checkpoint that it has saved."""
+        """The run never goes back behind a checkpoint that it has saved. After its end, nobody is left to say so."""
         batches = sorted(batch for climber in self.climbers for batch in climber.batches)
-        for saved_at, step in (saved for climber in self.climbers for saved in climber.saves):
+        for saved_at, step in (saved for climber in self.climbers for saved in climber.saves if saved[1] < STEPS):
             later = [batch.step for batch in batches if batch.time > saved_at + 3]
             assert min(later, default=step) >= step - LAG_STEPS, f"the run has gone back behind its step {step}"

@@ -9,6 +9,7 @@ from tests.simulation.runners import simulate
 from tests.simulation.storm import storm
 
 HAVE_FOUND_FAULTS = (7, 11, 202, 460, 597, 671, 738, 757, 876)
+CRASHES = (6, 89)
 
 
 @functools.cache
@@ -24,6 +25,11 @@ def test_machines_with_several_devices_outlive_a_storm(seed, devices):
 @pytest.mark.parametrize(("seed", "devices"), [(1035, [2, 1])], ids=str)
 def test_groups_outlive_a_storm(seed, devices):
     simulate(storm, seed, devices, True, seed=seed)
+
+
+@pytest.mark.parametrize("seed", CRASHES)
+def test_a_run_outlives_crashes_of_several_workers(seed):
+    simulate(storm, seed, (1,), False, True, seed=seed)
 
 
 @pytest.mark.parametrize("seed", HAVE_FOUND_FAULTS)

@@ -25,7 +25,7 @@ from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.membership.members import FINISHED, TICK_SECONDS, Row, View
 from lightning_decgan.peers.rendezvous import meeting
-from lightning_decgan.peers.rendezvous.election import Election, command_of
+from lightning_decgan.peers.rendezvous.election import Election, command_of, has_company
 from lightning_decgan.peers.rendezvous.entrance import Entrance
 from lightning_decgan.peers.rendezvous.launcher import Launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
@@ -158,7 +158,7 @@ class ElasticLauncher(Launcher):
                 raise PeerError("the training has ended; there is nothing to take part in any more")
             is_nobody_there = all(isinstance(problems.get(contact), ConnectionRefusedError) for contact in others)
             is_alone = may_begin and is_nobody_there
-            if "bid" in members.own.status and (is_alone or self._election.has_rivals(mesh)):
+            if "bid" in members.own.status and (is_alone or has_company(mesh)):
                 if reason := self._election.explain_wait(mesh):
                     began = time.perf_counter()
                     return reason
@@ -200,8 +200,9 @@ class ElasticLauncher(Launcher):
                 return f"training waits a minute at most for {expected_guests - len(guests)} more workers"
         if len(others) + 1 < founders:
             return f"training waits for {founders} workers; so far: {len(others) + 1}"
+        begins_again = not self._is_new and has_company(mesh)
         was_told_to_join = self._first_invitation.address != self._launch.address
-        if was_told_to_join and not self._election.has_rivals(mesh):
+        if was_told_to_join and not begins_again:
             address = self._invitations[0].address
             # Two private networks may use the same address.
             advice = explain_private_address(address, self._first_invitation.port)
@@ -209,7 +210,7 @@ class ElasticLauncher(Launcher):
                 advice = f", as this machine has that address. If you meant a machine elsewhere: {advice}"
             _log.warning("nobody answers at %s: a run begins here%s", address, advice)
         own_address = mesh.place.address or self._invitations[0].address
-        if self._election.has_rivals(mesh):  # the first invitation may be another machine's
+        if begins_again:  # the first invitation may be another machine's
             own_address = mesh.members.own.endpoint.address or own_address
         mesh.update(endpoint=mesh.members.own.endpoint._replace(address=own_address))
         meeting.found(mesh, others)

@@ -52,10 +52,6 @@ class Election:
         step = saved.step if saved else int(self._journal.text(Note.STATE_TAKEN) or -1)
         return [training.number if training else 0, bool(saved and saved.can_resume), step, -self._former_number]
 
-    def has_rivals(self, mesh: Mesh) -> bool:
-        """Whether a restarted worker of another command is in sight."""
-        return any(command_of(row) != command_of(mesh.members.own) for row in _bidders(mesh.members.living))
-
     def explain_wait(self, mesh: Mesh) -> str:
         """Return why this worker may not begin the run, or "" if it may."""
         living, now = mesh.members.living, time.monotonic()
@@ -64,7 +60,7 @@ class Election:
             return "the run has not begun yet"
         if not _has_best_bid(mesh):
             return "all workers were lost, and another machine begins the run again from its checkpoint"
-        present = {command_of(row) for row in (mesh.members.own, *_bidders(living))}
+        present = {command_of(row) for row in (mesh.members.own, *living)}
         recent = {command for command, seen in self._last_seen.items() if now - seen < _RETURN_SECONDS}
         if recent - present:
             return "this worker waits a minute at most for machines that may still train, or have a newer checkpoint"
@@ -85,6 +81,11 @@ def check_run_lives(mesh: Mesh) -> None:
             refuse("all workers were lost, and no machine has a checkpoint from which the run can go on")
         if _bidders(members.living) and _has_best_bid(mesh):
             raise SystemExit(JOINS_AGAIN)
+
+
+def has_company(mesh: Mesh) -> bool:
+    """Whether a worker of another command is in sight. Without one, this machine may only be cut off from the run."""
+    return any(command_of(row) != command_of(mesh.members.own) for row in mesh.members.living)
 
 
 def command_of(row: Row) -> str:
