@@ -24,7 +24,7 @@ from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
 from lightning_decgan.gossip.joining import entry
 from lightning_decgan.gossip.joining.fetching import Copy, Fetcher
-from lightning_decgan.gossip.joining.front_end import Training
+from lightning_decgan.gossip.joining.front_end import Training, device_of
 from lightning_decgan.gossip.joining.server import Age, CopyServer
 from lightning_decgan.gossip.model.inventory import named_tensors
 from lightning_decgan.gossip.progress.clock import Clock
@@ -188,7 +188,7 @@ class Joiner:
         plain: Any = None  # the copy as plain values, which the group can share
         if fetched is not None:
             plain = [fetched.state, list(fetched.age), fetched.form, self._mesh.members.own.run]
-        plain = worker.group.share("a copy of the training", plain)
+        plain = worker.group.share("a copy of the training", plain, device=device_of(self._training))
         if plain is None:
             return None
         state, fields, form, run = plain

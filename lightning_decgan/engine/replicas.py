@@ -183,7 +183,7 @@ class Replicas:
         if self._group.rank == source:
             self._group.share(what, [owner.state_dict() for owner in owners], source)
             return
-        states: list[dict[str, Any]] = self._group.share(what, None, source)
+        states: list[dict[str, Any]] = self._group.share(what, None, source, self._trained()[0].device)
         for owner, state in zip(owners, states, strict=False):
             if owner is self.scaler:
                 owner.load_state_dict(state)

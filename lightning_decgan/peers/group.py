@@ -11,7 +11,9 @@ methods cost nothing.
 from __future__ import annotations
 
 import copy
+import io
 import json
+import pickle
 import threading
 import time
 from collections import defaultdict, deque
@@ -28,7 +30,7 @@ from torch.utils._pytree import tree_leaves
 from lightning_decgan.peers.errors import GroupBroken, PeerError, shorten_tracebacks
 from lightning_decgan.peers.membership.members import FINISHED, GROUP_BROKEN, TICK_SECONDS
 from lightning_decgan.peers.protocols.collectives import Collectives
-from lightning_decgan.peers.protocols.objects import pack, unpack
+from lightning_decgan.peers.protocols.objects import pack, unpack, unpickle
 from lightning_decgan.peers.protocols.transfer import check_not_over
 from lightning_decgan.peers.transport.local import LocalBackend
 from lightning_decgan.utils.casting import flattened
@@ -36,6 +38,7 @@ from lightning_decgan.utils.casting import flattened
 _T = TypeVar("_T")
 
 _SLOT_BYTES, _LENGTH_BYTES = 1024, 8  # what is longer than a slot takes a second collective
+_CPU = torch.device("cpu")
 _BUCKET_BYTES = 32 << 20
 _INTERRUPT_SECONDS = 3.0  # a shorter wait may be a part of a batch, which is better finished
 _PARTING_SECONDS = 2.0  # how long the last message of a member that has left may still take
@@ -217,8 +220,11 @@ class Group:
         """Replace tensors with those of the member `source`."""
         self._in_buckets(tensors, lambda backend, flat, check: backend.broadcast(flat.view(torch.uint8), source, check))
 
-    def share(self, what: str, state: _T | None, source: int = 0) -> _T:
-        """Return the source's plain values and tensors on all members. The others get them in main memory."""
+    def share(self, what: str, state: _T | None, source: int = 0, device: torch.device = _CPU) -> _T:
+        """Return the source's plain values and tensors on all members. The others get them in main memory.
+
+        Within one site, other objects are shared too. The tensors within those go to `device`.
+        """
         if self._backend is None:
             return state  # type: ignore[return-value]
         is_source = self.rank == source
@@ -229,11 +235,19 @@ class Group:
             packed = torch.from_numpy(outline if is_source else np.empty(size_bytes, np.uint8))
             self.broadcast([packed], source)
             if not is_source:
-                state = unpack(packed.numpy())
+                state = self._unpack(packed.numpy(), device)
                 state = _replaced(state, _dense_tensors(state), "cpu")
             for tensor in _dense_tensors(state):  # one by one, so that a GPU's tensors are not all in memory twice
                 self.broadcast([tensor.cpu().contiguous()], source)
         return state  # type: ignore[return-value]
+
+    def _unpack(self, packed: np.ndarray, device: torch.device) -> Any:
+        try:
+            return unpack(packed)
+        except pickle.UnpicklingError:
+            if not self._collectives.may_unpickle():
+                raise
+            return unpickle(io.BytesIO(packed.data), device)
 
     def _in_buckets(self, tensors: Sequence[Tensor], run: Callable[[LocalBackend, Tensor, Any], None]) -> None:
         """Run a collective on flat copies of the tensors, and copy the results back without telling autograd."""

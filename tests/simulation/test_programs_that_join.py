@@ -8,7 +8,7 @@ import torch
 from lightning.pytorch import LightningModule
 from torch.utils.data import DataLoader
 
-from lightning_decgan import DecentralizedGossipStrategy
+from lightning_decgan import DecentralizedGossipStrategy, Node
 from tests.distributed import workers
 from tests.distributed.models import make_trainer
 from tests.simulation.runners import simulated
@@ -53,6 +53,62 @@ def test_a_joiner_whose_own_schedule_has_run_out_follows_the_runs_rates(lab):
     assert len(later) > 15
     assert [second.result[step] for step in later] == pytest.approx([first.result[step] for step in later], rel=0.05)
     assert [len(worker.said("follows the run's")) for worker in (first, second)] == [0, 1]
+
+
+class Counter:
+    def __init__(self):
+        self.steps = torch.zeros(())
+
+
+class Counting(torch.optim.SGD):
+    def step(self, closure=None):
+        self.state[self.param_groups[0]["params"][0]].setdefault("counter", Counter()).steps += 1
+        return super().step(closure)
+
+
+def count_steps(other_object=None, **settings):
+    model = torch.nn.Linear(1, 1)
+    optimizer = Counting(model.parameters())
+    with Node(model, [optimizer], **settings) as node:
+        while node.progress < 40:
+            time.sleep(0.5)
+            model(torch.ones(1)).backward()
+            optimizer.step()
+            optimizer.state[model.weight]["other"] = {"lambda": lambda: 0, "optimizer": optimizer}.get(other_object)
+            node.step()
+    return optimizer.state[model.weight]["counter"].steps.item()
+
+
+@simulated
+def test_a_group_of_the_same_site_gets_the_objects_in_an_optimizers_state(lab):
+    program = partial(count_steps, data="shared", group_devices=True)
+    first = lab.run(program)
+    lab.wait(10)
+    leader, follower = lab.run_several([program] * 2, lab.network.add(), first.machine)
+    lab.finish()
+    assert first.result == 40
+    assert 30 < leader.result == follower.result <= 40
+
+
+@pytest.mark.parametrize(
+    ("data", "other_object", "problem"),
+    [
+        ("own", None, "Counter, and machines with data of their own unpickle nothing"),
+        (None, None, "--data shared"),
+        ("shared", "lambda", "cannot pickle"),
+        ("shared", "optimizer", "refers to the optimizer"),
+    ],
+    ids=["own data", "data that cannot be compared", "a lambda", "the optimizer itself"],
+)
+@simulated
+def test_a_joiner_that_cannot_get_such_objects_is_told_the_optimizer_and_the_cure(lab, data, other_object, problem):
+    first = lab.run(partial(count_steps, other_object, data=data))
+    lab.wait(5)
+    second = lab.run(partial(count_steps, data=data), join=first.machine)
+    lab.finish()
+    assert (first.result, second.error.code) == (40, 2)
+    assert second.said(problem)
+    assert second.said("Let the state_dict() of Counting")
 
 
 class AsksForRanks(Decays):

@@ -4,26 +4,29 @@ from __future__ import annotations
 
 import logging
 import math
+import pickle
 import secrets
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple, NoReturn
 
+import torch
 from torch import Tensor
 
 from lightning_decgan.gossip.joining import packing
 from lightning_decgan.gossip.joining.entry import sources
-from lightning_decgan.gossip.joining.front_end import Training, optimizer_states
+from lightning_decgan.gossip.joining.front_end import Training, device_of, optimizer_states
 from lightning_decgan.gossip.joining.roles import is_large, parameters_of
 from lightning_decgan.gossip.joining.server import COPY, Age, Request, digest_layout
 from lightning_decgan.gossip.joining.unsaved import UNSAVED_KEY, load_unsaved
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.profile import is_known
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.membership.members import TICK_SECONDS, Row
-from lightning_decgan.peers.protocols.objects import unpack
+from lightning_decgan.peers.protocols.objects import unpack, unpickle
 from lightning_decgan.peers.protocols.transfer import (
     BREAK_TIMEOUTS,
     Content,
@@ -82,6 +85,7 @@ class Fetcher:
         interrupt: Callable[[], None],
     ) -> None:
         self._mesh, self._training, self._origin, self._interrupt = mesh, training, origin, interrupt
+        self._sharing = sharing
         module = training.modules()[0]
         kept = sharing.kept_buffers(module)
         buffers = {name: each for name, each in module.named_buffers() if id(each) not in kept and is_large(each)}
@@ -171,6 +175,8 @@ class Fetcher:
         if not inbox:
             raise WorkerLost(f"the connection to worker {worker} has changed or ended before it sent {COPY}")
         answer: dict[str, Any] = inbox.popleft().head
+        if "unpicklable" in answer:
+            self._refuse_objects(f"it holds an object that worker {worker} cannot pickle ({answer['unpicklable']})")
         if "error" in answer:
             raise PeerError(f"worker {worker} cannot send {COPY}: {answer['error']}")
         return answer
@@ -231,13 +237,40 @@ class Fetcher:
             for optimizer in filter(is_known, training.optimizers()):
                 optimizer.state.clear()  # or the moments would be in memory twice
         with content.at(0) as file:
-            copy = unpack(file)
+            copy = self._unpack(file)
         own = self._own | {fingerprint: self._own[name] for name, fingerprint in self._fingerprints.items()}
         if "origin" in copy:  # missing tensors are filled in from the current weights
             origin.tensors = packing.restore(copy["origin"], own, {}, reserve)
         for key in ("state_dict", UNSAVED_KEY):
             self._use_in_place(copy["training"][key])
         return Copy(packing.restore(copy.pop("training"), own, origin.tensors, reserve), Age(*copy["age"]), form)
+
+    def _unpack(self, file: IO[bytes]) -> Any:
+        """Read a copy. If it holds other objects than tensors, unpickle it within one site, and else refuse to join."""
+        with suppress(pickle.UnpicklingError):
+            return unpack(file)
+        file.seek(0)
+        classes = torch.serialization.get_unsafe_globals_in_checkpoint(file)
+        kinds = [*map(type, self._training.optimizers())]
+        if self._sharing.is_private() or self._mesh.limits.is_between_sites():
+            self._refuse_objects(
+                f"it holds {', '.join(classes)}, and machines with data of their own unpickle nothing",
+                ". If the machines' data is the same or not confidential, starting all with --data shared serves too",
+            )
+        if any(f"{kind.__module__}.{kind.__qualname__}" in classes for kind in kinds):
+            self._refuse_objects("it holds an object that refers to the optimizer, and would here steer a copy of it")
+        file.seek(0)
+        try:
+            return unpickle(file, device_of(self._training))
+        except (AttributeError, ImportError) as error:
+            self._refuse_objects(f"it holds an object whose class this machine lacks ({error})")
+
+    def _refuse_objects(self, problem: str, other_cure: str = "") -> NoReturn:
+        optimizers = ", ".join(dict.fromkeys(type(each).__name__ for each in self._training.optimizers()))
+        refuse(
+            f"this worker cannot join with {COPY}: {problem}. Let the state_dict() of {optimizers}, and of schedulers"
+            f" and callbacks, return only tensors and plain values{other_cure}"
+        )
 
     def _use_in_place(self, weights: dict[str, Any]) -> None:
         """Put in this worker's own tensors where they stay as they are. A frozen network then needs no more memory."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol
 
+import torch
 from torch.nn import Module
 from torch.optim import Optimizer
 
@@ -31,6 +32,11 @@ class Training(Protocol):
 
     def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
         """Load the result of `copy`; `is_new` is false if this worker has trained in the run before."""
+
+
+def device_of(training: Training) -> torch.device:
+    """Return the device of the model's first parameter."""
+    return next(training.modules()[0].parameters()).device
 
 
 def optimizer_states(copy: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Hashable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from pickle import PicklingError
 from typing import Any, NamedTuple
 
 import torch
@@ -144,8 +145,10 @@ class CopyServer:
                     answer = {"ticket": chain.offer.ticket}
             answer["form"] = form
         except Exception as error:  # the newcomer would keep waiting
-            _log.warning("%s could not be written to a temporary file: %r", COPY, error)
-            answer = {"error": type(error).__name__ if is_private else repr(error)}
+            cause = error.__context__ if isinstance(error.__context__, OSError) else error  # torch hides a full disk
+            _log.warning("%s could not be written to a temporary file: %r", COPY, cause)
+            kind = "unpicklable" if isinstance(cause, PicklingError | AttributeError | TypeError) else "error"
+            answer = {kind: type(cause).__name__ if is_private else repr(cause)}
         finally:
             chain.is_packing = False
             mesh.notify()

@@ -48,6 +48,18 @@ def unpack(packed: np.ndarray | IO[bytes]) -> Any:
         return torch.load(file, map_location="cpu", weights_only=True)
 
 
+def unpickle(file: IO[bytes], device: torch.device) -> Any:
+    """Deserialise the result of `pack` with any objects in it. Call this only if all workers form one site.
+
+    Nobody will move the tensors within such objects, so those that were not on the sender's CPU are put on `device`.
+    """
+
+    def place(storage: Any, location: str) -> Any:
+        return torch.serialization.default_restore_location(storage, location if location == "cpu" else str(device))
+
+    return torch.load(file, map_location=place, weights_only=False)
+
+
 class Objects:
     """Serialises any object with pickle while `is_trusted()` is true, and otherwise only what `unpack` can read."""
 
