@@ -48,11 +48,12 @@ from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.assignable import AssignableSettings
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
-from lightning_decgan.strategy.checkpoints.format import WholeFiles
+from lightning_decgan.strategy.checkpoints.format import WholeFiles, damaged
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
 from lightning_decgan.utils.checks import check_choice
+from lightning_decgan.utils.damage import is_damaged_file
 
 if TYPE_CHECKING or PACKAGE == "lightning.pytorch":
     from lightning.fabric.strategies import DDPStrategy, Strategy
@@ -493,6 +494,8 @@ class _Checkpoints(WholeFiles):
     @override
     def load_checkpoint(self, path: Any, map_location: Any = "cpu", weights_only: bool | None = None) -> dict[str, Any]:
         warn_of_old_torch()
+        if is_damaged_file(path):
+            raise damaged(path)
         filesystem, _ = fsspec.core.url_to_fs(str(path))
         with filesystem.open(str(path), "rb") as file:
             return torch.load(file, map_location, weights_only=weights_only)

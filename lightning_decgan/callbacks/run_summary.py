@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import platform
+import re
 import signal
 import sys
 import time
@@ -20,12 +21,17 @@ from lightning_decgan.compat.lightning_api import Callback, LightningModule, SIG
 from lightning_decgan.launch.exits import JOINS_AGAIN
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.files import write_json_atomically
+from lightning_decgan.utils.terminal import after_failure
 
 REFRESH_SECONDS = 10.0
 """Seconds between two writings while training: a run whose workers are killed leaves at most so much untold."""
 
 PACKAGES = ("lightning_decgan", "torch", "lightning", "pytorch_lightning", "torchmetrics")
 COUNTERS = ("bytes_sent", "wait_seconds", "late_steps", "rejected")
+
+# In a traceback: the first line of an exception, and the words between two exceptions.
+_RAISED = re.compile(r"^  File .*\n(?:  .*\n)*(\S.*)", re.MULTILINE)
+_DURING = "During handling of the above exception, another exception occurred:"
 
 
 class RunSummary(Callback):
@@ -148,7 +154,8 @@ class RunSummary(Callback):
         if trainer.state.fn != TrainerFn.FITTING:
             return
         if self._written:
-            self._write(trainer, "failed", cause_of(exception))
+            with after_failure(f"writing {self.path}"):
+                self._write(trainer, "failed", cause_of(exception))
             self._looked, self._validates = None, False  # the next fit may go on from a checkpoint's counts
         else:
             # This process only started the workers (spawn, fork), in which Lightning calls no hook when they fail: what
@@ -220,6 +227,8 @@ class RunSummary(Callback):
 def mark_failed(path: Path, error: str) -> None:
     """Makes a summary say that its run failed, if the worker that writes it has not: it may be gone.
 
+    If the file cannot be read or written, as on a full disk, that is only logged.
+
     Example:
         >>> import tempfile
         >>> path = Path(tempfile.mkdtemp()) / "summary.json"
@@ -228,18 +237,19 @@ def mark_failed(path: Path, error: str) -> None:
         >>> json.loads(path.read_text())
         {'status': 'failed', 'error': 'killed'}
     """
-    summary = json.loads(path.read_text()) if path.is_file() else {"status": "running"}
-    if summary["status"] != "failed":
-        write_json_atomically(path, summary | {"status": "failed", "error": error})
+    with after_failure(f"writing {path}"):
+        summary = json.loads(path.read_text()) if path.is_file() else {"status": "running"}
+        if summary["status"] != "failed":
+            write_json_atomically(path, summary | {"status": "failed", "error": error})
 
 
 def cause_of(error: BaseException) -> str:
-    r"""An exception in one line; of one that a worker raised in its process, the worker's own last line.
+    r"""An exception in one line, after the one during whose handling it was raised. A worker's comes as a traceback.
 
     Example:
         >>> cause_of(ValueError("rounds must be >= 1")), cause_of(SystemExit(143)), cause_of(SystemExit(255))
         ('ValueError: rounds must be >= 1', 'ended by SIGTERM', 'SystemExit: 255')
-        >>> cause_of(RuntimeError("-- Process 1 terminated: --\nTraceback ...\nKeyError: 'x'"))
+        >>> cause_of(RuntimeError("-- Process 1 terminated:\n  File a.py, line 3\n    sizes['x']\nKeyError: 'x'"))
         "KeyError: 'x'"
     """
     is_sigterm = isinstance(error, SIGTERMException) or getattr(error, "code", None) == 128 + signal.SIGTERM
@@ -253,7 +263,10 @@ def cause_of(error: BaseException) -> str:
         return "the others had evicted this worker; it was started again, and goes on in a new folder"
     if isinstance(error, KeyboardInterrupt):
         return "interrupted"
-    lines = str(error).strip().splitlines()
-    if len(lines) > 1:
-        return lines[-1]
-    return f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
+    text = str(error).strip()
+    causes = [found[-1] for part in text.split(_DURING) if (found := _RAISED.findall(part))]
+    if not causes:
+        causes = [f"{type(error).__name__}: {' '.join(text.split())}".removesuffix(": ")]
+    if isinstance(error.__context__, Exception) and not error.__suppress_context__:
+        causes.insert(0, cause_of(error.__context__))
+    return "; and then ".join(dict.fromkeys(causes))

@@ -19,6 +19,7 @@ from lightning_decgan.compat.lightning_api import (
 )
 from lightning_decgan.compat.patches import Proxy, patch, patch_class, patched
 from lightning_decgan.strategy.internals import REST_KEY, batches_done, logs_learning_rates, validation_loop
+from lightning_decgan.utils.terminal import after_failure
 
 
 def watch_length(trainer: Any) -> None:
@@ -163,7 +164,8 @@ class FirstHooks(Callback):
 
     def on_exception(self, trainer: Any, pl_module: LightningModule, exception: BaseException) -> None:
         """Save this machine's model if it is leaving the run."""
-        trainer.strategy.logs.write_rows(is_last_call=True)
+        with after_failure("logging the last values"):
+            trainer.strategy.logs.write_rows(is_last_call=True)
         trainer.strategy.steps.own_model.save_on_leaving(exception)
 
 

@@ -70,6 +70,7 @@ from lightning_decgan.strategy.startup import finished_fits, start
 from lightning_decgan.strategy.worker_processes import ScriptLauncher, SpawnLauncher
 from lightning_decgan.utils.checks import check_choice
 from lightning_decgan.utils.temporary import changed
+from lightning_decgan.utils.terminal import after_failure
 
 if TYPE_CHECKING:
     from lightning_decgan.compat.lightning_api import Trainer
@@ -680,6 +681,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         run = self.run
         engine = self.engine
         steps = self.steps
+        guarded = after_failure if run.module is not None and self.trainer.interrupted else nullcontext
         if engine is not None and steps is not None:
             trainer = self.trainer
             # If a resumed run had nothing left to train, Lightning has skipped the final hooks.
@@ -697,14 +699,17 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             run.stage = None
             run.accesses = AccessTracker()
             steps.close()
-            engine.release()
-        self.logs.write_rows(is_last_call=True)
+            with guarded("ending the gossip"):
+                engine.release()
+        with guarded("logging the last values"):
+            self.logs.write_rows(is_last_call=True)
         self.evaluations.end()
         self.evaluations.end_predictions()
         run.is_training = False  # the hooks that follow may save more checkpoints
         self.checkpoints.loader.restored = None
         self.checkpoints.loader.rest_of_epoch = None
-        self.checkpoints.finish()
+        with guarded("writing a checkpoint"):
+            self.checkpoints.finish()
         if self._peers is not None:
             self._peers.collectives.outlive_losses = self.is_open
             # Collectives are matched by their position in the training. Those that follow get one after the last epoch.

@@ -14,10 +14,11 @@ import secrets
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+import traceback
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from multiprocessing import connection
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.multiprocessing as mp
@@ -53,6 +54,7 @@ _log = logging.getLogger("lightning_decgan")
 
 _LOOK_SECONDS = 0.5  # how often the parent process checks its workers while it waits for their results
 _END_SECONDS = 5.0  # how long workers may take to exit by themselves after one has failed
+_TRACEBACK_BYTES = 1 << 16  # of a longer traceback, the parent process gets the end
 
 
 # The first Trainer starts the script's other workers, and later Trainers reuse them.
@@ -175,15 +177,18 @@ class SpawnLauncher(_MultiProcessingLauncher):
         os.environ["MASTER_PORT"] = str(self._strategy.cluster_environment.main_port)
         context = mp.get_context(self._start_method)
         have_met = context.RawValue("b", 0)
+        # torch would write a worker's traceback into a file, which fails on a full disk.
+        tracebacks = [context.RawArray("c", _TRACEBACK_BYTES) for _ in range(self._strategy.num_processes)]
         results_reader, results_writer = context.Pipe(duplex=False)
         global_states = _GlobalStateSnapshot.capture() if self._start_method == "spawn" else None
         self._strategy.run_name = secrets.token_hex(16)
         # Send parameters by value: torch would put them into /dev/shm, which has only 64 MB in a container.
         torch_reducer = patch_pickling(Parameter, _by_value)
+        arguments = trainer, function, args, kwargs, results_writer, have_met, global_states, own_files.digests
         try:
             started = mp.start_processes(
-                self._work,
-                args=(trainer, function, args, kwargs, results_writer, have_met, global_states, own_files.digests),
+                _keep_traceback,
+                args=(tracebacks, self._work, *arguments),
                 nprocs=self._strategy.num_processes,
                 start_method=self._start_method,
                 join=False,
@@ -193,7 +198,10 @@ class SpawnLauncher(_MultiProcessingLauncher):
         self.procs = started.processes
         results_writer.close()
         try:
-            output, lost, digests = self._wait(started, results_reader, have_met)
+            message = self._wait(results_reader, have_met)
+            if message is None:
+                _raise_failure(started, tracebacks, range(len(self.procs)))
+            output, lost, digests = message
             own_files.digests.update(digests)
             self._already_fit |= trainer.state.fn == TrainerFn.FITTING
             self._recover_results_in_main_process(output, trainer)
@@ -201,7 +209,7 @@ class SpawnLauncher(_MultiProcessingLauncher):
                 if local_rank not in lost:  # the worker may still be writing results of its own
                     process.join(self._strategy.settings.world_timeout.total_seconds())
                     if process.exitcode:
-                        _raise_error_of(started, local_rank)
+                        _raise_failure(started, tracebacks, [local_rank])
         finally:
             _end(self.procs)
             if trainer.is_global_zero:
@@ -233,8 +241,8 @@ class SpawnLauncher(_MultiProcessingLauncher):
                 " Trainer with fit(ckpt_path=...) goes on where this one ended"
             )
 
-    def _wait(self, started: mp.ProcessContext, results_reader: connection.Connection, have_met: Any) -> Any:
-        """Wait for the message of the first surviving worker, and return it.
+    def _wait(self, results_reader: connection.Connection, have_met: Any) -> Any:
+        """Wait for the message of the first surviving worker, and return it; None if the workers have failed.
 
         It holds that worker's results, the local ranks of the lost workers, and the SHA-256 hashes of the checkpoints
         with pickled objects that it has written (`own_files.py`).
@@ -245,13 +253,14 @@ class SpawnLauncher(_MultiProcessingLauncher):
                 try:
                     return pickle.loads(results_reader.recv_bytes())  # noqa: S301  # from a child process of this one
                 except EOFError:
-                    break  # all workers have exited
+                    # A process closes its end of the pipe a moment before it has an exit code.
+                    for process in self.procs:
+                        process.join(self._strategy.settings.world_timeout.total_seconds())
+                    return None
+            if not living:  # a process that a worker has started keeps the pipe open
+                return None
             if not have_met.value and any(process.exitcode for process in self.procs):
-                break  # the others would wait for the one that has failed
-        failed = next((local_rank for local_rank, process in enumerate(self.procs) if process.exitcode), None)
-        if failed is not None:
-            _raise_error_of(started, failed)
-        raise RuntimeError("the workers ended without results and without an error")
+                return None  # the others would wait for the one that has failed
 
     def _work(
         self,
@@ -301,10 +310,32 @@ class SpawnLauncher(_MultiProcessingLauncher):
             results_writer.send_bytes(pickle.dumps((results, lost, own_files.digests)))
 
 
-def _raise_error_of(started: mp.ProcessContext, local_rank: int) -> None:
-    """Raise the error with which the worker of this local rank ended."""
-    started.sentinels = {started.processes[local_rank].sentinel: local_rank}
-    started.join()
+def _keep_traceback(local_rank: int, tracebacks: Sequence[Any], work: Callable[..., None], *arguments: Any) -> None:
+    """Run a worker, and leave the traceback of what ends it in memory that its parent process shares."""
+    try:
+        work(local_rank, *arguments)
+    except BaseException as error:
+        if isinstance(error, SystemExit) and error.code:  # torch reports the exit code
+            raise
+        tracebacks[local_rank].value = traceback.format_exc().encode(errors="replace")[-_TRACEBACK_BYTES:]
+        # A worker that is interrupted or calls `sys.exit(0)` has not failed, as long as another one has the results.
+        sys.exit(int(isinstance(error, Exception)))
+
+
+def _raise_failure(started: mp.ProcessContext, tracebacks: Sequence[Any], local_ranks: Sequence[int]) -> NoReturn:
+    """Raise the error with which one of these workers has ended, and name those that have died without an error."""
+    processes = started.processes
+    died = [rank for rank in local_ranks if processes[rank].exitcode and not tracebacks[rank].value]
+    if raised := [rank for rank in local_ranks if tracebacks[rank].value]:
+        first = next((rank for rank in raised if processes[rank].exitcode), raised[0])
+        lines = [f"-- Process {rank} terminated with exit code {processes[rank].exitcode}" for rank in died]
+        lines.append(f"-- Process {first} terminated with the following error:")
+        lines.append(tracebacks[first].value.decode(errors="replace"))
+        raise mp.ProcessRaisedException("\n\n" + "\n".join(lines), first, processes[first].pid)
+    if died:
+        started.sentinels = {processes[died[0]].sentinel: died[0]}
+        started.join()  # raises torch's error, which names the signal or the exit code
+    raise RuntimeError("the workers have exited without results, by os._exit(0) or in a library's own code")
 
 
 def _by_value(parameter: Parameter) -> tuple[Callable, tuple[bytes]]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 
 from typing_extensions import override
 
@@ -36,6 +36,15 @@ def log_detail(text: str, level: int = logging.INFO) -> None:
     for handler in (*_log.handlers, *logging.getLogger().handlers):
         if isinstance(handler, logging.FileHandler) and level >= handler.level:
             handler.handle(record)
+
+
+@contextmanager
+def after_failure(what: str) -> Iterator[None]:
+    """Log an error in a block that tidies up after a failure. Raised, it would take the place of that failure."""
+    try:
+        yield
+    except Exception as error:
+        _log.warning("%s has failed too: %s: %s", what, type(error).__name__, error)
 
 
 def fitting(parts: Iterable[str], columns: int = COLUMNS) -> list[str]:

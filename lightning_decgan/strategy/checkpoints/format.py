@@ -14,7 +14,6 @@ import copy
 import errno
 import os
 import re
-import zipfile
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -42,12 +41,12 @@ from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import migration
 from lightning_decgan.strategy.introspection.access_tracking import WatchedRank
 from lightning_decgan.utils.casting import as_bytes
+from lightning_decgan.utils.damage import DAMAGED, is_damaged
 from lightning_decgan.utils.files import flush_to_disk, remove_unfinished, replaced
 
 MANIFEST_KEY = "decentralized_gossip"
 _OWN_KEY = "decentralized_gossip_worker"  # in a shard that has the form of a checkpoint
 _FORMAT = 4
-_ZIP = b"PK\x03\x04"  # how a file of `torch.save` begins
 _SHARD_NAME = re.compile(r"worker-\d+\.\w+")  # without the ending, which a plugin may change
 _WRITE_BYTES = 1 << 19  # bytes per write: in a virtual machine, writing 11 MB at once took up to eight times as long
 
@@ -92,6 +91,11 @@ class CheckpointError(RuntimeError):
 
 class WeightsAltered(CheckpointError):
     """A checkpoint's weights are not those that it was saved with."""
+
+
+def damaged(path: str | os.PathLike) -> CheckpointError:
+    """Return the error for a file that is no whole checkpoint."""
+    return CheckpointError(f"{path} {DAMAGED}: copy it again, or use another checkpoint")
 
 
 def shard_entry(worker: int, token: str) -> dict[str, Any]:
@@ -242,19 +246,11 @@ def _load(path: str, weights_only: bool) -> dict[str, Any]:
 
 
 def _is_damaged(path: str, may_be_other_format: bool) -> bool:
-    """Whether a file fails the checksums that `torch.save` writes for every tensor. `torch.load` ignores them."""
     fs, file = url_to_fs(path)
     if not fs.isfile(file):
         return False
     with fs.open(file, "rb") as content:
-        if may_be_other_format and content.read(len(_ZIP)) not in (_ZIP, b""):
-            return False
-        try:
-            return zipfile.ZipFile(content).testzip() is not None
-        except zipfile.BadZipFile:
-            return True
-        except RuntimeError:  # the archive needs a password, which a plugin may have
-            return not may_be_other_format
+        return is_damaged(content, may_be_other_format)
 
 
 def verify(path: str | os.PathLike, checkpoint: Mapping[str, Any]) -> dict[str, Any] | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -18,8 +18,11 @@ from lightning_decgan.strategy.checkpoints.disk_tasks import DiskTasks
 from lightning_decgan.strategy.checkpoints.sending import local_copy
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
+from lightning_decgan.utils.damage import is_damaged_file
+from lightning_decgan.utils.temporary import changed
 
 _FROM_AVERAGE = "all start from its average model, with worker 0's optimizer state."
+_VERSION_KEY = "pytorch-lightning_version"  # Lightning resumes no file without it
 
 
 class Loader:
@@ -34,6 +37,7 @@ class Loader:
         self._run, self._files, self._catalog, self._tasks = run, files, catalog, tasks
         self.restored: dict[str, Any] | None = None
         self.rest_of_epoch: dict[str, Any] | None = None
+        self._is_resuming = False  # a script may read other files through the strategy
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"restored": None}
@@ -52,13 +56,14 @@ class Loader:
             return
         restart = self._run.launcher.restart
         is_tuning = any(getattr(callback, "_early_exit", False) for callback in run.trainer.callbacks)
-        if restart.must_resume and run.is_fitting and not is_tuning:
-            try:
-                original(self._agree_to_resume(restart.choose(path and str(path))), *args, **kwargs)
-            except stored.CheckpointError as error:
-                restart.give_up(str(error))
-        else:
-            original(self._agree_to_resume(path), *args, **kwargs)
+        with changed(self, _is_resuming=True):
+            if restart.must_resume and run.is_fitting and not is_tuning:
+                try:
+                    original(self._agree_to_resume(restart.choose(path and str(path))), *args, **kwargs)
+                except stored.CheckpointError as error:
+                    restart.give_up(str(error))
+            else:
+                original(self._agree_to_resume(path), *args, **kwargs)
 
     def _agree_to_resume(self, path: Any) -> Any:
         """Return `path`, or if only other workers have one, a path that stands for theirs. All must call this."""
@@ -94,7 +99,11 @@ class Loader:
         with stored.explain_unpickling_error(path), source as file:
             is_of_other_site = file != path and (is_private or run.peers.collectives.is_between_sites())
             is_trusted = not is_of_other_site and (not weights_only or own_files.is_among(file, trusted_digests))
+            if not self._has_users_plugin and is_damaged_file(file):
+                raise stored.damaged(path if file == path else f"another machine's {path}")
             checkpoint = read(file, weights_only=not is_trusted)
+        if not isinstance(checkpoint, Mapping) or (self._is_resuming and _VERSION_KEY not in checkpoint):
+            raise stored.damaged(path)
         if file != path and is_private:
             if run.engine is None or (run.is_fitting and os.path.isfile(path)):  # else the state in memory is the best
                 run.read_own_checkpoint = partial(own_state.read, path, run, weights_only)
@@ -149,8 +158,9 @@ class Loader:
         run = self._run
         if manifest["shards"] and not self._has_users_plugin:
             checkpoint.pop("optimizer_states", None)  # frees the memory for this worker's own
+        load = read if self._has_users_plugin else None
         try:
-            shard = stored.read_shard(path, manifest, run.trainer.global_rank, run.gather_values, weights_only, read)
+            shard = stored.read_shard(path, manifest, run.trainer.global_rank, run.gather_values, weights_only, load)
         except stored.CheckpointError as error:
             if not self._has_users_plugin:
                 raise

@@ -13,6 +13,7 @@ import torch
 from lightning_decgan.compat.lightning_api import ModelCheckpoint, call_loading
 from lightning_decgan.strategy.checkpoints.format import is_plain
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.utils.damage import DAMAGED, is_damaged_file
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -44,15 +45,23 @@ def is_of_sites(path: str, run: Run) -> bool:
 def read(path: str, run: Run, weights_only: bool) -> dict[str, Any]:
     """Return this site's own checkpoint for `path`. If it has none that opens, warn and return an empty one."""
     file = find(path, run)
-    load = run.trainer.strategy.checkpoint_io.load_checkpoint
+    plugin = run.trainer.strategy.checkpoint_io
+    if is_plain(plugin) and is_damaged_file(file):
+        return _start_afresh(f"{file} {DAMAGED}")
     try:
-        checkpoint: dict[str, Any] = call_loading(load, file, weights_only=weights_only)
+        checkpoint: dict[str, Any] = call_loading(plugin.load_checkpoint, file, weights_only=weights_only)
     except Exception as error:  # a new site has no file, and the others wait for it
-        _log.warning(
-            "the state that stays at this site starts afresh, because %s. To resume that state too, give `ckpt_path`"
-            " a checkpoint that this machine has written",
-            f"{file} does not open ({type(error).__name__})" if os.path.exists(file) else "it has no checkpoint here",
-        )
-        return {}
+        if not os.path.exists(file):
+            return _start_afresh("it has no checkpoint here")
+        return _start_afresh(f"{file} does not open ({type(error).__name__})")
     _log.info("the state that stays at this site is resumed from %s", file)
     return checkpoint
+
+
+def _start_afresh(reason: str) -> dict[str, Any]:
+    _log.warning(
+        "the state that stays at this site starts afresh, because %s. To resume that state too, give `ckpt_path` a"
+        " checkpoint that this machine has written",
+        reason,
+    )
+    return {}

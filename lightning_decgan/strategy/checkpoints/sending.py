@@ -28,8 +28,9 @@ from lightning_decgan.peers.protocols.objects import unpack
 from lightning_decgan.peers.protocols.transfer import Content, FileSender, Ticket, download
 from lightning_decgan.peers.transport.limits import TooLarge
 from lightning_decgan.strategy.checkpoints import site_filter
-from lightning_decgan.strategy.checkpoints.format import is_plain, save_and_wait
+from lightning_decgan.strategy.checkpoints.format import CheckpointError, damaged, is_plain, save_and_wait
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.utils.damage import DAMAGED, is_damaged_file
 from lightning_decgan.utils.files import replaced
 from lightning_decgan.utils.temporary import changed
 
@@ -121,6 +122,8 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
     if is_source:
         try:
             offer = _offer(path, run, takers, is_private)
+        except CheckpointError:
+            refusal = f"it {DAMAGED}"
         except pickle.UnpicklingError:
             refusal = (
                 "it holds Python objects, such as hyperparameters that are no plain values, and sites with data of"
@@ -167,6 +170,8 @@ def _read(path: str, run: Run) -> Any:
     """Read a checkpoint that the user's plugin has written, without unpickling."""
     plugin = run.trainer.strategy.checkpoint_io
     if is_plain(plugin):
+        if is_damaged_file(path):
+            raise damaged(path)
         return _read_plain(path)
     return call_loading(plugin.load_checkpoint, path, weights_only=True)
 
