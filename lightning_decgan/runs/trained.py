@@ -231,7 +231,7 @@ def load_generator(run: str | Path = SMALL_GENERATOR, *, trust_targets: bool = F
         A module in evaluation mode: latents ``(n, latent_dim)`` and, where it has ``num_classes``, classes ``(n,)`` to
         images ``(n, C, H, W)`` in [-1, 1]. Its ``class_names`` lists the classes by their numbers. That of
         `decgan run train FOLDER` has ``class_shares`` too: how often to draw each class, so that the sites have their
-        proportions.
+        proportions. Called without classes, it draws them so.
 
     Raises:
         UsageError: as `load_trained`.
@@ -276,8 +276,10 @@ class TrainedClasses(nn.Module):
         self.register_buffer("slots", torch.tensor([*shares]))
         self.register_buffer("class_shares", torch.tensor([*shares.values()]))
 
-    def forward(self, latent: Tensor, labels: Tensor) -> Tensor:
-        """Images of these classes."""
+    def forward(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
+        """Images of these classes; without any, of classes that are drawn at random by their shares."""
+        if labels is None:
+            labels = self.class_shares.multinomial(len(latent), replacement=True)
         return self.generator(latent, self.slots[labels])
 
 

@@ -193,15 +193,22 @@ def test_without_the_resnet_one_line_says_that_the_other_networks_train(photos, 
         assert compose([f"data={photos}", word]).model.discriminator._target_.endswith("ProjectedDiscriminator")
 
 
-@pytest.mark.parametrize("words", [[], ["model=dcgan_resize"], ["num_classes=5"]], ids=str)
-def test_decgan_run_trains_the_same_networks_on_a_folder_without_classes(photos, words, monkeypatch):
+@pytest.mark.parametrize(
+    "words",
+    [["class_slots=null"], ["num_classes=null"], ["model=patches", "model.generator._target_=torch.nn.Identity"]],
+    ids=str,
+)
+def test_decgan_run_adds_no_classes_against_the_users_wish_or_to_their_own_networks(photos, words, monkeypatch):
     alone = OmegaConf.to_container(compose([f"data={photos}", *words]).model, resolve=True)
     monkeypatch.setenv("DECGAN_INVITATIONS", "a file")
     assert OmegaConf.to_container(compose([f"data={photos}", *words]).model, resolve=True) == alone
 
 
-def test_decgan_run_keeps_room_for_classes_if_the_folder_has_some_or_the_user_asks(photos, classes, monkeypatch):
+def test_decgan_run_keeps_room_for_the_classes_of_sites_in_every_recipe(photos, classes, monkeypatch):
     monkeypatch.setenv("DECGAN_INVITATIONS", "a file")
+    for word, own in {"model=projected": 1, "model=patches": 1, "image_size=16": 2, "image_size=128": 2}.items():
+        networks = compose([f"data={photos}", word]).model
+        assert networks.generator.num_classes == networks.discriminator.num_classes == own + 96
     assert compose([f"data={classes}"]).model.generator.num_classes == 3 + 96
     assert compose([f"data={photos}", "class_slots=20"]).model.generator.num_classes == 20
 

@@ -148,7 +148,7 @@ def test_a_single_class_that_the_run_knows_is_kept(folders, in_run):
 
 
 def test_a_machine_with_classes_can_join_a_run_without_and_is_told_how_to_keep_them(folders, in_run, monkeypatch):
-    offer, words = offer_of(f"data={folders / 'only_cats'}"), [f"data={folders / 'annas_photos'}"]
+    offer, words = offer_of(f"data={folders / 'only_cats'}", "class_slots=null"), [f"data={folders / 'annas_photos'}"]
     assert "the run has none: to use them, begin the run with class_slots=" in told(words, offer)
     config = join(offer, *words, "callbacks=no_scores")
     monkeypatch.delenv("DECGAN_INVITATIONS")  # the Trainer would look for the run
@@ -375,7 +375,7 @@ def test_friends_with_other_classes_train_one_gan_and_send_nothing_of_their_pict
 @pytest.mark.parametrize(("other", "groups"), [({"holiday": 310}, [2, 3]), ({"garden": 290}, [2])], ids=["own", "same"])
 def test_without_labels_each_site_has_groups_of_its_own(tmp_path, other, groups):
     first, second = fill(tmp_path / "annas_photos", {"garden": 290}), fill(tmp_path / "bens_photos", other)
-    (_, run, anna), (_, _, ben) = train_together(tmp_path, first, second, of_first=["class_slots=16"])
+    (_, run, anna), (_, _, ben) = train_together(tmp_path, first, second)
     assert [site.groups for site in load_trained(run).model.class_table.sites] == groups
     if len(groups) == 1:
         assert anna["classes"] == ben["classes"]
@@ -391,5 +391,6 @@ def test_sites_without_classes_train_one_gan_with_soap_and_send_no_bases(tmp_pat
     for output, _, heard in (anna, ben):
         assert (heard["leaks"], "not corrected" in output) == ([], False)
     assert "a basis" in anna[2]["secrets"]
-    latent = torch.randn(3, 64)
-    torch.testing.assert_close(*(load_generator(run)(latent) for _, run, _ in (anna, ben)))
+    latent, sites = torch.randn(2, 64), torch.arange(2)
+    torch.testing.assert_close(*(load_generator(run)(latent, sites) for _, run, _ in (anna, ben)))
+    assert len(load_generator(anna[1])(latent)) == 2, "classes may be left out"

@@ -167,7 +167,9 @@ def make_offer(config: DictConfig, datamodule: Any) -> RunOffer:
     from lightning_decgan.data.base import names_of_classes
 
     options = split_options(_with_links(config))[0]
-    if "class_slots" in options:  # each site has classes of its own
+    if options.get("class_slots") is None:
+        options.pop("class_slots", None)
+    else:  # each site has classes of its own
         del options["num_classes"]
     targets = _targets(OmegaConf.to_container(config.callbacks))
     groups_of_callbacks = _groups_of_callbacks()

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 RECIPE = "own_images"
 SPARE_SLOTS = 96
-"""Under `decgan run`, the networks for a folder with classes have room for at least so many of other machines."""
+"""Under `decgan run`, the networks have room for at least so many classes of other machines."""
 
 _MOST_CLASSIFIED_IMAGES = 15_000  # with more, training the classifier for the scores would delay the run
 _SCORED_IMAGES = 1000  # a score on fewer real images cannot tell which checkpoint is the best
@@ -85,6 +85,13 @@ class _Fixed:
             of_the_run = {name: str(offered[name]) for name in ("image_size", "channels") if name in offered}
             others["optim"] = optim_option(offered.get("optim._target_"))
         return {name: _shown(option) for name, option in others.items()} | self.typed | of_the_run
+
+    @property
+    def may_add_classes(self) -> bool:
+        """Whether the networks are new and this package's, and so can take classes that the recipe does not need."""
+        has_own_class = any(name.endswith(("generator._target_", "discriminator._target_")) for name in self.typed)
+        has_own_file = "--config-path" in self.typed or self.typed.get("model", "dcgan") not in options_of("model")
+        return not (self.pretrained or has_own_class or has_own_file)
 
     @property
     def callbacks(self) -> str:
@@ -241,8 +248,9 @@ def _for_sites(folder: Folder, classes: int | None, fixed: _Fixed) -> dict[str, 
         return {"num_classes": offer.groups} if may_be_same and offer.groups else {}
     if slots := typed.get("class_slots", fixed.stored.get("class_slots")):
         return {} if slots == "null" else {"class_slots": slots}
-    wanted = typed.get("num_classes", str(classes))
-    if is_open_run() and folder.classes and wanted.isdecimal() and not fixed.stored:
+    # Only a site with classes of its own can be replayed when it has left. Without labels or groups, it is one class.
+    wanted = typed.get("num_classes", str(classes or (1 if fixed.may_add_classes else None)))
+    if is_open_run() and wanted.isdecimal() and not fixed.stored:
         return {"class_slots": int(wanted) + max(int(wanted), SPARE_SLOTS)}
     return {}
 
