@@ -19,7 +19,7 @@ from torch.nn import Module
 from lightning_decgan.cli.options.advice import Advice, resume_command
 from lightning_decgan.cli.options.presets import TRANSLATE
 from lightning_decgan.cli.options.recipe import AUGMENTED_PASSES, images_a_step
-from lightning_decgan.cli.options.stored_run import trained_steps
+from lightning_decgan.cli.options.stored_run import stored_options, trained_steps
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.folder.left_out import listed
@@ -27,11 +27,11 @@ from lightning_decgan.gan.networks.r3gan import halve_as_in
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.runs.embedded import CLASSES_KEY, SPLIT_KEY, TABLE_KEY
-from lightning_decgan.runs.folder import CONFIG, run_folder
 from lightning_decgan.runs.image_record import ImageRecord, contents_of, match_classes
-from lightning_decgan.runs.migration import has_other_split, read_options, stored_classes, upgrade
+from lightning_decgan.runs.migration import has_other_split, stored_classes, upgrade
 from lightning_decgan.runs.trained import version_advice
-from lightning_decgan.strategy.checkpoints.format import CheckpointError, lacks_shards, verify
+from lightning_decgan.strategy.checkpoints.format import CheckpointError, lacks_shards, shard_path, verify
+from lightning_decgan.utils.damage import is_damaged_file
 from lightning_decgan.utils.errors import UsageError, one_line
 
 _MORE_STEPS = {"steps": "+2000"}
@@ -57,8 +57,7 @@ class Changes:
         self._steps = trained_steps(self._path)
         self._content = torch.load(self._path, map_location="cpu", weights_only=True, mmap=True)
         self._record = ImageRecord.read(self._content)
-        file = run_folder(Path(self._path)) / CONFIG
-        self._options_file = file if file.is_file() else None
+        self._options = stored_options(self._path)
         with open_dict(config):
             self.lines = upgrade(config, self._content)
         self.has_other_images, self.earlier_split = False, ""
@@ -165,10 +164,10 @@ class Changes:
         passes = _passes(config, now.count)
         if is_decided or OmegaConf.select(config, "model.augment", default="") is not None or passes < AUGMENTED_PASSES:
             return
-        if self._options_file and _passes(read_options(self._options_file), images_before) >= AUGMENTED_PASSES:
+        if self._options and _passes(self._options, images_before) >= AUGMENTED_PASSES:
             return  # the run was that long from its start
         reason = f"the run now sees each image {math.floor(passes)} times"
-        if advice.has_recipe and self._options_file:
+        if advice.has_recipe and self._options:
             with open_dict(config):
                 config.model.augment = TRANSLATE
             self.lines.append(f"{reason}, so it shifts them at random: model.augment={TRANSLATE}; null turns that off")
@@ -196,18 +195,26 @@ class Changes:
             manifest = verify(self._path, self._content) or {}
         except CheckpointError as error:  # of an older version, or altered
             raise UsageError(f"{one_line(error)}{older}") from error
-        if manifest.get("workers") == self._config.workers and lacks_shards(self._path, manifest):
+        if manifest.get("workers") == self._config.workers and (problem := self._fault_of_shards(manifest)):
             raise UsageError(
-                f"{self._path} cannot be resumed: the hidden folder beside it is missing, which has the state of each"
-                " worker; copy it as well, or start from the average with another number of workers:"
+                f"{self._path} cannot be resumed: {problem}, or start from the average with another number of workers:"
                 f" {self._advice.again({'workers': self._config.workers - 1 or 2})}"
             )
+
+    def _fault_of_shards(self, manifest: Mapping[str, Any]) -> str:
+        """Return what is wrong with the workers' own states, and the cure; "" if they are whole."""
+        if lacks_shards(self._path, manifest):
+            return "the hidden folder beside it is missing, which has the state of each worker; copy it as well"
+        for entry in manifest["shards"]:
+            if is_damaged_file(file := shard_path(self._path, entry)):
+                return f"its shard {file} is damaged or cut short; copy it again"
+        return ""
 
     def _way_to_other_networks(self) -> str:
         advice = self._advice
         if "resume" in advice.typed:
             return f"a run keeps its networks and their image size, so begin a new one: {advice.new_run()}"
-        if self._options_file:
+        if self._options:
             return f"to go on with that run's options: {resume_command(self._path, _MORE_STEPS)}"
         shaping = [key for key in advice.typed if key.partition(".")[0] in ("model", "image_size", "channels")]
         return f"to begin a new run with its networks: {advice.new_run({'init_from': self._path}, shaping)}"

@@ -15,16 +15,15 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from lightning_decgan.cli.options.advice import Advice, resume_command
-from lightning_decgan.cli.options.stored_run import trained_steps
+from lightning_decgan.cli.options.stored_run import stored_options, trained_steps
 from lightning_decgan.runs.folder import (
     BEFORE_SITE_LEFT,
-    CONFIG,
     TRACEBACK,
     TROUBLE,
     find_checkpoint,
     run_folder,
 )
-from lightning_decgan.runs.migration import read_options
+from lightning_decgan.utils.damage import is_damaged_file
 from lightning_decgan.utils.errors import UsageError
 
 _NO_ROOM = os.strerror(errno.ENOSPC), "Disk quota exceeded"
@@ -144,10 +143,8 @@ def _is_full(folder: Path) -> bool:
 
 def _with_lower_rate(config: DictConfig, typed: Mapping[str, str], checkpoint: str | Path | None) -> str:
     """Return a command that goes back to a checkpoint, or begins anew, with half the lowest rates that were tried."""
-    file = run_folder(Path(checkpoint)) / CONFIG if checkpoint else None
-    if checkpoint is None or file is None or not file.is_file():
+    if checkpoint is None or (stored := stored_options(checkpoint)) is None:
         return Advice.of(typed, config.ckpt_path, config.data).new_run(_half_rates(config))
-    stored = read_options(file)
     # The checkpoint's run brings back the settings that worked. Those of this machine stay as they are now.
     own = {key: value for key, value in typed.items() if key.partition(".")[0] in _OF_THE_MACHINE}
     options: dict[str, Any] = {} if run_folder(Path(checkpoint)) == Path(config.run_dir).absolute() else own
@@ -178,7 +175,7 @@ def _best_checkpoint(summary: Mapping[str, Any], run_dir: Path, resumed: str | N
     places = [run_dir / "checkpoints" / f"best{summary.get('file_suffix') or ''}.ckpt"]
     if noted := summary.get("best_checkpoint"):
         places += [Path(noted), Path(resumed or noted).with_name(Path(noted).name)]
-    return next(filter(Path.is_file, places), None)
+    return next((path for path in places if path.is_file() and not is_damaged_file(path)), None)
 
 
 def _steps_in(checkpoint: str | Path) -> int:

@@ -21,7 +21,7 @@ from lightning_decgan.cli.last_lines import explain_briefly
 from lightning_decgan.cli.options.parse import CommandLine, parse
 from lightning_decgan.cli.options.stored_run import trained_steps
 from lightning_decgan.launch.invitation import is_open_run
-from lightning_decgan.runs.folder import CONFIG, JOB_ERROR, leaves, read_summary
+from lightning_decgan.runs.folder import CONFIG, JOB_ERROR, leaves, load_config, read_summary
 from lightning_decgan.utils.errors import UsageError, one_line
 from lightning_decgan.utils.files import write_json_atomically
 
@@ -117,7 +117,7 @@ def go_on(config: DictConfig) -> dict[str, Any] | None:
     if is_open_run() and (place := os.environ.get("LOCAL_RANK", "0")) != "0":
         own = f"-worker-{place}"  # all workers look at the same folders, and each trains in one of its own
     has_begun = (first / CONFIG).is_file()
-    if has_begun and _options(OmegaConf.load(first / CONFIG)) != _options(config):
+    if has_begun and _options(load_config(first / CONFIG)) != _options(config):
         kind = "Optuna search" if _is_search(HydraConfig.get()) else "sweep"
         raise OtherSweep(f"hydra.sweep.dir must be new or the folder of the same {kind}, found another run in {first}")
     Path(HydraConfig.get().runtime.output_dir, JOB_ERROR).unlink(missing_ok=True)

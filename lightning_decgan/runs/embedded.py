@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.runs.folder import SMALL_GENERATOR, leaves
 from lightning_decgan.runs.migration import upgrade
 from lightning_decgan.runs.trust import TRUSTED_PACKAGES, is_trusted
+from lightning_decgan.utils.damage import DAMAGED, is_damaged_file
 from lightning_decgan.utils.errors import UsageError, as_usage_error, one_line
 
 # What `decgan train` adds to a checkpoint. `image_record.py` has one more entry.
@@ -27,6 +29,7 @@ def read_checkpoint(path: Path, trust_targets: bool) -> tuple[dict[str, Any], di
     """Return the content of a checkpoint of `decgan train`, and its options; raises a UsageError if it is none."""
     if path.suffix.lower() in (".onnx", ".pt2"):
         raise UsageError(f"{path} is for other programs; for this one: decgan export RUN -o generator.ckpt")
+    check_whole(path)
     if path != SMALL_GENERATOR:
         warn_of_old_torch()
     try:
@@ -34,9 +37,25 @@ def read_checkpoint(path: Path, trust_targets: bool) -> tuple[dict[str, Any], di
     except Exception as error:  # bytes that are no checkpoint can raise anything
         reason = one_line(error).split(". ")[0]
         raise UsageError(f"{path} cannot be read as a checkpoint of plain tensors and values: {reason}") from error
-    if not isinstance(content, dict) or not isinstance(content.get(KEY), str) or "state_dict" not in content:
+    if not isinstance(content, dict) or "state_dict" not in content:
+        raise _damaged(path)
+    if not isinstance(content.get(KEY), str):
         raise UsageError(f"{path} was not written by decgan train; load it in Python with load_from_checkpoint")
     return content, _parse_config(content, path, trust_targets)
+
+
+def check_whole(path: Path) -> None:
+    """Raise a UsageError if a checkpoint is damaged."""
+    if is_damaged_file(path):
+        raise _damaged(path)
+
+
+def _damaged(path: Path) -> UsageError:
+    """Return the refusal of a damaged file, which names the newest whole checkpoint of the same run."""
+    files = path.parent.glob("*.ckpt") if path.parent.name == "checkpoints" else ()
+    others = [each for each in files if each.is_file() and each != path and not is_damaged_file(each)]
+    whole = max(others, key=os.path.getmtime, default=None)
+    return UsageError(f"{path} {DAMAGED}: copy it again{f', or use {whole}' if whole else ''}")
 
 
 def _parse_config(content: dict[str, Any], path: Path, trust_targets: bool) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -33,6 +34,7 @@ from lightning_decgan.runs.folder import (
 )
 from lightning_decgan.runs.migration import read_options, with_members
 from lightning_decgan.topology import TOPOLOGIES, Topology, build_topology
+from lightning_decgan.utils.errors import UsageError
 
 Metrics: TypeAlias = dict[str, dict[int, float]]
 """Logged values, by their name and by the number of batches that were trained before them."""
@@ -221,7 +223,10 @@ def _history(folder: Path, checkpoint: str | None, later: tuple[Path, ...] = ())
     begin = min([*grids, *map(min, metrics.values())], default=0)
     earlier = run_folder(Path(str(checkpoint)))
     if checkpoint and holds_run(earlier) and earlier not in later:
-        its_metrics, its_grids = _history(earlier, _options(earlier).get("ckpt_path"), (*later, earlier))
+        its_checkpoint = None
+        with suppress(UsageError):  # this run needs no more of a damaged one than its curves
+            its_checkpoint = _options(earlier).get("ckpt_path")
+        its_metrics, its_grids = _history(earlier, its_checkpoint, (*later, earlier))
         grids |= {step: path for step, path in its_grids.items() if step < begin}
         for name, series in its_metrics.items():
             metrics.setdefault(name, {}).update({step: value for step, value in series.items() if step < begin})

@@ -6,11 +6,14 @@ import json
 import os
 import shlex
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote
 
+import yaml  # type: ignore[import-untyped]
 from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.errors import UsageError
@@ -33,6 +36,10 @@ TRACEBACK = "traceback.txt"
 
 BEFORE_SITE_LEFT = "before-site-left-step-{step}.ckpt"
 """The name of a checkpoint that is kept because a site has left the run after it."""
+
+_SECTIONS = {"model", "data", "trainer", "callbacks", "logger"}  # of the options of every run
+# Half of a YAML file is valid YAML too, so `CONFIG` has these lines. Earlier releases wrote neither.
+_FIRST_LINE, _LAST_LINE = "# The options of a run of decgan train.", "# End of the options."
 
 
 def run_folder(path: Path) -> Path:
@@ -75,9 +82,7 @@ def runs_below(folder: Path) -> list[Path]:
 
 def failed_jobs(folder: Path) -> list[dict[str, Any]]:
     """Return the content of each `JOB_ERROR` in a sweep's folder, in the order of the jobs."""
-    return sorted(
-        (json.loads(file.read_text()) for file in folder.glob(f"*/**/{JOB_ERROR}")), key=lambda job: job["job"]
-    )
+    return sorted((_read_record(file) for file in folder.glob(f"*/**/{JOB_ERROR}")), key=lambda job: job["job"])
 
 
 def sample_grids(folder: Path) -> dict[int, Path]:
@@ -92,18 +97,37 @@ def sample_grids(folder: Path) -> dict[int, Path]:
 def read_summary(folder: Path) -> dict[str, Any]:
     """What a run has written about itself; nothing where it has not."""
     file = folder / "summary.json"
-    try:
-        return json.loads(file.read_text()) if file.is_file() else {}
-    except ValueError as error:
-        raise UsageError(f"{file} is no JSON: {error}") from error
+    return _read_record(file) if file.is_file() else {}
+
+
+def _read_record(file: Path) -> dict[str, Any]:
+    """Return the dictionary in a JSON file; raises a UsageError if the file is damaged."""
+    with suppress(ValueError):
+        if isinstance(record := json.loads(file.read_text()), dict):
+            return record
+    raise UsageError(f"{file} is damaged: copy it again, or delete it; the checkpoints do not need it")
+
+
+def load_config(file: Path) -> DictConfig:
+    """Return the options in a run's `CONFIG` as they are written; raises a UsageError if the file is damaged."""
+    text = file.read_text(encoding="utf-8", errors="replace")
+    with suppress(ValueError, OSError, yaml.YAMLError, OmegaConfBaseException):  # OmegaConf's OSError: a single value
+        options = OmegaConf.load(file)
+        is_cut_short = text.startswith(_FIRST_LINE) and _LAST_LINE not in text
+        if isinstance(options, DictConfig) and {*options} >= _SECTIONS and not is_cut_short:
+            return options
+    raise UsageError(
+        f"{file} is damaged or cut short: copy it again. To go on without it, repeat the run's command with"
+        " ckpt_path=CHECKPOINT"
+    )
 
 
 def typed_options(folder: Path, later: tuple[Path, ...] = ()) -> dict[str, str] | None:
     """What was on a run's command line, and on those of the runs that it resumes; None if it has not noted that."""
     try:
         own = dict(json.loads((folder / TYPED).read_text()))
-        options: Any = OmegaConf.to_container(OmegaConf.load(folder / CONFIG))
-    except (OSError, ValueError, TypeError):
+        options: Any = OmegaConf.to_container(load_config(folder / CONFIG))
+    except (OSError, ValueError, TypeError, UsageError):
         return None
     earlier = run_folder(Path(str(options.get("ckpt_path"))))
     goes_on = "resume" in own and holds_run(earlier) and earlier not in later
@@ -173,7 +197,7 @@ def claim_folder(config: DictConfig, typed: Mapping[str, str] | None = None) -> 
     folder.mkdir(parents=True, exist_ok=True)
     try:
         with (folder / CONFIG).open("x", encoding="utf-8") as file:
-            file.write(OmegaConf.to_yaml(config))
+            file.write(f"{_FIRST_LINE}\n{OmegaConf.to_yaml(config)}{_LAST_LINE}\n")
         if typed is not None:
             (folder / TYPED).write_text(json.dumps(typed))
     except FileExistsError as error:
@@ -188,9 +212,9 @@ def claim_folder(config: DictConfig, typed: Mapping[str, str] | None = None) -> 
 
 
 def holds_run(folder: Path) -> bool:
-    """Whether a run has begun in this folder."""
+    """Whether a run has begun in this folder. Its options may be damaged."""
     file = folder / CONFIG
-    return file.is_file() and "\nrun_dir: " in file.read_text(errors="replace")
+    return file.is_file() and ((folder / TYPED).is_file() or "\nrun_dir: " in file.read_text(errors="replace"))
 
 
 def leaves(value: Any, where: str = "") -> Iterator[tuple[str, Any]]:

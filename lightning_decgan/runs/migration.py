@@ -13,6 +13,8 @@ from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf
 
+from lightning_decgan.runs.folder import load_config
+
 _DROPPED = {
     "DecentralizedGANModule": ("generated_labels",),
     "DecentralizedGossipStrategy": ("merge_rounds", "edges"),
@@ -153,7 +155,7 @@ def read_options(file: Path) -> DictConfig:
     Version 0.1.0 resolved all of them, so a resumed run would write into the old folder, and `steps=+2000` would change
     nothing. Later versions resolved the section `data` of a run with scores.
     """
-    config = cast(DictConfig, OmegaConf.load(file))
+    config = load_config(file)
     is_resolved = "${" not in OmegaConf.to_yaml(config) and "topology" in config and "generator" not in config
     if is_resolved:
         return OmegaConf.create(_linked(cast(dict, OmegaConf.to_container(config))))

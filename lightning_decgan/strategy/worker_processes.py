@@ -252,7 +252,7 @@ class SpawnLauncher(_MultiProcessingLauncher):
             if results_reader in connection.wait([results_reader, *living], _LOOK_SECONDS):
                 try:
                     return pickle.loads(results_reader.recv_bytes())  # noqa: S301  # from a child process of this one
-                except EOFError:
+                except (EOFError, OSError):  # the latter in the midst of a message
                     # A process closes its end of the pipe a moment before it has an exit code.
                     for process in self.procs:
                         process.join(self._strategy.settings.world_timeout.total_seconds())

@@ -327,8 +327,9 @@ def test_a_file_that_is_no_checkpoint_is_refused_and_nothing_in_it_is_run(checkp
     (tmp_path / "half").write_bytes(checkpoint.read_bytes()[:5000])
     (tmp_path / "pickle").write_bytes(pickle.dumps({"state_dict": Bomb()}))
     torch.save({"decgan": "", "state_dict": Bomb()}, tmp_path / "bomb")
-    for name in ("text", "opcode", "half", "pickle", "bomb"):
-        assert "cannot be read as a checkpoint" in refused("sample", tmp_path / name)
+    for name in ("text", "opcode", "half", "pickle"):
+        assert "is damaged, cut short or no checkpoint" in refused("sample", tmp_path / name)
+    assert "cannot be read as a checkpoint" in refused("sample", tmp_path / "bomb")
     assert not (tmp_path / "exploded").exists()
 
 

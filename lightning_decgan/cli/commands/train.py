@@ -41,7 +41,7 @@ from lightning_decgan.launch.journal import Note
 from lightning_decgan.runs.folder import claim_folder, failed_jobs, holds_run, runs_below
 from lightning_decgan.utils.errors import UsageError
 from lightning_decgan.utils.temporary import changed, restored_environment
-from lightning_decgan.utils.terminal import log_detail
+from lightning_decgan.utils.terminal import after_failure, log_detail
 
 if TYPE_CHECKING:
     from lightning_decgan.compat.lightning_api import Trainer
@@ -78,9 +78,11 @@ def main(argv: Sequence[str]) -> int:
     application = hydra.main(version_base="1.3", config_path=str(config_dir()), config_name=request.config_name)(job)
     try:
         _run_hydra(application, [*request.flags, *request.overrides])
-    finally:  # a run that was interrupted has a page too
-        runs = jobs.write_page()
-    return jobs.exit_code(runs)
+    except BaseException:  # a run that has failed or was interrupted has a page too
+        with after_failure("writing the report"):
+            jobs.write_page()
+        raise
+    return jobs.exit_code(jobs.write_page())
 
 
 @dataclass
@@ -280,8 +282,7 @@ def _fit(
         is_interrupted = isinstance(error, SystemExit) and isinstance(error.__context__, KeyboardInterrupt)
         reason = cause_of(KeyboardInterrupt() if is_interrupted else error)
         if summary is not None:  # the worker that writes it may have been ended before it could say so
-            with suppress(OSError):  # the disk may be full
-                mark_failed(summary, reason)
+            mark_failed(summary, reason)
         is_stopped = isinstance(error, SystemExit | KeyboardInterrupt)
         log.error("%s: %s", "training stopped" if is_stopped else "training failed", reason)
         for line in last_lines.way_on(config, typed, error):

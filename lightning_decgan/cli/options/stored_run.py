@@ -37,6 +37,7 @@ def register_resumed(checkpoint: str, line: CommandLine) -> list[str]:
     Raises:
         UsageError: if the run's options are gone, or the line changes one that needs a new run.
     """
+    trained_steps(checkpoint)  # refuses a file that cannot be resumed, before any advice names it
     file = run_folder(Path(checkpoint)) / CONFIG
     if not file.is_file():
         raise UsageError(
@@ -81,19 +82,31 @@ def _cannot_change(name: str, advice: Advice, checkpoint: str) -> UsageError:
 
 
 def _with_weights_of(checkpoint: str) -> str:
-    """Return a command that begins a run with a checkpoint's weights, on the folder that they were trained on."""
+    """Return a command that begins a run with a checkpoint's weights, on the folder that they were trained on.
+
+    Raises:
+        UsageError: with the reason for which that command would be refused.
+    """
     from lightning_decgan.runs.embedded import read_checkpoint
 
-    root = None
-    with suppress(UsageError):
-        root = read_checkpoint(Path(checkpoint), trust_targets=True)[1]["data"].get("root")
+    root = read_checkpoint(Path(checkpoint), trust_targets=True)[1]["data"].get("root")
     return Advice({"data": str(root) if root and os.path.exists(root) else "FOLDER"}).again({"init_from": checkpoint})
+
+
+def stored_options(checkpoint: str | Path) -> DictConfig | None:
+    """Return the options of a checkpoint's run; None if they are gone or damaged, so that it cannot be resumed."""
+    with suppress(OSError, UsageError):
+        return read_options(run_folder(Path(checkpoint)) / CONFIG)
+    return None
 
 
 def trained_steps(checkpoint: str) -> int:
     """The batches that a worker had trained on when a checkpoint was saved."""
     import torch
 
+    from lightning_decgan.runs.embedded import check_whole
+
+    check_whole(Path(checkpoint))
     try:
         content = torch.load(checkpoint, map_location="cpu", weights_only=True, mmap=True)
         return int(content["loops"]["fit_loop"]["epoch_loop.batch_progress"]["total"]["processed"])
