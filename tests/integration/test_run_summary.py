@@ -41,7 +41,7 @@ class Toy(LightningModule):
 
     def training_step(self, batch, batch_idx):
         if training_batches(self.trainer) == self.fail_at:
-            raise RuntimeError("what a worker said:\nValueError: this is the line that counts")
+            raise RuntimeError("what a worker said:\n  File a.py\nValueError: this is the line that counts")
         for optimizer in self.optimizers():
             optimizer.zero_grad()
             self.manual_backward((self.brightness - batch[0].mean()).square())
