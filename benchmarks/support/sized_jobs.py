@@ -180,7 +180,8 @@ def train_together(workers: int, tensors: int, has_checkpoint: bool = False, res
     def train(rank: int) -> None:
         from lightning_decgan.peers.rendezvous.meeting import disconnect
 
-        launch = Launch(os.path.abspath("invitations"), address="127.0.0.1", wait=600, may_begin=rank == 0)
+        options = {"min_workers": workers}  # or the run would begin after a minute, and late workers would join it
+        launch = Launch(os.path.abspath("invitations"), "127.0.0.1", options, wait=600, may_begin=rank == 0)
         os.environ.update(launch.variables(), RANK=str(rank), LOCAL_RANK=str(rank))
         os.environ.update(WORLD_SIZE=str(workers), LOCAL_WORLD_SIZE=str(workers))
         signal.alarm(MOST_WORKER_SECONDS)
