@@ -1,6 +1,6 @@
 # Every target sets itself up on a fresh machine: a virtual environment in .venv, the constrained install, then the job.
 
-PYTHON ?= python3
+PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 VENV ?= .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
@@ -14,6 +14,7 @@ OVERLAYS := .venv-overlays
 # The oldest Lightning and one between.
 OLD_LIGHTNINGS := lightning-2.1.0 pytorch_lightning-2.2.5
 OLD_TORCH := 2.6.0
+OLD_PYTHON := 3.11
 OLD_VENV := .venv-torch-$(OLD_TORCH)
 # The two tiers. Workers take the files in order, so the short ones come last and even out the end.
 QUICK := tests/core tests/unit lightning_decgan
@@ -21,6 +22,8 @@ REST := tests $(QUICK:%=--ignore=%) --ignore=tests/fidelity
 PYTEST_PARALLEL := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 ON_OLD_TORCH := tests/versions/test_lightning.py tests/core/test_groups.py tests/core/test_local_backend.py \
 	tests/cli/test_exit_codes.py \
+	tests/unit/test_own_networks.py::test_a_trial_leaves_a_scripted_block_in_training_mode \
+	tests/unit/test_sharing_policy.py::test_the_weights_of_a_scripted_network_leave \
 	tests/peers/test_collectives.py::test_collectives_are_those_of_torch_distributed \
 	tests/distributed/test_joining.py::test_whoever_joins_ends_the_epoch_of_a_stream_with_the_others \
 	tests/cli/test_export.py::test_an_exported_generator_draws_what_the_original_draws
@@ -38,7 +41,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help:  ## what can be made
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
 
-$(READY): pyproject.toml constraints.txt  # a new pip resolves twice as fast as that of Python 3.11
+$(READY): pyproject.toml constraints.txt .python-version
 	$(PYTHON) -m venv $(VENV)
 	$(INSTALL) -c constraints.txt pip
 	$(INSTALL) -c constraints.txt -e ".[dev]"
@@ -58,9 +61,9 @@ $(OLD_VENV)/.ready: pyproject.toml constraints.txt
 	rm -rf $(@D)
 	if command -v micromamba; then \
 		micromamba create --yes --quiet --prefix $(CURDIR)/$(@D) --channel conda-forge --no-pyc \
-			python=3.11 pip "pytorch=$(OLD_TORCH)=cpu*"; \
-	else $(PYTHON) -m venv $(@D); fi
-	grep -vE '^(torch|sympy)==' constraints.txt > $(@D)/constraints.txt
+			python=$(OLD_PYTHON) pip "pytorch=$(OLD_TORCH)=cpu*"; \
+	else python$(OLD_PYTHON) -m venv $(@D); fi
+	grep -vE '^(torch|sympy|triton|nvidia-.*)==' constraints.txt > $(@D)/constraints.txt
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile -c $(@D)/constraints.txt \
 		torch==$(OLD_TORCH) -e ".[onnx]" pytest pytest-timeout greenlet
 	touch $@
