@@ -70,6 +70,22 @@ def test_a_restarted_worker_begins_from_its_checkpoint_if_its_source_dies_withou
 
 
 @simulated
+def test_two_workers_of_a_machine_may_die_one_after_the_other(lab):
+    run = Crashes(lab, has_trainer=True, devices=(2,), has_groups=False)
+    run.join(seconds=0.5)
+    wait_for_step(run, SAVE_EVERY + 2)
+    (command,) = run.commands
+    first, second = command.all
+    second.node.engine.joiner.serve = bool
+    first.worker.kill()
+    run.wait(lambda: len(command.all) == 3)
+    lab.wait(0.5)
+    second.worker.kill()
+    run.finish()
+    run.check()
+
+
+@simulated
 def test_without_any_checkpoint_all_commands_end_and_say_why(lab):
     run = begin(lab, 3, True, SAVE_EVERY - 4)
     kill(*run.commands)

@@ -27,8 +27,9 @@ def check_consistency(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
     def ask_the_run() -> Any:
         check_not_over(mesh)
         check_run_lives(mesh)
-        seconds = min(map(mesh.members.silence, mesh.members.rows), default=0.0)
-        if not mesh.members.living and seconds > BREAK_TIMEOUTS * mesh.members.timeout:
+        of_the_run = [name for name, row in mesh.members.rows.items() if row.run]  # others wait as this worker does
+        seconds = min(map(mesh.members.silence, of_the_run), default=0.0)
+        if {*of_the_run} <= mesh.members.lost.keys() and seconds > BREAK_TIMEOUTS * mesh.members.timeout:
             raise TimeoutError(
                 f"worker {mesh.worker} cannot join: no machine of the run has answered for {seconds:.0f} s"
             )

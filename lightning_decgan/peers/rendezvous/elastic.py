@@ -25,7 +25,7 @@ from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.errors import PeerError
 from lightning_decgan.peers.membership.members import FINISHED, TICK_SECONDS, Row, View
 from lightning_decgan.peers.rendezvous import meeting
-from lightning_decgan.peers.rendezvous.election import Election, command_of, has_company
+from lightning_decgan.peers.rendezvous.election import NO_BID, Election, command_of, has_company
 from lightning_decgan.peers.rendezvous.entrance import Entrance
 from lightning_decgan.peers.rendezvous.launcher import Launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
@@ -38,7 +38,7 @@ from lightning_decgan.utils import locks
 
 _log = logging.getLogger("lightning_decgan")
 
-_SIBLING_SECONDS = 60.0  # how long a new run waits for the other workers on its machine
+_SIBLING_SECONDS = 60.0  # how long a new run waits for the next of the workers that begin with it
 _PORT_SECONDS = 10.0  # how long to wait for `decgan run` to release the port that it has reserved
 _MOST_CONTACTS = 16  # how many invitations are saved for a restart
 
@@ -111,8 +111,8 @@ class ElasticLauncher(Launcher):
         mesh = Mesh(place, timeout, world_timeout)
         mesh.tell(sibling=[self._command_id, local_rank], options=self.options, script=self._script_digest)
         mesh.tell(planned_rank=int(os.environ.get("RANK", "0")), gathers=max(founders, _planned("WORLD_SIZE")))
-        if self._launch.may_begin and not self._is_new:
-            mesh.tell(bid=self._election.make_bid())
+        if not self._is_new:
+            mesh.tell(bid=self._election.make_bid() if self._launch.may_begin else NO_BID)
         self.restart.on_give_up = lambda: mesh.tell(has_given_up=True)
         mesh.on("refused", functools.partial(_hear_refusal, mesh))
         self.results.serve(mesh)
@@ -141,16 +141,17 @@ class ElasticLauncher(Launcher):
         members, problems = mesh.members, mesh.board.problems
         listed = [(invitation.address, invitation.port) for invitation in self._invitations]
         may_begin = self._launch.may_begin and all(self._is_own(address) for address, _ in listed)
+        is_bidder = bool(members.own.status.get("bid"))
         # Not every router lets a machine call itself by the address that others use.
         others = [
             (address, port)
             for address, port in listed
             if port != members.own.endpoint.port or not self._is_own(address)
         ]
-        began, gathers_until = time.perf_counter(), math.inf
+        began, gathers_until, most_gathered = time.perf_counter(), math.inf, -1
 
         def describe_missing() -> str:
-            nonlocal began, gathers_until
+            nonlocal began, gathers_until, most_gathered
             mesh.board.door.refusals.log()
             if members.view.workers or meeting.find_founders(mesh):
                 return ""
@@ -158,7 +159,7 @@ class ElasticLauncher(Launcher):
                 raise PeerError("the training has ended; there is nothing to take part in any more")
             is_nobody_there = all(isinstance(problems.get(contact), ConnectionRefusedError) for contact in others)
             is_alone = may_begin and is_nobody_there
-            if "bid" in members.own.status and (is_alone or has_company(mesh)):
+            if is_bidder and (is_alone or has_company(mesh)):
                 if reason := self._election.explain_wait(mesh):
                     began = time.perf_counter()
                     return reason
@@ -166,9 +167,11 @@ class ElasticLauncher(Launcher):
             else:
                 is_chosen = is_alone and self._has_port
             if is_chosen:
-                gathers_until = min(gathers_until, time.perf_counter() + _SIBLING_SECONDS)
+                if len(members.living) > most_gathered:  # on a busy machine, the workers arrive over several minutes
+                    gathers_until, most_gathered = time.perf_counter() + _SIBLING_SECONDS, len(members.living)
                 return self._gather(mesh, founders, is_late=time.perf_counter() > gathers_until)
-            if members.living:  # the other workers are starting a run, or are joining too
+            # The others are starting a run, or are joining too. Those of a bidder's machine only wait for the bidder.
+            if members.living and not is_bidder:
                 began = time.perf_counter()
                 return "the run has not begun yet"
             failed = {contact: problems[contact] for contact in others if problems.get(contact)}
@@ -188,11 +191,13 @@ class ElasticLauncher(Launcher):
         group = self.journal.group(int(os.environ.get("LOCAL_RANK", "0")))
         local_ranks = range(_planned("LOCAL_WORLD_SIZE")) if self._is_new else group
         expected = sum(not self.journal.has(Note.ABSENT, local_rank) for local_rank in local_ranks)
-        siblings = [row for row in mesh.members.living if command_of(row) == self._command_id]
+        # A worker that has a number has begun to join an earlier run, and will join this one too.
+        looking = [row for row in mesh.members.living if row.number < 0]
+        siblings = [row for row in looking if command_of(row) == self._command_id]
         if len(siblings) + 1 < expected and not is_late:
             return f"training waits a minute at most for {expected} workers; so far: {len(siblings) + 1}"
         others = sorted(siblings, key=_local_rank)
-        guests = sorted((row for row in mesh.members.living if row not in siblings), key=_planned_place)
+        guests = sorted((row for row in looking if row not in siblings), key=_planned_place)
         expected_guests = _planned("WORLD_SIZE") - _planned("LOCAL_WORLD_SIZE") if self._is_new else 0
         if len(others) + 1 < founders:
             others += guests

@@ -19,6 +19,9 @@ from lightning_decgan.peers.transport.mesh import Mesh
 
 _RETURN_SECONDS = 60.0  # how long a machine may take to start its worker again
 
+NO_BID: list[int] = []
+"""What a restarted worker publishes if another one bids for its machine. The others wait for that one."""
+
 
 class Election:
     """One worker's part in that choice. The journal carries it from a worker to the one that replaces it."""
@@ -60,7 +63,7 @@ class Election:
             return "the run has not begun yet"
         if not _has_best_bid(mesh):
             return "all workers were lost, and another machine begins the run again from its checkpoint"
-        present = {command_of(row) for row in (mesh.members.own, *living)}
+        present = {command_of(row) for row in (mesh.members.own, *living) if row.status.get("bid") != NO_BID}
         recent = {command for command, seen in self._last_seen.items() if now - seen < _RETURN_SECONDS}
         if recent - present:
             return "this worker waits a minute at most for machines that may still train, or have a newer checkpoint"
@@ -79,7 +82,7 @@ def check_run_lives(mesh: Mesh) -> None:
             return
         if any(row.status.get("has_given_up") for row in members.rows.values()):
             refuse("all workers were lost, and no machine has a checkpoint from which the run can go on")
-        if _bidders(members.living) and _has_best_bid(mesh):
+        if members.living and _has_best_bid(mesh):
             raise SystemExit(JOINS_AGAIN)
 
 
