@@ -63,5 +63,5 @@ hydra:
         decgan train resume=RUN steps=+2000          go on with an earlier run and its options, in a new folder
 
       --steps 100 is the same as steps=100.
-      Learning rates: lr=1e-3 for both players; generator.lr=1e-3, discriminator.lr=1e-3 for one of them.
+      Learning rates: generator.lr=1e-3, discriminator.lr=1e-3; lr=1e-3 for each player that has none of its own.
       Every argument of a class that stands below as a _target_ can be set, also those that are not listed.

@@ -1,0 +1,7 @@
+"""The tests. Without a GPU they hide Triton, which is slow to import, and reports leaks after `gc.freeze`."""
+
+import os
+import sys
+
+if not os.path.exists("/dev/nvidiactl"):
+    sys.modules.setdefault("triton", None)

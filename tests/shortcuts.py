@@ -20,7 +20,7 @@ def install():
         if hasattr(registry, "entry_points"):  # each Trainer would read the metadata of all installed packages
             registry.entry_points = functools.cache(registry.entry_points)
             registry.entry_points(group="lightning.pytorch.callbacks_factory")
-    if not torch.backends.cuda.is_built():  # each seed would format the stack, for an error of a GPU that cannot come
+    if not torch.cuda.device_count():  # each seed would format the stack, for an error of a GPU that cannot come
         torch.cuda.traceback = torch.xpu.traceback = SimpleNamespace(format_stack=list)
     _remember_parsed_options()
     _try_usual_optimizers()

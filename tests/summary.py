@@ -7,6 +7,7 @@ import pytest
 EXPECTED_SKIPS = (
     "needs a CUDA GPU",
     "needs IPv6",
+    "this torch has no TorchScript",  # `make test-old-torch` runs these
     "needs the repository's history",
     "all tests skipped by +SKIP option",  # these doctests would download weights or data
     "could not import 'wandb'",

@@ -9,6 +9,7 @@ import importlib
 import os
 import runpy
 import select
+import shutil
 import signal
 import socket
 import subprocess
@@ -34,6 +35,7 @@ def pretend(platform: str, libraries: str = "") -> None:
     for name in ("asyncio", "ssl", "uuid", "tempfile", "filelock", "psutil", "importlib.metadata", *libraries.split()):
         importlib.import_module(name)
     # Python's own ways on Linux need two of the names.
+    shutil._win_path_needs_curdir = lambda *_: False  # it would ask Windows
     socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)
     subprocess.Popen.kill = functools.partialmethod(subprocess.Popen.send_signal, signal.SIGKILL)
     for names in (_ONLY_LINUX, _ONLY_UNIX)[: 1 + (platform == "win32")]:

@@ -1,7 +1,7 @@
 """Builds the objects of a run. This is the last of an option's three steps: parse, settle, build.
 
 The Trainer, the module and the data are each made from their `_target_`. Bad input ends here, in one line that names
-the section, before any worker is started. Nothing is trained or written, and the configuration is only read.
+the section, before any worker is started. Nothing is trained, and the configuration is only read.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
-Python's code is not compared: `exits.py` replaces `sys.exit`, and `strategy/signals/requeue.py` wraps `Process.start`.
+Python's code is not compared: `exits.py` replaces `sys.exit`, `strategy/signals/requeue.py` wraps `Process.start`, and
+`cli/commands/train.py` turns off a check of argparse.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from lightning_decgan.optim.optimistic import Bucket, OptimisticOptimizer, Tenso
 from lightning_decgan.optim.precision import TF32_SPACING, spacing_of, without_autocast, without_tf32
 from lightning_decgan.utils.casting import convert
 from lightning_decgan.utils.checks import check_integer
-from lightning_decgan.utils.local_state import LOCAL_KEY
+from lightning_decgan.utils.local_state import LOCAL_KEY, without_local_state
 
 _EARLY_REFRESHES = 3, 6, 11  # the first bases come from a single gradient, so they are replaced soon
 _YOUNG_STEPS = 20  # so many gradients all enter the covariances,
@@ -159,7 +159,7 @@ class OptimisticSOAP(OptimisticOptimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the state of an optimizer of this class. Of Adam's, it takes the settings and learns its own moments."""
-        super().load_state_dict(state_dict)
+        super().load_state_dict(without_local_state(state_dict))  # torch would round that to the parameter's dtype
         indices = (index for group in state_dict["param_groups"] for index in group["params"])
         parameters = (parameter for group in self.param_groups for parameter in group["params"])
         for index, parameter in zip(indices, parameters, strict=True):
@@ -168,7 +168,7 @@ class OptimisticSOAP(OptimisticOptimizer):
                 state["previous_update"] = torch.zeros_like(parameter)
             for name in state.keys() - {"previous_update"}:
                 del state[name]
-            if saved := state_dict["state"].get(index, {}).get(LOCAL_KEY):  # torch has rounded it to half precision
+            if saved := state_dict["state"].get(index, {}).get(LOCAL_KEY):
                 state[LOCAL_KEY] = _AT_FIRST | _copy_for(parameter, saved)  # version 0.10.0 lacked these
 
     @torch.compiler.disable  # steps differ by their count, and each kind would be compiled anew

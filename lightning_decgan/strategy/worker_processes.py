@@ -225,7 +225,7 @@ class SpawnLauncher(_MultiProcessingLauncher):
         self._have_met.value = 1
 
     def _check_can_launch(self, trainer: Trainer) -> None:
-        if self._start_method in ("fork", "forkserver"):
+        if self._start_method in ("fork", "forkserver") and trainer.strategy.root_device.type == "cuda":
             _check_bad_cuda_fork()
         if self._start_method == "spawn":
             _check_missing_main_guard()

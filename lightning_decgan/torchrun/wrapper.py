@@ -28,7 +28,7 @@ _READ = {
 _OTHERS = {
     *("self", "output_device", "broadcast_buffers", "forward_sync_buffers", "init_sync", "check_reduction"),
     *("bucket_cap_mb", "bucket_cap_mb_list", "batched_grad_copy", "skip_all_reduce_unused_params"),
-    *("delay_all_reduce_named_params", "param_to_hook_all_reduce"),
+    *("delay_all_reduce_named_params", "param_to_hook_all_reduce", "lazy_bucket_allocation"),
 }
 
 

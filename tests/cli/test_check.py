@@ -2,6 +2,7 @@
 
 import getpass
 import socket
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -30,7 +31,9 @@ def statuses(ended):
 def test_every_part_passes(decgan, device, options):
     ended = decgan("check", "--device", device, "--timeout", 600, *options, cwd=ROOT)
     assert (ended.code, statuses(ended)) == (0, ["ok"] * len(PARTS)), ended.out
-    assert all(words in ended.out for words in (f"ok       {device}", f"torch {torch.__version__}", "ms with it"))
+    assert all(
+        words in ended.out for words in (f"ok       {device}", f"torch {metadata.version('torch')}", "ms with it")
+    )
     assert len(ended.err.splitlines()) == len(PARTS)
 
 

@@ -18,7 +18,8 @@ rank, model = get_rank(), DDP(torch.nn.Linear(1, 1, bias=False))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
 call = torch.compile(model, backend="eager") if sys.argv[1] == "compiled" else model
 with model.join():
-    for step, batch in enumerate(torch.utils.data.DataLoader(torch.ones(50, 1), num_workers=1)):
+    loader = torch.utils.data.DataLoader(torch.ones(50, 1), num_workers=1, multiprocessing_context="fork")
+    for step, batch in enumerate(loader):
         optimizer.zero_grad()
         (call(batch) - rank).square().sum().backward()
         optimizer.step()

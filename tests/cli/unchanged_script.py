@@ -1,5 +1,6 @@
 """A Hydra script that was written for DDP on two machines of four GPUs; it names nothing of this package."""
 
+import argparse
 import json
 import os
 from pathlib import Path
@@ -51,4 +52,5 @@ def main(config):
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser._check_help = lambda *_: None  # Hydra 1.3 needs this from Python 3.14 on
     main()

@@ -16,6 +16,7 @@ from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.callbacks.run_summary import RunSummary, cause_of
 from lightning_decgan.compat.lightning_api import SIGTERMException
 from lightning_decgan.strategy.checkpoints.format import CheckpointError
+from lightning_decgan.utils.damage import is_damaged_file
 from tests.damage import damaged_forms
 from tests.distributed.models import make_trainer
 
@@ -124,7 +125,7 @@ def test_a_checkpoint_without_checksums_or_in_torchs_first_format_is_not_damaged
     fit(Fails()).save_checkpoint(file := tmp_path / "last.ckpt")
     content = torch.load(file)
     torch.save(content, file, _use_new_zipfile_serialization=False)
-    assert fit(Fails(), ckpt_path=file).global_step == 4
+    assert not is_damaged_file(file)  # a new torch loads it only with weights_only=False, and says so
     torch.serialization.set_crc32_options(False)
     try:
         torch.save(content, file)

@@ -108,8 +108,15 @@ class Thread(greenlet):
     def block(self, seconds=None):
         if seconds is not None and seconds < math.inf:
             self.wake(max(seconds, 0.0))
-        self._locals = asyncio._get_running_loop(), torch.is_grad_enabled()
+        loop = asyncio._get_running_loop()
+        self._locals = loop, torch.is_grad_enabled()
+        # From Python 3.14 on, the running task belongs to the real thread, which all threads here share.
+        task = loop and asyncio.current_task(loop)
+        if task:
+            asyncio._leave_task(loop, task)
         self.kernel.hub.switch()
+        if task:
+            asyncio._enter_task(loop, task)
 
     def _resume(self, wait):
         if wait != self._waits or not self.process.is_alive:

@@ -186,7 +186,7 @@ def test_every_file_that_is_left_out_is_counted_with_its_reason(tmp_path, monkey
     monkeypatch.setattr(Image, "ID", [name for name in Image.ID if name != "HEIF"])
     for _ in ("read", "from the cache"):
         with pytest.warns(UserWarning, match="left out 1 file, damaged"):
-            said = read(tmp_path)[2]
+            said = read(tmp_path)[2].replace(" (0 bytes not processed)", "")  # some versions of Pillow add that
         assert sorted(line.removeprefix("left out ") for line in said.splitlines()[1:]) == [
             "1 file, HEIC needs pip install 'lightning-decgan[heic]': IMG_1.HEIC",
             "1 file, PostScript is a program, and is not run: figure.png",

@@ -47,7 +47,8 @@ def test_a_worker_on_apples_gpu_is_not_forked(front):
 
 def test_a_worker_and_decgan_status_do_not_use_the_default_event_loop(monkeypatch):
     """That of Windows closes a listener when one caller resets its connection."""
-    monkeypatch.setattr(asyncio.get_event_loop_policy(), "new_event_loop", lambda: pytest.fail("the default loop"))
+    monkeypatch.setattr(asyncio, "new_event_loop", lambda: pytest.fail("the default loop"))
+    monkeypatch.setattr(asyncio.events, "new_event_loop", asyncio.new_event_loop)
     run = Invitation("127.0.0.1", free_port(), "secret")
     mesh = Mesh(Place(-1, 0, [], {Key.SECRET: run.key}, run.port, run.address))
     try:

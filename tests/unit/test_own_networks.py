@@ -105,6 +105,7 @@ def test_looking_for_a_sigmoid_changes_nothing():
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script.* deprecated")
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
 def test_a_trial_leaves_a_scripted_block_in_training_mode():
     block = torch.jit.script(nn.BatchNorm2d(1))
     generator = nn.Sequential(nn.ConvTranspose2d(4, 1, 8), block, nn.Tanh())

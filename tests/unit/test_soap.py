@@ -119,19 +119,21 @@ def test_every_step_is_that_of_the_equations(beta1):
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-10)
 
 
-def test_it_solves_a_badly_scaled_problem_whose_axes_are_not_the_weights_sooner_than_adam():
-    inputs = torch.logspace(0, -2, 16).double()[:, None] * torch.linalg.qr(normal(16, 16)).Q
-    solution = normal(8, 16, seed=1) / 4
+@pytest.mark.parametrize("seed", [0, 1000, 2000, 3000])
+def test_it_solves_a_badly_scaled_problem_whose_axes_are_not_the_weights_sooner_than_adam(seed):
+    """The first gradient has half the rank, so the solver chooses half of the first basis. That moves the result."""
+    inputs = torch.logspace(0, -2, 16).double()[:, None] * torch.linalg.qr(normal(16, 16, seed=seed)).Q
+    solution = normal(8, 16, seed=seed + 1) / 4
 
     def gradient(weight, step):
-        batch = normal(8, 16, seed=step) @ inputs
+        batch = normal(8, 16, seed=seed + step) @ inputs
         return (weight - solution) @ batch.T @ batch
 
     with_soap, with_adam = (
         path(cls([Parameter(0 * solution)], betas=(0.0, 0.99)), gradient, 300)[-50:].mean(0).dist(solution)
         for cls in (OptimisticSOAP, OptimisticAdam)
     )
-    assert with_soap < 0.5 * with_adam
+    assert with_soap < 2 / 3 * with_adam
 
 
 def test_the_state_is_bounded_by_the_largest_side():

@@ -4,7 +4,7 @@
 lists them in its manifest. Every shard gets a new name and `x.ckpt` is written last, so a checkpoint exists either
 completely or not at all, even if it replaces an older one of the same name. A checkpoint with a new name is flushed to
 disk a moment later, while training continues (`saving.py`). Shards go through the Trainer's `CheckpointIO`, like the
-file. Nothing is unpickled unless the user passes `weights_only=False`. Earlier formats are read through `migration.py`.
+file. `loading.py` decides whether a file may be unpickled. Earlier formats are read through `migration.py`.
 """
 
 from __future__ import annotations

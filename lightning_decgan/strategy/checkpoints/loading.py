@@ -133,7 +133,7 @@ class Loader:
     @property
     def _has_users_plugin(self) -> bool:
         """Whether a plugin of the user's handles the files. Under DDP it may edit them, or write on rank 0 alone."""
-        return not stored.is_plain(self._run.trainer.strategy.checkpoint_io)
+        return self._run.module is not None and not stored.is_plain(self._run.trainer.strategy.checkpoint_io)
 
     def _verify(self, path: str | Path, checkpoint: dict[str, Any]) -> dict[str, Any]:
         """Return a checkpoint's manifest; an empty one if it has none, or if a plugin has changed the weights."""

@@ -1,11 +1,12 @@
 """The part of the training loop that all runs have in common.
 
-`replaced_methods.py` hands three methods of Lightning's loop to `Steps`. Each runs at a moment: a tuple that names a
+`replaced_methods.py` hands four methods of Lightning's loop to `Steps`. Each runs at a moment: a tuple that names a
 point in the training. Collectives of different workers are paired if they are called at the same moment.
 
+    begin_epoch   an epoch's start      moment (epoch, 0, 0)
     advance       a batch               moment (epoch, batch, 0)
     after_batch   perhaps a validation  moment (epoch, batch, 1)
-    end_epoch     the hooks at its end  moment (epoch, LAST, 2), then (epoch + 1, 0, 0) for the next one's start
+    end_epoch     the hooks at its end  moment (epoch, LAST, 2)
 
 Two subclasses add the rest. In `rounds.py` all workers go through the same batches. In `asynchronous.py` they may come
 and go, and the collectives that divide the data among them run before a batch, at (epoch, batch, -1).
