@@ -132,9 +132,11 @@ class Roster:
 
     @property
     def has_slower(self) -> bool:
-        """Whether any worker skips steps, or is slow enough that it might."""
-        slowest = max((work.seconds for work in self.works.values()), default=0.0)
-        return bool(self.skipping) or is_clearly_slower(slowest, self.step_seconds, was_slower=True)
+        """Whether any worker skips steps, is slow enough that it might, or has not been timed yet."""
+        seconds = [self.works[worker].seconds if worker in self.works else 0.0 for worker in self._mesh.view.workers]
+        is_unknown = len(seconds) > 1 and not all(seconds)
+        slowest = max(seconds, default=0.0)
+        return bool(self.skipping) or is_unknown or is_clearly_slower(slowest, self.step_seconds, was_slower=True)
 
     @property
     def stays_slower(self) -> bool:
