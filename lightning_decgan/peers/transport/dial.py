@@ -49,20 +49,20 @@ _KEEPALIVE_SECONDS = 30  # idle time after which the system sends a TCP keep-ali
 
 
 async def call(
-    address: str, port: int, kind: Key, key: str, greeting: Head, is_worker: bool = False
+    address: str, port: int, kind: Key, key: str, greeting: Head, is_patient: bool = False
 ) -> tuple[Link, Head]:
     """Connect to an address, prove the key, send a greeting, and return the link and the answer.
 
-    A caller that `is_worker` waits long for an answer from its own machine. Raises one of `FAILURES` if any step fails.
+    A caller that `is_patient` waits long for its own machine to answer. Raises one of `FAILURES` if any step fails.
     """
-    link = await _connect(address, port, kind, key, is_worker)
+    link = await _connect(address, port, kind, key, is_patient)
     try:
         if link.flow:
             token = secrets.token_hex(16)
             greeting = greeting | {"token": token}
             link.open_stripes = partial(_open_stripes, address, port, kind, key, token)
         link.post({**greeting, "version": VERSION})
-        async with asyncio.timeout(_greeting_seconds(link.writer, is_worker)):
+        async with asyncio.timeout(_greeting_seconds(link.writer, is_patient)):
             answer, _ = await link.receive()
         return link, answer
     except BaseException:
@@ -70,16 +70,16 @@ async def call(
         raise
 
 
-async def _connect(address: str, port: int, kind: Key, key: str, is_worker: bool = False) -> Link:
+async def _connect(address: str, port: int, kind: Key, key: str, is_patient: bool = False) -> Link:
     """Connect to an address, and prove the key."""
     try:
         opening = asyncio.open_connection(address, port, limit=_BUFFER_BYTES, happy_eyeballs_delay=0.25)
-        seconds = _LOCAL_GREETING_SECONDS if is_worker and address == "127.0.0.1" else CALL_SECONDS
+        seconds = _LOCAL_GREETING_SECONDS if is_patient and address == "127.0.0.1" else CALL_SECONDS
         reader, writer = await asyncio.wait_for(opening, seconds)
     except UnicodeError as error:  # Python does not even look up a malformed name, such as one with two dots in a row
         raise socket.gaierror(socket.EAI_NONAME, str(error)) from error
     try:
-        async with asyncio.timeout(_greeting_seconds(writer, is_worker)):
+        async with asyncio.timeout(_greeting_seconds(writer, is_patient)):
             flow = _configure_socket(writer)
             await security.prove(reader, writer, kind, key)
             return Link(reader, writer, is_caller=True, flow=flow)
@@ -88,9 +88,9 @@ async def _connect(address: str, port: int, kind: Key, key: str, is_worker: bool
         raise
 
 
-def _greeting_seconds(writer: asyncio.StreamWriter, is_worker: bool) -> float:
+def _greeting_seconds(writer: asyncio.StreamWriter, is_patient: bool) -> float:
     own_end, other_end = (writer.get_extra_info(end)[0] for end in ("sockname", "peername"))
-    return _LOCAL_GREETING_SECONDS if is_worker and own_end == other_end else _GREETING_SECONDS
+    return _LOCAL_GREETING_SECONDS if is_patient and own_end == other_end else _GREETING_SECONDS
 
 
 async def _open_stripes(address: str, port: int, kind: Key, key: str, token: str, link: Link) -> None:
@@ -158,7 +158,7 @@ class Door:
                 oldest = next(stranger for stranger, network in self._strangers.items() if network == busiest)
                 del self._strangers[oldest]
                 oldest.transport.abort()
-            async with asyncio.timeout(_greeting_seconds(writer, is_worker=True)):
+            async with asyncio.timeout(_greeting_seconds(writer, is_patient=True)):
                 flow = _configure_socket(writer)
                 kind = await self._check_key(reader, writer, origin)
                 if origin in self._guesses_expire:

@@ -190,7 +190,9 @@ class Switchboard:
         If `name` is not 0, only the worker with that name accepts the link.
         """
         ((kind, key),) = self._place.keys.items()
-        link, answer = await dial.call(*address, kind, key, self._greeting() | {"to": name}, is_worker=True)
+        # A contact's port may be passing from its command to its worker, which leaves one call without an answer.
+        is_patient = bool(name) or isinstance(self.problems.get(address), TimeoutError)
+        link, answer = await dial.call(*address, kind, key, self._greeting() | {"to": name}, is_patient)
         if "refusal" in answer:
             link.close()
             if answer.get("is_final"):
