@@ -299,7 +299,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
     # ---- training ----
 
     @wraps(Strategy.backward)  # Fabric would forbid `loss.backward()` if it saw that this method is overridden
-    def backward(self, *args: Any, **kwargs: Any) -> None:  # type: ignore[override]
+    def backward(self, *args: Any, **kwargs: Any) -> None:
         """Run a backward pass. A group is formed after the first one, whose gradients it then averages."""
         super().backward(*args, **kwargs)
         if self._driver is None and self._loop.optimizers() and self._may_have_group:

@@ -98,7 +98,7 @@ def read_idx(path: Path) -> np.ndarray:
         with gzip.open(path) if path.suffix == ".gz" else path.open("rb") as file:
             content = file.read(_LARGEST_FILE_BYTES)
         start = 4 + 4 * content[3]
-        shape = np.frombuffer(content[4:start], ">u4").astype(int)
+        shape = np.frombuffer(content[4:start], ">u4").tolist()
         if content[:3] != b"\0\0\x08":
             raise ValueError("it does not begin with 00 00 08")
         return np.frombuffer(bytearray(content), np.uint8, offset=start).reshape(shape)

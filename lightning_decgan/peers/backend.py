@@ -186,7 +186,7 @@ class _Group(ProcessGroup):
     """A process group of the given workers, or of all workers if `workers` is None."""
 
     def __init__(self, peers: Peers, options: Any, workers: list[int] | None) -> None:
-        super().__init__(options.group_rank, options.group_size)  # type: ignore[call-arg]  # as torch's own do
+        super().__init__(options.group_rank, options.group_size)
         self._name, self._subgroup = options.group_id, workers
         self._mesh, self._world, self._collectives = peers.mesh, peers.world, peers.collectives
         self._awaited: dict[tuple[int, int], _Done] = {}  # the latest pending `recv`, by rank and tag

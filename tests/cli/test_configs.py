@@ -59,7 +59,10 @@ def test_every_option_composes_and_names_things_that_exist(place):
 @pytest.mark.parametrize("had", ["trainer=gpu_shared", "strategy=single"])
 def test_a_resumed_run_takes_another_strategy_and_trainer_in_either_order(had, tmp_path):
     (tmp_path / "checkpoints").mkdir()
-    torch.save({}, tmp_path / "checkpoints" / "last.ckpt")
+    torch.save(
+        {"loops": {"fit_loop": {"epoch_loop.batch_progress": {"total": {"processed": 0}}}}},
+        tmp_path / "checkpoints" / "last.ckpt",
+    )
     OmegaConf.save(compose([had, "workers=4"], tmp_path), tmp_path / "config.yaml")
     words = [f"resume={tmp_path}", "strategy=gossip_exact", "trainer=gpu"]
     config = compose(words)

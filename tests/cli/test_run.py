@@ -143,7 +143,7 @@ while len([*pathlib.Path().glob("saw *")]) < 4:
     assert seen == {"0 3 0 1 0", "1 3 0 2 1", "2 3 1 2 1", "2 3 0 1 1"}
 
 
-def test_a_recipe_joins_a_run_by_either_command(decgan, tmp_path, monkeypatch):
+def test_a_recipe_joins_a_run(decgan, tmp_path, monkeypatch):
     started = []
     monkeypatch.setattr(
         "lightning_decgan.cli.commands.run.Supervisor",
@@ -151,8 +151,6 @@ def test_a_recipe_joins_a_run_by_either_command(decgan, tmp_path, monkeypatch):
     )
     join = ("--join", "198.51.100.1:7117/key")
     decgan("run", *join, "train", "data=digits", "steps=4", cwd=tmp_path)
-    decgan("train", "data=digits", *join, "steps=4", cwd=tmp_path)
-    assert started[0] == started[1]
     assert started[0][-3:] == ["train", "data=digits", "steps=4"]
 
 

@@ -18,7 +18,7 @@ import traceback
 import warnings
 from collections import OrderedDict
 from concurrent import futures
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,6 +26,7 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 import torch._dynamo  # every optimizer imports this, so let it happen before the processes are forked
+from filelock import FileLock, Timeout
 from lightning.pytorch.trainer import call
 from lightning.pytorch.trainer.connectors import checkpoint_connector
 from lightning.pytorch.utilities import rank_zero_only
@@ -83,6 +84,18 @@ class Worker(kernel.Process):
 
     def said(self, words):
         return [line for line in self.log if words in line]
+
+
+class VirtualLock(FileLock):
+    """Waits on the virtual clock. The real lock would block the one thread that all simulated processes share."""
+
+    def __enter__(self):
+        while self.timeout:
+            with suppress(Timeout):
+                self.acquire(timeout=0)
+                return self
+            kernel.sleep(0.1)
+        return super().__enter__()
 
 
 class Lab:
@@ -228,6 +241,7 @@ class Lab:
             id(futures.ThreadPoolExecutor): kernel.Executor,
             id(futures.wait): kernel.wait,
             id(place.machine_name): address,
+            id(FileLock): VirtualLock,
             id(LocalBackend): local.Backend,
             id(invitation.is_here): lambda host: host in ("127.0.0.1", address()),
             id(elastic.digest_script): str,

@@ -113,6 +113,7 @@ class Site:
             if not optimizer.defaults["fused"]:
                 fabric.clip_gradients(module, optimizer, max_norm=6.0)
             optimizer.step()
+        strategy.average()  # a simulated process does not end its training when it exits
 
 
 def start(lab, *sites, **how):

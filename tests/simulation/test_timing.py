@@ -72,7 +72,7 @@ def test_a_slow_worker_on_a_slow_line_counts_once_it_has_caught_up(lab, settings
 
 def train_in_rounds(lab):
     """Three workers with different gradients, whose speeds and pauses the lab's seed chooses."""
-    settings = {"compression": "int8"}
+    settings = {"compression": "int8", "pace": "equal"}
     climbers = [Climber(lab, 20, lab.random.uniform(0.1, 0.5), slope=slope, settings=settings) for slope in (1, 2, 6)]
     workers = lab.torchrun(lambda: climbers[int(os.environ["RANK"])].train(), [lab.network.add() for _ in climbers])
     lab.wait(3)
@@ -96,7 +96,8 @@ def test_a_run_with_rounds_keeps_the_mean_and_is_the_same_bit_for_bit_whatever_t
 )
 @simulated
 def test_messages_shrink_only_where_they_do_not_fit_and_one_line_says_so(lab, mbits, compression, shrinks):
-    climbers = [Climber(lab, 16, 0.1, 125_000, slope, settings={"compression": compression}) for slope in (0, 2)]
+    settings = {"compression": compression, "pace": "equal"}
+    climbers = [Climber(lab, 16, 0.1, 125_000, slope, settings=settings) for slope in (0, 2)]
     machines = [lab.network.add(mbit=mbits[0], latency_seconds=0.001) for _ in climbers]
     workers = lab.torchrun(lambda: climbers[int(os.environ["RANK"])].train(), machines)
     lab.until(lambda: len(climbers[0].batches) > 3)

@@ -320,7 +320,7 @@ def _environment() -> Iterator[None]:
     from lightning_decgan.cli.build import silence_warnings
 
     start_method = multiprocessing.get_start_method(allow_none=True)
-    if start_method is not None and start_method not in multiprocessing.get_all_start_methods():
+    if start_method not in (None, "fork", "forkserver", "spawn"):
         # In a process of Hydra's joblib launcher it is "loky", which processes started from there have never heard of
         multiprocessing.set_start_method("spawn", force=True)
     silence_warnings("The dirpath has changed from")  # a resumed run has a new folder

@@ -118,7 +118,7 @@ class Contents:
     def read(self, index: int) -> bytes:
         """The pixels of an image, ``(c, h, w)``; a ValueError names a file that can no longer be read."""
         try:
-            with opened(self.source, self._rows[index], self.image_size) as picture:
+            with opened(self.source, int(self._rows[index]), self.image_size) as picture:
                 return to_bytes(square(picture, self.image_size, self.look), self.channels)
         except UnreadableError as error:
             raise ValueError(f"image {self.source.root / self.paths[index]} cannot be read: {error}") from error

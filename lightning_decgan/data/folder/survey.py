@@ -113,7 +113,7 @@ def _count_left_out(source: Source, row: int, error: UnreadableError) -> None:
 def glance(source: Source) -> tuple[int, bool]:
     """The shorter side of a typical image and whether colours occur, from a few files that are picked at random."""
     sides, is_colour = [], False
-    for row in np.random.default_rng(0).permutation(len(source.paths))[:_MOST_TRIED]:
+    for row in np.random.default_rng(0).permutation(len(source.paths))[:_MOST_TRIED].tolist():
         with suppress(UnreadableError), _quiet_pillow(), opened(source, row, 16) as picture:  # the survey tells why
             is_colour |= bool(np.array((0, *_facts_of(picture, 16, 3)[0]), FACTS)["is_colour"])
             sides.append(picture.side)

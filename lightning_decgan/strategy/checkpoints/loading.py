@@ -184,4 +184,4 @@ def _kept_paths(checkpoint: dict[str, Any]) -> Iterator[str]:
     """Yield the files that the `ModelCheckpoint` callbacks kept when a checkpoint was saved."""
     for state in checkpoint.get("callbacks", {}).values():
         if isinstance(state, dict) and "best_k_models" in state:
-            yield from (*state["best_k_models"], state.get("best_model_path"), state.get("last_model_path"))
+            yield from (*state["best_k_models"], state.get("best_model_path", ""), state.get("last_model_path", ""))
