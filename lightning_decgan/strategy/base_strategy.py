@@ -233,7 +233,8 @@ class WorkerStrategy(DDPStrategy):
             return {"rank": rank_in_site, "num_replicas": site_size}
         # A joining worker's script must compute the same epoch length as the workers that began the run, so it is told
         # their number. `epochs.py` assigns the actual samples.
-        return {"num_replicas": self._founders, "rank": int(self.global_rank) % self._founders}
+        founders = self._founders
+        return {"num_replicas": founders, "rank": int(self.global_rank) % founders}
 
     @property
     @override

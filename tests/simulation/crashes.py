@@ -25,8 +25,13 @@ from tests.simulation.climbers import Climber
 STEPS, STEP_SECONDS, SAVE_EVERY = 72, 0.5, 20
 TIMEOUT = timedelta(seconds=4)
 CRASHES = ("some", "all", "all", "source")
+GRACE_SECONDS = 30
 MOST_TIMEOUTS = 2  # a command that finds nobody runs out of restarts
 LAG_STEPS, LOOK_SECONDS = 6, 0.2
+
+
+def run_of(climber):
+    return climber.node.engine.peers.mesh.members.own.run if climber.batches else climber
 
 
 class Command:
@@ -38,7 +43,7 @@ class Command:
         for climber, worker in zip(climbers, workers, strict=True):
             climber.machine, climber.worker = machine, worker
         self.journal = Journal(Path(workers[0].environment["DECGAN_INVITATIONS"]).parent)
-        self._starting = set()
+        self._starting, self._failed_at = set(), {}
 
     @property
     def living(self):
@@ -49,11 +54,16 @@ class Command:
         return not (self.living or self._starting)
 
     def look(self):
+        now = self.lab.kernel.now
         for place, climber in self.current.items():
             worker, group = climber.worker, self.journal.group(place)
             is_final = worker.has_succeeded or getattr(worker.error, "code", None) == BAD_INPUT
             is_final |= sum(isinstance(each.worker.error, TimeoutError) for each in self.all) >= MOST_TIMEOUTS
-            is_waiting = place in self._starting or any(self.current[each].worker.is_alive for each in group)
+            has_failed = not (worker.is_alive or is_final or place in self._starting)
+            if has_failed and now - self._failed_at.setdefault(worker, now) > GRACE_SECONDS:
+                for member in group:  # the rest of a group is killed if it does not end by itself
+                    self.current[member].worker.kill()
+            is_waiting = any(each in self._starting or self.current[each].worker.is_alive for each in group)
             if not (is_final or is_waiting or self.journal.has(Note.OVER) or self.journal.has(Note.GIVEN_UP)):
                 for member in group:
                     others = [*self._starting, *(at for at, each in self.current.items() if each.worker.is_alive)]
@@ -149,14 +159,24 @@ class Crashes:
         assert finished, "the run has not gone on to its end"
         for climber in finished:
             assert climber.height > 0.85 * STEPS - LAG_STEPS, f"{climber.worker.name} ends with {climber.height:.0f}"
-            assert torch.equal(climber.module.weight, finished[0].module.weight), "workers end with different weights"
+        for one, other in itertools.combinations(finished, 2):
+            if run_of(one) == run_of(other):  # machines that come back after the end repeat the last steps
+                assert torch.equal(one.module.weight, other.module.weight), "workers end with different weights"
 
     def _check_steps(self):
-        """A dead worker takes its last few steps with it, so the weights may fall behind the step, but never leap."""
+        """A dead worker takes its last few steps with it, so the weights may fall behind the step, but never leap.
+
+        The exception is a worker that has begun to train on an old copy, and loses all others before it has caught up.
+        """
         most_missing = 0.0
+        excused = set()
+        for climber in self.climbers:
+            pairs = itertools.pairwise(climber.batches)
+            excused |= {after for before, after in pairs if before.is_stale and after.workers < before.workers}
         for batch in sorted(batch for climber in self.climbers for batch in climber.batches if not batch.is_stale):
             missing = batch.step - batch.height
-            assert missing < most_missing + LAG_STEPS, f"the weights lack {missing:.0f} steps in {batch}"
+            is_whole = missing < most_missing + LAG_STEPS or batch in excused
+            assert is_whole, f"the weights lack {missing:.0f} steps in {batch}"
             most_missing = max(most_missing, missing)
 
     def _check_beginnings(self):

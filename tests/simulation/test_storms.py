@@ -9,7 +9,7 @@ from tests.simulation.runners import simulate
 from tests.simulation.storm import storm
 
 HAVE_FOUND_FAULTS = (7, 11, 202, 460, 597, 671, 738, 757, 876)
-CRASHES = (6, 89)
+CRASHES = (6, 1041)
 
 
 @functools.cache
@@ -30,6 +30,11 @@ def test_groups_outlive_a_storm(seed, devices):
 @pytest.mark.parametrize("seed", CRASHES)
 def test_a_run_outlives_crashes_of_several_workers(seed):
     simulate(storm, seed, (1,), False, True, seed=seed)
+
+
+@pytest.mark.parametrize(("seed", "has_groups"), [(150, False), (1284, True)])
+def test_machines_with_several_devices_outlive_crashes(seed, has_groups):
+    simulate(storm, seed, (2, 1), has_groups, True, seed=seed)
 
 
 @pytest.mark.parametrize("seed", HAVE_FOUND_FAULTS)

@@ -25,6 +25,8 @@ from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import Row
+from lightning_decgan.peers.protocols.transfer import is_over
+from lightning_decgan.peers.rendezvous.election import check_run_lives
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.local import LocalBackend
 from lightning_decgan.peers.transport.mesh import Mesh
@@ -171,7 +173,10 @@ class Grouping:
             for names in (rows[each].status.get("group") or () for each in here):
                 if name in names and all(each in here or each in mesh.members.lost for each in names):
                     return {each: here.get(each, own) for each in names}
-            if missing() or (self._is_joining and self._lacks_workers(here) and time.perf_counter() < deadline):
+            if missing():
+                return {}
+            if self._is_joining and self._lacks_workers(here) and time.perf_counter() < deadline and not is_over(mesh):
+                check_run_lives(mesh)
                 return {}
             if needs_nodes and len(here) == len(offers):
                 return {name: own}

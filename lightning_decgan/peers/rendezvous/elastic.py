@@ -22,7 +22,7 @@ from lightning_decgan.launch.invitation import (
     is_open_run,
 )
 from lightning_decgan.launch.journal import Note
-from lightning_decgan.peers.errors import PeerError
+from lightning_decgan.peers.errors import PeerError, RunEnded
 from lightning_decgan.peers.membership.members import FINISHED, TICK_SECONDS, Row, View
 from lightning_decgan.peers.rendezvous import meeting
 from lightning_decgan.peers.rendezvous.election import NO_BID, Election, command_of, has_company
@@ -109,10 +109,10 @@ class ElasticLauncher(Launcher):
             address=self._launch.address,
         )
         mesh = Mesh(place, timeout, world_timeout)
+        if not self._is_new:  # this comes first, as the others stop waiting for a command when they see its worker
+            mesh.tell(bid=self._election.make_bid() if self._launch.may_begin else NO_BID)
         mesh.tell(sibling=[self._command_id, local_rank], options=self.options, script=self._script_digest)
         mesh.tell(planned_rank=int(os.environ.get("RANK", "0")), gathers=max(founders, _planned("WORLD_SIZE")))
-        if not self._is_new:
-            mesh.tell(bid=self._election.make_bid() if self._launch.may_begin else NO_BID)
         self.restart.on_give_up = lambda: mesh.tell(has_given_up=True)
         mesh.on("refused", functools.partial(_hear_refusal, mesh))
         self.results.serve(mesh)
@@ -156,7 +156,7 @@ class ElasticLauncher(Launcher):
             if members.view.workers or meeting.find_founders(mesh):
                 return ""
             if self.journal.has(Note.OVER):
-                raise PeerError("the training has ended; there is nothing to take part in any more")
+                raise RunEnded("the training has ended; there is nothing to take part in any more")
             is_nobody_there = all(isinstance(problems.get(contact), ConnectionRefusedError) for contact in others)
             is_alone = may_begin and is_nobody_there
             if is_bidder and (is_alone or has_company(mesh)):

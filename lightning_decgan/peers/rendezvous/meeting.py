@@ -160,6 +160,7 @@ def begin(mesh: Mesh) -> Peers:
         founders = first.status["founders"]
         number = founders.index(members.own.name)
         mesh.update(run=first.run, number=number, seat=number, given=len(founders))
+        mesh.tell(began_with=len(founders))  # a worker that joins needs this as soon as a founder is active
 
     def describe_missing(purpose: str, is_done: Callable[[int], bool]) -> str:
         names = [name for name in founders if name != members.own.name and not is_done(name)]
@@ -177,7 +178,7 @@ def begin(mesh: Mesh) -> Peers:
     wait_for(mesh, lambda: describe_missing("to answer", mesh.board.is_settled), mesh.world_timeout)
     mesh.update(state=State.ACTIVE)
     wait_for(mesh, lambda: describe_missing("to connect", has_begun), mesh.world_timeout)
-    mesh.tell(founders=[], began_with=len(founders))
+    mesh.tell(founders=[])
     return Peers.over(mesh)
 
 
