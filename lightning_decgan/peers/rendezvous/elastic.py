@@ -109,10 +109,11 @@ class ElasticLauncher(Launcher):
             address=self._launch.address,
         )
         mesh = Mesh(place, timeout, world_timeout)
-        if not self._is_new:  # this comes first, as the others stop waiting for a command when they see its worker
+        if not self._is_new:
             mesh.tell(bid=self._election.make_bid() if self._launch.may_begin else NO_BID)
-        mesh.tell(sibling=[self._command_id, local_rank], options=self.options, script=self._script_digest)
         mesh.tell(planned_rank=int(os.environ.get("RANK", "0")), gathers=max(founders, _planned("WORLD_SIZE")))
+        # The mesh is calling already. The others count this worker once they know its command, so that comes last.
+        mesh.tell(sibling=[self._command_id, local_rank], options=self.options, script=self._script_digest)
         self.restart.on_give_up = lambda: mesh.tell(has_given_up=True)
         mesh.on("refused", functools.partial(_hear_refusal, mesh))
         self.results.serve(mesh)
@@ -192,7 +193,7 @@ class ElasticLauncher(Launcher):
         local_ranks = range(_planned("LOCAL_WORLD_SIZE")) if self._is_new else group
         expected = sum(not self.journal.has(Note.ABSENT, local_rank) for local_rank in local_ranks)
         # A worker that has a number has begun to join an earlier run, and will join this one too.
-        looking = [row for row in mesh.members.living if row.number < 0]
+        looking = [row for row in mesh.members.living if row.number < 0 and command_of(row)]
         siblings = [row for row in looking if command_of(row) == self._command_id]
         if len(siblings) + 1 < expected and not is_late:
             return f"training waits a minute at most for {expected} workers; so far: {len(siblings) + 1}"
