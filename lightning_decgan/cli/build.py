@@ -53,6 +53,7 @@ from lightning_decgan.gan import DecentralizedGANModule, ProjectedDiscriminator
 from lightning_decgan.gan.checks import check_classes
 from lightning_decgan.gan.networks.pretrained import feature_maps
 from lightning_decgan.launch.invitation import is_open_run
+from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher, current_launcher
 from lightning_decgan.runs.folder import OWN_CURVES, TROUBLE
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.introspection.hooks import is_library
@@ -259,5 +260,10 @@ def _declare_speed(config: DictConfig, trainer: Any) -> None:
     if strategy.settings.may_declare_pace:
         strategy.settings.assign("pace", "own")
     has_users_callbacks = not all(is_library(type(callback).__module__) for callback in trainer.callbacks)
-    if "evaluate" not in config.strategy and not has_users_callbacks:
+    if "evaluate" in config.strategy or has_users_callbacks:
+        return
+    launcher = current_launcher()
+    if isinstance(launcher, ElasticLauncher):  # machines may differ in their callbacks, so the first one decides
+        launcher.options = {"evaluate": "fast"} | launcher.options
+    else:
         strategy.evaluate = "fast"
