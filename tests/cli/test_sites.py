@@ -9,19 +9,22 @@ import sys
 from collections import Counter
 from dataclasses import asdict
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 from lightning.pytorch import Callback
 
-from lightning_decgan import load_generator
+from lightning_decgan import DecentralizedGossipStrategy, load_generator
 from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.callbacks.batches import find_callback
+from lightning_decgan.cli import build
 from lightning_decgan.cli.build import make, make_run
 from lightning_decgan.cli.callbacks.embed_config import EmbedConfig
 from lightning_decgan.cli.drawn import drawn_batches
 from lightning_decgan.cli.options import joining
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
+from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher
 from lightning_decgan.runs.embedded import TABLE_KEY
 from lightning_decgan.runs.trained import load_trained
 from lightning_decgan.utils.errors import UsageError
@@ -103,6 +106,16 @@ def offer_of(*words):
 
 def join(offer, *words):
     return settled(words, offer=offer)
+
+
+def test_a_machine_leaves_it_to_the_first_whether_validations_are_fast(monkeypatch):
+    """Only one of them may have a callback of the user's, and all must evaluate alike."""
+    launcher = ElasticLauncher.__new__(ElasticLauncher)
+    launcher.options = {}
+    monkeypatch.setattr(build, "current_launcher", lambda: launcher)
+    strategy = DecentralizedGossipStrategy(pace="own")
+    build._declare_speed(compose(["experiment=digits"]), SimpleNamespace(strategy=strategy, callbacks=[]))
+    assert (strategy.evaluate, launcher.options) == ("consensus", {"evaluate": "fast"})
 
 
 def test_a_machine_takes_the_runs_options_and_keeps_its_own(folders, in_run, tmp_path):
