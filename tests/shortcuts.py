@@ -3,6 +3,7 @@
 import copy
 import functools
 import gc
+import os
 import sys
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -20,7 +21,8 @@ def install():
         if hasattr(registry, "entry_points"):  # each Trainer would read the metadata of all installed packages
             registry.entry_points = functools.cache(registry.entry_points)
             registry.entry_points(group="lightning.pytorch.callbacks_factory")
-    if not torch.cuda.device_count():  # each seed would format the stack, for an error of a GPU that cannot come
+    # Asking torch for its GPUs would keep forked processes from forking again.
+    if not os.path.exists("/dev/nvidiactl"):  # each seed would format the stack, for errors that cannot come
         torch.cuda.traceback = torch.xpu.traceback = SimpleNamespace(format_stack=list)
     _remember_parsed_options()
     _try_usual_optimizers()

@@ -133,9 +133,9 @@ class Skipping:
         self._has_run_hooks = self._has_just_skipped = False
         self._step_before = self._trainer.global_step
         engine.optimizers.stepped.clear()
-        accesses.watches_ranks = self._changes is not None
-        if accesses.watches_ranks:
-            accesses.rank_read_in = accesses.first_only_in = ""
+        accesses.watches_ranks = engine.policy.may_skip  # a compiled step is compiled again whenever this changes
+        accesses.rank_read_in = accesses.first_only_in = ""
+        if self._changes is not None:
             self._savers_before = self._adapter.savers()
 
     def end_batch(self) -> BatchRecord:
