@@ -18,7 +18,7 @@ from lightning_decgan.utils.temporary import changed
 
 
 class AccessTracker:
-    """Records the hook in which the user's code first asked each question.
+    """Records the hook in which the user's code has asked each question.
 
     Attributes:
         hook: the name of the user's hook that runs now, or "".
@@ -67,9 +67,9 @@ class AccessTracker:
         self.length_read_in = self.length_read_in or self.hook
 
     def note_rank(self) -> None:
-        """Record that a rank was read."""
-        if self.watches_ranks:
-            self.rank_read_in = self.rank_read_in or self.hook
+        """Record that a rank was read. If this read the record, `torch.compile` would compile for each value."""
+        if self.watches_ranks and self.hook:
+            self.rank_read_in = self.hook
 
     def watched_rank(self, rank: int) -> int:
         """Return the rank for `rank_zero_only` and `logger.experiment`, which store it and test it later."""
