@@ -20,7 +20,7 @@ from lightning_decgan.peers.transport.mesh import Mesh
 _RETURN_SECONDS = 60.0  # how long a machine may take to start its worker again
 
 NO_BID: list[int] = []
-"""What a restarted worker publishes if another one bids for its machine. The others wait for that one."""
+"""Published by a machine's restarted workers that do not bid. Other machines wait for the one that does."""
 
 
 class Election:

@@ -67,7 +67,8 @@ class AccessTracker:
         self.length_read_in = self.length_read_in or self.hook
 
     def note_rank(self) -> None:
-        """Record that a rank was read. If this read the record, `torch.compile` would compile for each value."""
+        """Record that a rank was read."""
+        # Do not read `rank_read_in` here, or `torch.compile` would compile the step again for each of its values.
         if self.watches_ranks and self.hook:
             self.rank_read_in = self.hook
 
