@@ -229,6 +229,22 @@ def test_an_archive_that_was_cut_off_or_is_past_a_limit_is_refused(pets, tmp_pat
             ImageFolderDataModule(root)
 
 
+def test_a_tar_with_too_many_files_is_refused_before_the_rest_is_listed(tmp_path, monkeypatch):
+    monkeypatch.setattr(sources, "MOST_FILES", 2)
+    with tarfile.open(tmp_path / "a.tar", "w") as archive:
+        for name in ("a", "b", "c", "n" * 2**21):  # the last header would be refused as damaged
+            archive.addfile(tarfile.TarInfo(name))
+    with pytest.raises(ValueError, match="root must have at most 2 files, found more in"):
+        ImageFolderDataModule(tmp_path / "a.tar")
+
+
+def test_a_link_in_a_tar_is_left_out(pets, tmp_path):
+    (pets / "dogs/link.png").symlink_to("0.png")
+    _, pixels, said = read(shutil.make_archive(tmp_path / "pets", "tar", pets))
+    assert len(pixels) == 13
+    assert "left out 1 file, a link or no ordinary file: ./dogs/link.png" in said
+
+
 def test_an_archive_that_unpacks_to_too_much_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(sources, "UNPACKED_BYTES_ALLOWED", 2**20)
     (tmp_path / "zeros").mkdir()

@@ -1,4 +1,9 @@
-"""Where the files are: in a folder, a zip or a tar. Lists them and opens them, and knows nothing of images."""
+"""Where the files are: in a folder, a zip or a tar. Lists them and opens them, and knows nothing of images.
+
+Archives are read with zipfile and tarfile, and not with fsspec. Its zip file system is slower, and needs all the same
+checks. Its tar file system indexes every member before they can be counted, again in each loader process, and searches
+the whole archive for the target of each link.
+"""
 
 from __future__ import annotations
 
