@@ -25,6 +25,7 @@ run` it is asynchronous instead: two neighbours exchange whenever both are ready
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -235,7 +236,7 @@ class Engine:
         self.peers.collectives.is_by_moment = self.policy.pairs_by_moment and not self.policy.has_own_counts
         self.clock.is_shared = not self.settings.mode.has_rounds
         self.roster.may_skip = self.policy.may_skip
-        if self.policy.may_skip or not self.settings.overlap:
+        if self.policy.may_skip or not self.settings.overlap or self.settings.is_emulated:
             self.slow_machine.advice = None
         self.recorder.begin()
         mesh.on("about", lambda message: message.head == session and self._about)
@@ -294,6 +295,7 @@ class Engine:
 
         docs/architecture.md has a diagram of these phases, and of the threads that work meanwhile.
         """
+        began = time.thread_time()
         share = self._complete_update()
         self._prepare_exchange(share)
         self._exchange()
@@ -301,6 +303,7 @@ class Engine:
         self.replicas.broadcast("the gossip after a step", None, with_buffers=True)
         self.broadcasts.after_step(self.steps + self.gossiper.step_offset, may_wait=not self.policy.may_skip)
         self._close_step()
+        self.recorder.core_seconds += time.thread_time() - began
 
     def _complete_update(self) -> float:
         """Wait until the whole group has stepped. Return its share of the training if sites' data differs, else 0.

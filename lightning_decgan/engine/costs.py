@@ -36,6 +36,7 @@ class Recorder:
 
     Attributes:
         advice_on_means: how the user can have fewer means. Their cost is not mentioned without it.
+        core_seconds: the processor time that the training thread has spent on gossip.
     """
 
     def __init__(self, mesh: Mesh, events: EventLog) -> None:
@@ -43,6 +44,7 @@ class Recorder:
         self._events = events
         self._session = mesh.session
         self.advice_on_means = ""
+        self.core_seconds = 0.0
         self._began = time.perf_counter()
         self._updated = -math.inf
         self._waits = dict.fromkeys(Wait, 0.0)

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from lightning_decgan.engine.costs import Recorder
 from lightning_decgan.gossip import Exchange, FlatVector, Gossiper, Neighborhood
-from lightning_decgan.gossip.compression import Auto
+from lightning_decgan.gossip.compression import Auto, Compression
 from lightning_decgan.gossip.correction.corrected import CorrectedExchange, CorrectedRounds
 from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.exchange.asynchronous import AsynchronousGossiper
@@ -80,6 +80,7 @@ class Exchanges:
         self._compression = settings.compression
         self._bandwidth_check: BandwidthCheck | None = None  # set while the run may still switch to `Auto`
         is_on_several_machines = len({row.endpoint.machine for row in mesh.view.rows.values()}) > 1
+        is_on_several_machines |= settings.is_emulated
         if is_on_several_machines and settings.may_compress and settings.overlap and settings.outer is None:
             if settings.mode.has_rounds:
                 self._bandwidth_check = BandwidthCheck(mesh)
@@ -94,6 +95,11 @@ class Exchanges:
         self.gossiper = gossiper_class(
             vector, self._make_exchange(vector), settings.overlap, settings.gossip_every, settings.max_delay
         )
+
+    @property
+    def compression(self) -> Compression | None:
+        """The compression that is in use now."""
+        return self._compression
 
     @property
     def may_use_auto(self) -> bool:

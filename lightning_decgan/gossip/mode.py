@@ -12,8 +12,8 @@ class Mode(enum.Enum):
     Attributes:
         ROUNDS: Lightning, torchrun or SLURM starts a fixed number of workers. All train every batch, and swap in the
             same rounds, so that a run can be repeated bit for bit.
-        ASYNCHRONOUS: the same launchers, with `pace="own"` or `data="own"`. Two workers swap whenever both are ready,
-            and all follow the progress of the fastest (`clock.py`).
+        ASYNCHRONOUS: the same launchers, with `pace="own"` or `data="own"`, or on an emulated network. Two workers
+            swap whenever both are ready, and all follow the progress of the fastest (`clock.py`).
         OPEN: as `ASYNCHRONOUS`, but `decgan run` starts the workers, and they may join at any time.
     """
 

@@ -90,6 +90,7 @@ class Settings:
         self.is_partitioned = False  # whether a sampler gives each worker another kind of data
         self.needs_groups = False  # whether the devices of a machine must train as one, for sync_batchnorm
         self.resumes_sites = False  # whether a checkpoint of sites is loaded, and the data has yet to be compared
+        self.is_emulated = False  # whether each worker stands for a machine on an emulated network
         self._is_open = is_open_run()
         self.override(options)
 
@@ -176,10 +177,18 @@ class Settings:
         return self.compression is None and self.gossip_every == 1
 
     @property
+    def follows_network(self) -> bool:
+        """Whether what the workers learn depends on the network between machines."""
+        may_be_auto = isinstance(self.compression, Auto) or (self.may_compress and self.outer is None)
+        return self.overlap and (may_be_auto or self.max_delay != 0)
+
+    @property
     def mode(self) -> Mode:
         """The mode of the run, which follows from the launcher, `pace` and `data`."""
         if self._is_open:
             return Mode.OPEN
+        if self.is_emulated and self.follows_network:  # as under `decgan run`
+            return Mode.ASYNCHRONOUS
         return Mode.ROUNDS if self.pace != "own" and self.data != "own" else Mode.ASYNCHRONOUS
 
     @property
@@ -195,7 +204,8 @@ class Settings:
     @property
     def may_declare_pace(self) -> bool:
         """Whether the user has left the pace open in a run that has no common rounds to lose."""
-        return self.pace is None and self.overlap and not self.mode.has_rounds
+        # Emulated machines are equally fast, however their workers share the cores.
+        return self.pace is None and self.overlap and not self.mode.has_rounds and not self.is_emulated
 
     @property
     def waits(self) -> tuple[float, float]:

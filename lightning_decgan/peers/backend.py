@@ -435,6 +435,7 @@ class _Group(ProcessGroup):
                 earlier.wait()  # messages belong to tensors in the order of the calls
             for tensor in tensors:
                 self._mesh.wait(has_arrived, lambda: [worker], "to send a message")
+                self._mesh.end_round()
                 tensor.copy_(_shaped(as_tensor(messages.popleft().body).view(tensor.dtype), tensor))
             if self._awaited.get((rank, tag)) is work:
                 del self._awaited[rank, tag]  # the entry would keep the tensors alive

@@ -348,7 +348,7 @@ class AsynchronousGossiper(Gossiper):
             if self.last_report and self.last_report.exchange_seconds > _SLOW_WAIT * step_seconds:
                 are_answers_late = True
             self._start(has_snapshot=True)
-            self.exchange.budget.count_pause(time.perf_counter() - began)
+            self.exchange.budget.count_pause((time.perf_counter() - began) / (step_seconds or math.inf))
             if not self.overlap:
                 timeout_seconds = _NO_OVERLAP_WAIT_SECONDS
             elif self.exchange.is_slow and not are_answers_late:

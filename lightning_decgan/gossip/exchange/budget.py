@@ -83,10 +83,10 @@ class Budget:
         self._is_core_idle = core_now - core_began < (now - began) / 2
         self._spent_seconds += core_seconds
 
-    def count_pause(self, seconds: float) -> None:
-        """Record how long training has paused for increments and a snapshot. Open swaps use the line meanwhile."""
+    def count_pause(self, steps: float) -> None:
+        """Record the part of a step for which training has paused for gossip. Open swaps use the line meanwhile."""
         if self._device_bytes is None:  # a device would have gone on with its batch
-            self._pauses.append(seconds)
+            self._pauses.append(steps)
 
     def count_post(self, codec: AutoCodec | None, is_ahead: bool = False) -> None:
         """Count a message that is about to be encoded, and its blocks."""
@@ -134,7 +134,7 @@ class Budget:
             blocks_in_memory = self.most_blocks(codec.blocks) / (all_links if self.has_rounds else 1)
             most_blocks = min(blocks_in_time, blocks_in_memory)
         line = Line(speed.bytes_a_second, speed.latency_seconds, self.step_seconds, busy_seconds, self.every)
-        paused_part = min(statistics.median_low([*self._pauses] or [0.0]) / period_seconds, _MOST_PART)
+        paused_part = min(statistics.median_low([*self._pauses] or [0.0]) / self.every, _MOST_PART)
         usable_line = line._replace(
             bytes_a_second=(1 + paused_part) * self.codec_part * speed.bytes_a_second / self._rounds,
             latency_seconds=self._rounds * speed.latency_seconds if self.has_rounds else 0.0,

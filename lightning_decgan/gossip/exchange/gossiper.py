@@ -111,6 +111,7 @@ class Gossiper:
         self.changed: list[Span | None] = []  # where increments were added; None is all. The caller clears it
         self.reloads = Reloads(lambda: self.vector.tensors)
         self.step_offset = 0  # the steps that other workers have counted and this one has not
+        self.emulated_step_seconds = 0.0  # on an emulated network, messages are sized for steps of this length
         self._judged_step = 0  # the step of the last `Reloads.end_step`, with that offset
         self._reload_step = 0  # the first step after the last reload, likewise
         self._is_outdated = False  # whether a reload was found since the last exchange began
@@ -230,7 +231,7 @@ class Gossiper:
             self.reloads.see_snapshot()
             self._is_due = False
             self._started_step = self.totals.steps
-        self.exchange.budget.step_seconds = self._timer.seconds
+        self.exchange.budget.step_seconds = self.emulated_step_seconds or self._timer.seconds
         self.exchange.budget.every = self.every
         self.exchange.prepare(self.number, has_snapshot)
         self._in_flight = self._thread.submit(self.exchange.run, self.number, self.totals.steps, self.tamper)

@@ -100,6 +100,14 @@ class LearningRateScale:
             return factor
         return 1 + (factor - 1) * (self.steps + 1) / RISING_STEPS
 
+    def describe(self) -> list[str]:
+        """Return a few words on each factor that is in use."""
+        if isinstance(self._setting, int | float):
+            return [f"learning rates times {self._setting:g}"] if self._setting != 1 else []
+        return [
+            f"{kind.__name__} scaled by {factor:.2g}" for kind, factor in self._logged_factors.items() if factor != 1
+        ]
+
     def log_once(self, line: str) -> None:
         """Log a line about an optimizer, as soon as there are other workers."""
         if self.workers > 1 and line not in self._logged_lines:

@@ -508,6 +508,7 @@ class Attempt:
             mesh.wait(have_arrived, collectives._missing, f"in {self._what}")
         finally:
             collectives._missing = set
+        mesh.end_round()
         return {worker: arrived[worker] for worker in workers}
 
     def _send(self, worker: int, call: _Call, phases: list[tuple[int, Shares]]) -> None:

@@ -164,11 +164,12 @@ class Swaps:
             self._mesh.wait(sent.is_set, lambda: [neighbor], "to receive a snapshot", 2 * self._mesh.world_timeout)
 
     def is_local(self, neighbor: int) -> bool:
-        """Whether a neighbour runs on this machine."""
+        """Whether a neighbour runs on this machine, and does not stand for another."""
         with self._mesh.changed:
             members = self._mesh.members
             row = members.view.rows.get(neighbor)
-            return row is not None and row.endpoint.machine == members.own.endpoint.machine
+            is_here = row is not None and row.endpoint.machine == members.own.endpoint.machine
+            return is_here and self._mesh.line is None
 
     def resign(self, reason: str) -> None:
         """Leave the run, so that the others continue without this worker. Its next wait raises an error."""

@@ -7,5 +7,6 @@ switchboard.py, mesh.py        keep connections to all workers, send messages an
 dispatcher.py, limits.py       hand arriving messages to their handlers, and decide how large one may be
 router.py, tunnel.py           relay messages between workers that have no link
 local.py                       makes torch's own process groups among the workers of one machine
+emulation.py                   lets the workers of one machine act as machines on a slower network
 speed.py, waits.py             measure bandwidth and latency, and how long the training waits
 """

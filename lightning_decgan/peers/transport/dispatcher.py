@@ -17,6 +17,7 @@ import numpy as np
 from lightning_decgan.peers.membership.members import Members, Messages, Row, State, Table, View
 from lightning_decgan.peers.membership.status import Status
 from lightning_decgan.peers.membership.tables import decode
+from lightning_decgan.peers.transport.emulation import EmulatedLine
 from lightning_decgan.peers.transport.limits import Limits, TooLarge, has_body
 from lightning_decgan.peers.transport.link import NOTHING, Head, Lane, Link
 from lightning_decgan.peers.transport.router import Router
@@ -51,6 +52,8 @@ class Dispatcher(ABC):
         on_refusal: by topic, what to do about a message that is too large. It gets the message without its body.
         inbox: the messages of topics that have no handler.
         watchers: callbacks that run, with the lock held, whenever a membership table arrives.
+        bytes_sent: all that this worker has sent over its links, without the headers of TLS and TCP.
+        line: the emulated uplink, if the workers of this machine stand for separate machines.
     """
 
     def __init__(self, members: Members) -> None:
@@ -63,6 +66,9 @@ class Dispatcher(ABC):
         self._refusals = 0
         self.inbox = defaultdict[str, deque[Message]](deque)
         self.watchers: list[Callable[[], None]] = []
+        self.bytes_sent = 0
+        self.line: EmulatedLine | None = None
+        self._delayed = deque[tuple[Head, np.ndarray, Lane, threading.Event]]()  # the swaps on that line
         self._handlers: dict[str, Callable[[Message], Any]] = {
             "break": lambda message: self._breaks.update([message.envelope["from"]])
         }
@@ -180,9 +186,23 @@ class Dispatcher(ABC):
         """Queue a message for the mesh's thread, and return an event that is set when the body may change again."""
         sent, own = threading.Event(), self.members.own
         envelope |= {"from": own.name, "worker": own.number, "to": name}
-        if not self._soon(self._route, envelope, body, lane, sent):
+        if self.line is not None and lane is not Lane.SWAPS:
+            self.line.send(len(body))
+        if self.line is not None and lane is Lane.SWAPS and self.line.delays_swaps:
+            self._delayed.append((envelope, body, lane, sent))  # timers may overtake each other, and swaps must not
+            self.later(self.line.send_swap(len(body)), lambda: self._route(*self._delayed.popleft()))
+        elif not self._soon(self._route, envelope, body, lane, sent):
             sent.set()
         return sent
+
+    def count_sent(self, size_bytes: int) -> None:
+        """Count a frame that a link has sent."""
+        self.bytes_sent += size_bytes
+
+    def end_round(self) -> None:
+        """Note that the program has waited for messages of other workers. On an emulated line that takes time."""
+        if self.line is not None:
+            self.line.wait_for_answers()
 
     def _route(self, envelope: Head, body: np.ndarray, lane: Lane, sent: threading.Event) -> None:
         self.router.post(envelope, body, lane, sent)

@@ -100,6 +100,7 @@ class Link:
         speedometer: measures the messages that arrive.
         tables: encodes and decodes the membership tables that the two ends send each other.
         on_sent: a callback that runs whenever the `sent` event of a message has been set.
+        on_frame: a callback that gets the size of each frame that is sent.
         flow: the TCP connection, if it leads to another machine.
         open_stripes: at the caller's end, opens the link's further connections.
     """
@@ -123,6 +124,7 @@ class Link:
         self._incoming: dict[int, Arriving] = {}  # the partly received message of each lane
         self._has_work, self._is_closing = asyncio.Event(), False
         self.on_sent: Callable[[], None] = lambda: None
+        self.on_frame: Callable[[int], None] = lambda size_bytes: None
         self._sender = asyncio.create_task(self._send())
 
     @property
@@ -293,6 +295,7 @@ class Link:
         for writer, part in zip((self.writer, carrier), parts, strict=False):
             if not writer.transport.is_closing():
                 writer.write(part)
+        self.on_frame(len(frame) + len(piece))
         if self.flow and len(piece) > stripes.PIECE_BYTES:
             self.flow.look()
             if self.flow.is_held_back:

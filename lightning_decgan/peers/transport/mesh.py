@@ -180,6 +180,8 @@ class Mesh(Dispatcher):
         with self.changed:
             if not self.can_reach(worker):
                 return None
+            if self.line is not None:
+                return self.line.network.speed
             if self.place.file is not None:  # all workers are on one machine
                 return Speed(math.inf, 0.0)
             meter = self.router.speedometer(self.members.view.rows[worker].name)

@@ -305,6 +305,7 @@ class Switchboard:
         if self._due.get(link.name, math.inf) < math.inf:
             del self._due[link.name]
         link.on_sent = self._mesh.notify
+        link.on_frame = self._mesh.count_sent
         if link.name in members.own.apart:
             members.update(apart=tuple(name for name in members.own.apart if name != link.name))
         self._mesh.router.use_link(link.name)

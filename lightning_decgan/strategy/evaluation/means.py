@@ -56,8 +56,12 @@ class Means:
 
     def begin_training(self) -> None:
         """Start the timer. Call this before the first batch."""
-        self._last = -1, time.perf_counter(), True
+        self._last = -1, self._now(), True
         self._scored_batch = None
+
+    def _now(self) -> float:
+        line = self._run.peers.mesh.line
+        return time.perf_counter() if line is None else line.seconds
 
     def require(self) -> None:
         """Vote for the mean until the next batch, so that a score and the checkpoints under it have the same model."""
@@ -69,7 +73,7 @@ class Means:
         if engine is None or is_required or run.stage is not Stage.TRAINING or run.settings.mode.has_rounds:
             return Vote()
         voted_batch, voted_at, is_cheap = self._last
-        now, seconds = time.perf_counter(), engine.roster.average_seconds(engine.gossiper.vector.size_bytes)
+        now, seconds = self._now(), engine.roster.average_seconds(engine.gossiper.vector.size_bytes)
         if voted_batch != run.trainer.fit_loop.total_batch_idx:
             is_cheap = seconds <= _PART * (now - voted_at)
             self._last = run.trainer.fit_loop.total_batch_idx, now, is_cheap

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
+from lightning_decgan.engine.extras import list_extras
 from lightning_decgan.gossip import GossipEvent, GossipReport, GossipTotals
 from lightning_decgan.strategy.assignable import AssignableSettings
 from lightning_decgan.strategy.fit_state import Run
@@ -51,6 +52,16 @@ class Monitoring(AssignableSettings):
     def totals(self) -> GossipTotals:
         """Sums over this worker's finished exchanges."""
         return self.run.engine.gossiper.totals if self.run.engine else GossipTotals()
+
+    @property
+    def bytes_sent(self) -> int:
+        """All that this process has sent to other workers: gossip, means, heartbeats and the program's own messages."""
+        return self.run.connection.mesh.bytes_sent if self.run.connection else 0
+
+    @property
+    def extras(self) -> list[str]:
+        """What this run adds to plain gossip, in a few words each."""
+        return list_extras(self.run.engine) if self.run.engine else []
 
     @property
     def learning_rates(self) -> dict[str, float]:
