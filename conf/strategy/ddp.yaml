@@ -1,4 +1,4 @@
-# Gradients averaged over all workers, for comparison.
-_target_: lightning.pytorch.strategies.DDPStrategy
+# Gradients are averaged over all workers in every step.
+_target_: lightning_decgan.baselines.DDP
 find_unused_parameters: true
 start_method: spawn

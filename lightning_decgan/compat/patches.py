@@ -2,8 +2,8 @@
 
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
-Python's code is not compared: `exits.py` replaces `sys.exit`, `strategy/signals/requeue.py` wraps `Process.start`, and
-`cli/commands/train.py` turns off a check of argparse.
+Python's code is not compared: `exits.py` replaces `sys.exit`, `strategy/signals/requeue.py` wraps `Process.start`,
+`cli/comparing/protection.py` wraps `open`, and `cli/commands/train.py` turns off a check of argparse.
 """
 
 from __future__ import annotations
@@ -85,6 +85,11 @@ PATCHES = {
     "torch.distributed.fsdp:fully_shard": "says that each worker needs the whole model",
     "torch.distributed.fsdp:FullyShardedDataParallel.__init__": "says that each worker needs the whole model",
     "deepspeed:initialize": "says that each worker needs the whole model",
+    # ---- only for comparisons, by baselines/metering.py and cli/comparing/ ----
+    "torch.distributed.distributed_c10d:ProcessGroup": "is a subclass that counts bytes, while DDP's group is made",
+    "lightning.pytorch:Trainer.__init__": "gives a script the strategy and the workers that are compared",
+    "lightning.pytorch:Trainer.fit": "ends the script when it has trained",
+    "torch:save": "leaves the user's files as they are",
     # ---- only during a search with Optuna, by cli/search.py ----
     "hydra_plugins.hydra_optuna_sweeper._impl:OptunaSweeperImpl": "writes down the values of each job",
     "optuna:create_study": "finishes the jobs of an interrupted search, and gives the study their scores",
