@@ -8,6 +8,7 @@ defaults:
   - optim: oadam
   - trainer: cpu
   - strategy: gossip
+  - network: none
   - callbacks: default
   - logger: tensorboard
   - experiment: null
@@ -60,6 +61,7 @@ hydra:
         decgan train topology=one_peer_exponential workers=8 strategy.rounds=2
         decgan train partition=dirichlet alpha=0.1
         decgan train -m topology=ring,complete seed=1,2
+        decgan train -m strategy=single,ddp,gossip network=home    which learns soonest on a home's connection?
         decgan train resume=RUN steps=+2000          go on with an earlier run and its options, in a new folder
 
       --steps 100 is the same as steps=100.

@@ -1,5 +1,5 @@
 # @package _global_
-# All workers on one GPU, a process each: to try decentralized training without a GPU for everybody. For strategy=gossip.
+# All workers on one GPU, a process each: to try decentralized training without a GPU for everybody.
 defaults:
   - cpu@trainer
 

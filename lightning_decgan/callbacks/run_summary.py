@@ -15,6 +15,7 @@ from typing import Any
 from lightning_decgan.callbacks.batches import find_callback, gather_rows, training_batches
 from lightning_decgan.callbacks.best_checkpoint import BestCheckpoint
 from lightning_decgan.callbacks.class_histogram import ClassHistogram
+from lightning_decgan.callbacks.emulated_clock import EmulatedClock
 from lightning_decgan.callbacks.fidelity import FidelityCallback, images_of
 from lightning_decgan.callbacks.sample_grid import SampleGrid
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, SIGTERMException, Trainer, TrainerFn
@@ -27,7 +28,7 @@ REFRESH_SECONDS = 10.0
 """Seconds between two writings while training: a run whose workers are killed leaves at most so much untold."""
 
 PACKAGES = ("lightning_decgan", "torch", "lightning", "pytorch_lightning", "torchmetrics")
-COUNTERS = ("bytes_sent", "wait_seconds", "late_steps", "rejected")
+COUNTERS = ("wait_seconds", "late_steps", "rejected")
 
 # In a traceback: the first line of an exception, and the words between two exceptions.
 _RAISED = re.compile(r"^  File .*\n(?:  .*\n)*(\S.*)", re.MULTILINE)
@@ -41,17 +42,20 @@ class RunSummary(Callback):
     order of all that is said per worker), `topology`, `spectral_gap`, `rounds`, `overlap`, `max_delay`, `compression`,
     `steps` (batches of the run), `images_seen` (all workers together), `seconds` (training and validating),
     `validation_seconds`, `images_per_second` (all workers, without validation), `share_per_worker` (of the images),
-    `bytes_sent_per_worker`, `wait_seconds_per_worker`, `late_steps_per_worker`, `rejected_per_worker` (payloads not
-    added), `lost_workers`, `events` (who noticed what at which step, see `gossip.GossipEvent`), `consensus_distance`,
-    `relative_consensus_distance`, `features` (the feature network's name), `scores_before`, `scores`,
-    `sites_changed` (whether sites have joined or left, so that these two cannot be compared), `scores_lack_site`
-    (whether the last scores lack a site of the best checkpoint, and did not count for it),
-    `best_checkpoint` (which may be in the folder of a run that this one goes on from),
-    `last_sample_grid`, `file_suffix` (of checkpoints and logs, where they have other names than usual),
-    `checkpoint_elsewhere` (MACHINE:FILE of the last one, if another worker has written it), `data` (what each worker
-    trains on, see `ClassHistogram.facts`), `machines` (what each has trained, sent and waited since this `fit` began,
-    see `engine.figures.Machine`), `versions`. What does not apply is null. Steps, images and seconds go on
-    counting across a resume. What a lost worker saw is not in the sums.
+    `bytes_sent_per_worker` (all that it has sent), `wait_seconds_per_worker`, `late_steps_per_worker`,
+    `rejected_per_worker` (payloads not added), `lost_workers`, `events` (who noticed what at which step, see
+    `gossip.GossipEvent`), `consensus_distance`, `relative_consensus_distance`, `features` (the feature network's name),
+    `scores_before`, `scores`, `sites_changed` (whether sites have joined or left, so that these two cannot be
+    compared), `scores_lack_site` (whether the last scores lack a site of the best checkpoint, and did not count for
+    it), `best_checkpoint` (which may be in the folder of a run that this one goes on from), `last_sample_grid`,
+    `file_suffix` (of checkpoints and logs, where they have other names than usual), `checkpoint_elsewhere`
+    (MACHINE:FILE of the last one, if another worker has written it), `data` (what each worker trains on, see
+    `ClassHistogram.facts`), `machines` (what each has trained, sent and waited since this `fit` began, see
+    `engine.figures.Machine`), `extras` (what the run adds to plain gossip), `network` (the emulated one, with the
+    `seconds` that the run would take on it), `validations` (for each, its `step`, the `seconds` of training and
+    averaging until then, emulated if there is such a network, a worker's `bytes_sent`, the workers' `distance`, and the
+    logged `values`), `versions`. What does not apply is null. Steps, images and seconds go on counting across a resume.
+    What a lost worker saw is not in the sums.
 
     Args:
         path: the file to write.
@@ -60,6 +64,8 @@ class RunSummary(Callback):
         >>> from lightning.pytorch import Trainer
         >>> trainer = Trainer(callbacks=[RunSummary("run/summary.json")], accelerator="cpu", logger=False)
     """
+
+    own_attributes = ("validations", "bytes_sent")
 
     def __init__(self, path: str | Path) -> None:
         super().__init__()
@@ -72,6 +78,9 @@ class RunSummary(Callback):
         self._looked: float | None = None  # when the clock was last read; None while it stands
         self._validates = False
         self._gathered: dict[str, Any] = {}  # from all workers, once training is over
+        self.validations: list[dict[str, Any]] = []
+        self.bytes_sent = 0.0  # by this worker
+        self._bytes_counted = 0.0  # the strategy's count when that was last updated
 
     def state_dict(self) -> dict[str, Any]:
         """What a resumed run adds to."""
@@ -81,6 +90,8 @@ class RunSummary(Callback):
             "workers": self._workers,
             "seconds": self._seconds,
             "validation_seconds": self._validation_seconds,
+            "validations": self.validations,
+            "bytes_sent": self.bytes_sent,
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -88,6 +99,12 @@ class RunSummary(Callback):
         if self._looked is None:  # else it joins a run in its midst, and has seen none of these
             self._images, self._workers = state_dict["images"], state_dict["workers"]
         self._seconds, self._validation_seconds = state_dict["seconds"], state_dict["validation_seconds"]
+        self.validations = [*state_dict.get("validations", self.validations)]
+        self.bytes_sent = state_dict.get("bytes_sent", self.bytes_sent)
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Begins to count bytes, before the workers get the first one's weights."""
+        self._bytes_counted = getattr(trainer.strategy, "bytes_sent", 0)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leaves a file that says the run began, in case that its end is never reached."""
@@ -112,20 +129,49 @@ class RunSummary(Callback):
             self._images += len(images_of(batch))
         except TypeError:
             self._images = math.nan
+        self._count_bytes(trainer)
         if time.perf_counter() - self._written > REFRESH_SECONDS:
             self._write(trainer, "running")
 
-    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Counts the seconds from now on as validation."""
+    def on_validation_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Counts the seconds from now on as validation. The mean of all workers, which comes before, is training."""
         self._read_clock()
         self._validates = True
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Counts them as training again."""
+        """Counts them as training again, and records the validation."""
         self._read_clock()
         self._validates = False
-        if trainer.state.fn == TrainerFn.FITTING and not trainer.sanity_checking:  # else the run is over, or not begun
+        if trainer.state.fn != TrainerFn.FITTING:
+            return
+        if not trainer.sanity_checking:
+            self.record(trainer)
             self._write(trainer, "running")
+        elif trainer.num_sanity_val_steps == math.inf and not training_batches(trainer):
+            self.record(trainer)  # a check of all data scores the untrained model
+
+    def record(self, trainer: Trainer) -> None:
+        """Add the logged values to `validations`, with what the training has cost so far."""
+        self._read_clock()
+        self._count_bytes(trainer)
+        clock = find_callback(trainer, EmulatedClock)
+        self.validations.append(
+            {
+                "step": training_batches(trainer),
+                "seconds": round(clock.seconds if clock else self._seconds - self._validation_seconds, 3),
+                "bytes_sent": round(self.bytes_sent) if _counts_bytes(trainer) else None,
+                "distance": getattr(trainer.strategy, "relative_consensus_distance", None),
+                "values": self.logged_values(trainer),
+            }
+        )
+
+    def logged_values(self, trainer: Trainer) -> dict[str, float]:
+        """Return the values that `record` keeps."""
+        return {name: float(value) for name, value in trainer.callback_metrics.items() if value.numel() == 1}
+
+    def _count_bytes(self, trainer: Trainer) -> None:
+        before, self._bytes_counted = self._bytes_counted, getattr(trainer.strategy, "bytes_sent", 0)
+        self.bytes_sent += self._bytes_counted - before
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Stops the clock and gathers the workers' counts: training is over, everybody meets here."""
@@ -133,17 +179,21 @@ class RunSummary(Callback):
         self._looked = None
         totals = getattr(trainer.strategy, "totals", None)
         counts = [float(getattr(totals, name, 0)) for name in COUNTERS]
-        images, *columns = gather_rows(trainer, [self._images, *counts]).T.tolist()
+        self._count_bytes(trainer)
+        images, sizes, *columns = gather_rows(trainer, [self._images, self.bytes_sent, *counts]).T.tolist()
+        if hasattr(trainer.strategy, "bytes_sent"):
+            self._gathered["bytes_sent"] = [*map(round, sizes)]
         # Workers that have finished may exit before this one writes the file.
         self._gathered |= {"workers": len(images), "topology": getattr(trainer.strategy, "topology", None)}
         self._gathered["images"] = sum(images)
         self._gathered["shares"] = [round(its / sum(images), 3) for its in images] if sum(images) > 0 else None
         if totals is not None:
-            digits = (None, 3, None, None)  # None: a whole number
+            digits = (3, None, None)  # None: a whole number
             for name, column, n in zip(COUNTERS, columns, digits, strict=True):
                 self._gathered[name] = [round(count, n) for count in column]
         if hasattr(trainer.strategy, "gather_events"):
             self._gathered["events"] = trainer.strategy.gather_events()
+        self._gathered["extras"] = getattr(trainer.strategy, "extras", None)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Writes the finished run."""
@@ -184,8 +234,8 @@ class RunSummary(Callback):
             # Only then: of thousands of workers it takes its time.
             self._spectral_gap = tuple(topology.members), float(topology.spectral_gap())
         compression = getattr(strategy, "compression", None)
-        scores, grid, histogram = (
-            find_callback(trainer, kind) for kind in (FidelityCallback, SampleGrid, ClassHistogram)
+        scores, grid, histogram, clock = (
+            find_callback(trainer, kind) for kind in (FidelityCallback, SampleGrid, ClassHistogram, EmulatedClock)
         )
         images = self._gathered.get("images", self._images * trainer.world_size)
         training_seconds = self._seconds - self._validation_seconds
@@ -203,7 +253,7 @@ class RunSummary(Callback):
             "validation_seconds": round(self._validation_seconds, 3),
             "images_per_second": round(images / training_seconds, 1) if training_seconds > 0 else None,
             "share_per_worker": self._gathered.get("shares"),
-            **{f"{name}_per_worker": self._gathered.get(name) for name in COUNTERS},
+            **{f"{name}_per_worker": self._gathered.get(name) for name in ("bytes_sent", *COUNTERS)},
             "machines": engine.recorder.machines if engine else None,
             "lost_workers": list(getattr(strategy, "lost_workers", ())),
             "events": self._gathered.get("events", [vars(event) for event in getattr(strategy, "events", ())]),
@@ -219,9 +269,17 @@ class RunSummary(Callback):
             # Others than the first worker write this file only with `decgan run`.
             "checkpoint_elsewhere": None if trainer.is_global_zero else strategy.checkpoints.elsewhere,
             "data": getattr(histogram, "facts", None),
+            "extras": self._gathered.get("extras", getattr(strategy, "extras", None)),
+            "network": clock and vars(clock.network) | {"seconds": round(clock.seconds, 3)},
+            "validations": self.validations,
             "versions": {"python": platform.python_version()}
             | {package: sys.modules[package].__version__ for package in PACKAGES if package in sys.modules},
         }
+
+
+def _counts_bytes(trainer: Trainer) -> bool:
+    """Whether it is known what a worker sends. Lightning's own DDP does not tell."""
+    return hasattr(trainer.strategy, "bytes_sent") or trainer.world_size == 1
 
 
 def mark_failed(path: Path, error: str) -> None:

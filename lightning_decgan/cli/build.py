@@ -26,6 +26,7 @@ from omegaconf.errors import MissingMandatoryValue, OmegaConfBaseException
 from torch.nn import Module
 
 from lightning_decgan.callbacks import FidelityCallback
+from lightning_decgan.callbacks.emulated_clock import EmulatedClock
 from lightning_decgan.callbacks.fidelity import is_mirrored
 from lightning_decgan.cli.callbacks.absent_sites import AbsentSites
 from lightning_decgan.cli.callbacks.embed_config import EmbedConfig
@@ -54,6 +55,7 @@ from lightning_decgan.gan.checks import check_classes
 from lightning_decgan.gan.networks.pretrained import feature_maps
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher, current_launcher
+from lightning_decgan.peers.transport.emulation import Network
 from lightning_decgan.runs.folder import OWN_CURVES, TROUBLE
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.introspection.hooks import is_library
@@ -63,10 +65,12 @@ from lightning_decgan.utils.files import import_from_here
 log = logging.getLogger(__name__)
 
 
-def make_run(config: DictConfig, changes: Changes | None = None) -> tuple[Trainer, Any, Any]:
+def make_run(
+    config: DictConfig, changes: Changes | None = None, network: Network | None = None
+) -> tuple[Trainer, Any, Any]:
     """Makes the Trainer, the LightningModule and the LightningDataModule that a settled configuration names.
 
-    `changes` compares them with the checkpoint of a run that is resumed.
+    `changes` compares them with the checkpoint of a run that is resumed. `network` is the emulated one, if any.
 
     Raises:
         UsageError: if something cannot be made with the values given; it names the section.
@@ -91,11 +95,15 @@ def make_run(config: DictConfig, changes: Changes | None = None) -> tuple[Traine
     saves = any(isinstance(callback, Checkpoint) for callback in callbacks)
     if saves and is_open_run():
         callbacks.append(AbsentSites(last.parent))
+    strategy = config.strategy if isinstance(config.strategy, str) else make(config, "strategy")
+    if network is not None:
+        with as_usage_error(ValueError, prefix="network: "):
+            callbacks.insert(0, EmulatedClock(network, strategy))
     loggers = [make(config, f"logger.{name}") for name, entry in config.logger.items() if entry is not None]
     trainer = make(
         config,
         "trainer",
-        strategy=config.strategy if isinstance(config.strategy, str) else make(config, "strategy"),
+        strategy=strategy,
         callbacks=callbacks,
         # The workers are started here, on this machine, whatever batch system has started this process.
         **({} if config.trainer.get("plugins") else {"plugins": [LightningEnvironment()]}),

@@ -16,9 +16,10 @@ from omegaconf import DictConfig, OmegaConf
 from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.callbacks.batches import find_callback
 from lightning_decgan.cli.options.spelling import is_referred_to
-from lightning_decgan.compat.lightning_api import Trainer
+from lightning_decgan.compat.lightning_api import DDPStrategy, Trainer
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.gan import DecentralizedGANModule
+from lightning_decgan.strategy import DecentralizedGossipStrategy
 
 
 def contradictions(config: DictConfig, trainer: Trainer, model: Any, data: Any) -> Iterator[str]:
@@ -29,7 +30,7 @@ def contradictions(config: DictConfig, trainer: Trainer, model: Any, data: Any) 
             f"partition must be iid with strategy.pace=own, where the images of fast workers would count more, found"
             f" {partition}: say strategy.pace=equal"
         )
-    is_ddp = str(OmegaConf.select(config, "strategy._target_")).endswith(".DDPStrategy")
+    is_ddp = isinstance(trainer.strategy, DDPStrategy) and not isinstance(trainer.strategy, DecentralizedGossipStrategy)
     if is_ddp and config.trainer.get("sync_batchnorm") and trainer.strategy.root_device.type == "cpu":
         yield "trainer.sync_batchnorm must be false with strategy=ddp on the CPU, because torch needs GPUs for it"
     if type(model) is not DecentralizedGANModule:  # a subclass may step, draw and log in its own way

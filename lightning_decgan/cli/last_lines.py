@@ -49,6 +49,10 @@ def report(summary: dict[str, Any], run_dir: Path, verdict: str | None = None, r
     topology = f" (topology {summary['topology']})" if summary["topology"] else ""
     rate = f", {summary['images_per_second']} images a second" if summary["images_per_second"] else ""
     lines = [f"trained {summary['steps']} steps in {summary['seconds']:.1f} s with {workers}{topology}{rate}"]
+    if network := summary.get("network"):
+        lines.append(f"separate machines would take {network['seconds']:,.1f} s (emulated)")
+    if summary.get("extras"):
+        lines.append(f"beyond plain gossip: {'; '.join(summary['extras'])}")
     measured = {when: summary[key] for when, key in (("before", "scores_before"), ("after", "scores")) if summary[key]}
     for name in summary["scores"] or {}:
         values = {when: scores[name] for when, scores in measured.items()}

@@ -26,7 +26,7 @@ from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.own_images import RECIPE, register_recipe
 from lightning_decgan.cli.options.own_networks import drop_recipe_settings
 from lightning_decgan.cli.options.parse import CommandLine, quoted
-from lightning_decgan.cli.options.spelling import check_keys
+from lightning_decgan.cli.options.spelling import check_keys, drop_other_strategies_options
 from lightning_decgan.cli.options.stored_run import RESUMED, keep_stored_betas, register_resumed, trained_steps
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import is_open_run
@@ -37,6 +37,7 @@ from lightning_decgan.utils.errors import UsageError, as_usage_error
 if TYPE_CHECKING:
     from lightning_decgan.cli.changes import Changes
     from lightning_decgan.cli.options.pretrained import Pretrained
+    from lightning_decgan.peers.transport.emulation import Network
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,7 @@ class Settled:
         typed: the options of the command line, with this job's values in a sweep.
         pretrained: the weights that `init_from` names.
         changes: what differs from the run that has saved `ckpt_path`.
+        network: the emulated network, with the time of a step.
         summary: the job's result, if an earlier start of its sweep has finished it. Such a job is not built.
     """
 
@@ -74,6 +76,7 @@ class Settled:
     typed: Mapping[str, str]
     pretrained: Pretrained | None = None
     changes: Changes | None = None
+    network: Network | None = None
     summary: dict[str, Any] | None = None
 
 
@@ -124,9 +127,14 @@ def settle(config: DictConfig, request: Request, swept: Mapping[str, str] | None
         UsageError: if a value cannot be used, or contradicts the run that is resumed, joined or begun from.
     """
     from lightning_decgan.cli.changes import Changes
+    from lightning_decgan.cli.options.network import settle_network
     from lightning_decgan.cli.options.pretrained import Pretrained
 
     typed = request.line.typed | dict(swept or {})
+    if swept and "strategy" in swept:
+        for key in drop_other_strategies_options(config, typed):
+            del typed[key]
+            print(f"{key} has no effect with strategy={swept['strategy']}", file=sys.stderr)
     for text in drop_recipe_settings(config, typed):
         print(text, file=sys.stderr)
     keep_stored_betas(config, typed)
@@ -144,7 +152,7 @@ def settle(config: DictConfig, request: Request, swept: Mapping[str, str] | None
     check_keys(config)
     if changes is not None or request.offer is not None:
         _follow_other_runs(config, changes, request.offer)
-    return Settled(config, typed, pretrained, changes)
+    return Settled(config, typed, pretrained, changes, settle_network(config, is_sweep=swept is not None))
 
 
 def _hydras_flags(typed: Mapping[str, str]) -> list[str]:

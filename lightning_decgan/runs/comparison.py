@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from lightning_decgan.runs.race import Contender, Validation
 
 if TYPE_CHECKING:
     from lightning_decgan.runs.facts import Run
@@ -49,9 +51,13 @@ class Setting:
         values = [getattr(run, figure) for run in self.finished]
         return Spread(statistics.fmean(values), min(values), max(values)) if values and None not in values else None
 
-    def curves(self, name: str) -> list[dict[int, float]]:
-        """Return a metric of each finished seed, or of every seed while none has finished."""
-        return [run.metrics.get(name, {}) for run in self.finished or _one_for_each_seed(self.runs)]
+    @property
+    def contender(self) -> Contender:
+        """The validations of each finished seed, or of every seed while none has finished."""
+        runs = self.finished or _one_for_each_seed(self.runs)
+        method = (runs[0].typed or {}).get("strategy") or runs[0].summary["strategy"]
+        features = runs[0].summary["features"] or ""
+        return Contender(self.name, method, runs[0].network, [run.validations for run in runs], features)
 
 
 def _one_for_each_seed(runs: Iterable[Run]) -> list[Run]:
@@ -88,6 +94,15 @@ def label_runs(settings: Sequence[Setting]) -> dict[str, str]:
     }
 
 
+def jobs_with_options(runs: Sequence[Run]) -> Iterator[tuple[dict[str, Any], list[Validation]]]:
+    """Yield for each run its folder, the options that tell it from the others, and its validations."""
+    settings = group_by_setting(runs)
+    keys = _telling_keys([setting.runs[0] for setting in settings])
+    for run in sorted(runs, key=lambda run: (len(run.name), run.name)):
+        options = {key: _value(run, key) for key in keys}
+        yield {"job": run.name, **options, "seed": run.seed, "emulated": run.network}, run.validations
+
+
 def differing_options(runs: Sequence[Run]) -> list[str]:
     """Return the options that are not the same in all of these runs, apart from the seed."""
     options = [options_of(run) for run in runs]
@@ -106,6 +121,7 @@ def options_of(run: Run) -> dict[str, Any]:
 def _telling_keys(runs: Sequence[Run]) -> list[str]:
     """Return the typed options that differ, and as many others as it takes to tell all runs apart."""
     typed = dict.fromkeys(key for run in runs for key in run.typed or () if not key.startswith("hydra"))
+    typed = dict.fromkeys(sorted(typed, key=lambda key: key != "strategy"))  # a name begins with the method
     keys = [key for key in typed if key not in ("seed", "run_dir") and len({_value(run, key) for run in runs}) > 1]
 
     def count_names(keys: Sequence[str]) -> int:

@@ -33,6 +33,7 @@ from lightning_decgan.runs.folder import (
     typed_options,
 )
 from lightning_decgan.runs.migration import read_options, with_members
+from lightning_decgan.runs.race import Validation, describe_network
 from lightning_decgan.topology import TOPOLOGIES, Topology, build_topology
 from lightning_decgan.utils.errors import UsageError
 
@@ -111,8 +112,24 @@ class Run:
         return str(self.options.get("seed"))
 
     @property
+    def network(self) -> str:
+        """Its emulated network in words; "" if it has none."""
+        return describe_network(self.summary)
+
+    @property
+    def validations(self) -> list[Validation]:
+        """Its scores and what they have cost. Releases up to 0.10.0 stored no costs, so their logs stand in."""
+        if self.summary["validations"] is not None:
+            return list(self.summary["validations"])
+        scores = self.metrics.get(f"fidelity/{self.summary['features']}/frechet_distance", {})
+        unknown = dict.fromkeys(("seconds", "bytes_sent", "distance"))
+        return [unknown | {"step": step, "values": {"frechet_distance": score}} for step, score in scores.items()]
+
+    @property
     def training_seconds(self) -> float | None:
-        """The time that it has trained, without validations."""
+        """The time that it has trained, without validations; on an emulated network, the emulated time."""
+        if self.network:
+            return float(self.summary["network"]["seconds"])
         seconds = self.summary["seconds"]
         return None if seconds is None else seconds - (self.summary["validation_seconds"] or 0)
 

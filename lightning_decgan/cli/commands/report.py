@@ -8,17 +8,19 @@ import sys
 import time
 from collections.abc import Sequence
 from datetime import datetime, timedelta
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lightning_decgan.cli.arguments import Parser
+from lightning_decgan.cli.arguments import number as number_argument
 from lightning_decgan.runs.comparison import differing_options, group_by_setting, label_runs, option
 from lightning_decgan.runs.folder import failed_jobs, find_runs, run_folder
+from lightning_decgan.runs.race import Goal, races
 from lightning_decgan.utils.files import write_bytes_atomically
 
 if TYPE_CHECKING:
-    from jinja2 import Template
+    from jinja2 import Environment
 
     from lightning_decgan.runs.facts import Run
 
@@ -32,6 +34,8 @@ def main(argv: Sequence[str]) -> int:
     parser = Parser("report", "Write one HTML page about a run, or one that compares several.")
     parser.add_run(several=True)
     parser.add_argument("--live", action="store_true", help="write it again every 10 seconds until training ends")
+    text = "compare by the time to this Frechet distance (default: the best that the two leading methods reach)"
+    parser.add_argument("--target", type=number_argument(), metavar="SCORE", help=text)
     parser.add_output("report.html", ".html")
     arguments = parser.parse_args(argv)
     folder = run_folder(arguments.run[0]) if len(arguments.run) == 1 else Path.cwd()
@@ -39,25 +43,27 @@ def main(argv: Sequence[str]) -> int:
     # a sweep needs a while between two of its runs
     pause_seconds = 60 if any((path / "multirun.yaml").is_file() for path in arguments.run) else 0
     print("decgan report: reading the runs ...", file=sys.stderr, flush=True)
-    runs = write_report(arguments.run, output, arguments.live)
+    write = partial(write_report, arguments.run, output, target=arguments.target)
+    runs = write(arguments.live)
     print(output, flush=True)
     try:
         while arguments.live and any(run.is_active or time.time() - run.heard < pause_seconds for run in runs):
             time.sleep(REFRESH_SECONDS)
-            runs = write_report(arguments.run, output, live=True)
+            runs = write(live=True)
     finally:
         if arguments.live:
-            write_report(arguments.run, output)
+            write()
     return 0
 
 
-def write_report(paths: Sequence[Path], output: Path, live: bool = False) -> list[Run]:
+def write_report(paths: Sequence[Path], output: Path, live: bool = False, target: float | None = None) -> list[Run]:
     """Writes a page about the runs in some folders.
 
     Args:
         paths: each a run's folder, a checkpoint in one, or a folder of runs, such as a sweep's.
         output: the page.
         live: whether the page loads itself again and again.
+        target: the Frechet distance by whose time the settings are compared; None chooses one.
 
     Returns:
         The runs, the best first.
@@ -65,7 +71,6 @@ def write_report(paths: Sequence[Path], output: Path, live: bool = False) -> lis
     Raises:
         UsageError: if a folder has no run.
     """
-    from lightning_decgan.cli.drawing import report_figures
     from lightning_decgan.runs.facts import Run
 
     folders = list(dict.fromkeys(folder for path in paths for folder in find_runs(path)))
@@ -73,22 +78,30 @@ def write_report(paths: Sequence[Path], output: Path, live: bool = False) -> lis
     runs = [Run(folder, str(folder.relative_to(common)), max(1, MOST_GRIDS // len(folders))) for folder in folders]
     runs.sort(key=lambda run: (run.score is None, run.summary["features"] or "", run.score))
     settings = group_by_setting(runs)
-    page = _template().render(
+    write_page(
+        "report.html",
+        output,
+        races=races((setting.contender for setting in settings), Goal(target=target)),
         runs=[run for setting in settings for run in setting.runs],
         settings=settings,
         failed_jobs=[job for path in paths for job in failed_jobs(path)],
         differing=differing_options([setting.runs[0] for setting in settings]),
         labels=label_runs(settings),
-        figures=report_figures,
         refresh_seconds=REFRESH_SECONDS if live else None,
-        now=time.time(),
     )
-    write_bytes_atomically(output, page.encode(errors="backslashreplace"))  # a file's name may be no text
     return runs
 
 
+def write_page(template: str, output: Path, **content: Any) -> None:
+    """Fill one of the templates in this folder, and write the page."""
+    from lightning_decgan.cli.drawing import report_figures
+
+    page = _templates().get_template(template).render(figures=report_figures, now=time.time(), **content)
+    write_bytes_atomically(output, page.encode(errors="backslashreplace"))  # a file's name may be no text
+
+
 @cache
-def _template() -> Template:
+def _templates() -> Environment:
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
     pages = Environment(
@@ -99,7 +112,7 @@ def _template() -> Template:
         lstrip_blocks=True,
     )
     pages.filters |= {"number": number, "duration": duration, "quoted": shlex.quote, "clock": clock, "option": option}
-    return pages.get_template("report.html")
+    return pages
 
 
 def number(value: Any) -> str:

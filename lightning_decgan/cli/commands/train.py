@@ -38,7 +38,10 @@ from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.exits import WORKERS_LOST
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.launch.journal import Note
-from lightning_decgan.runs.folder import claim_folder, failed_jobs, holds_run, runs_below
+from lightning_decgan.runs.comparison import group_by_setting, jobs_with_options
+from lightning_decgan.runs.folder import RESULTS, claim_folder, failed_jobs, holds_run, runs_below
+from lightning_decgan.runs.race import Goal, races
+from lightning_decgan.runs.results_file import write_results
 from lightning_decgan.utils.errors import UsageError
 from lightning_decgan.utils.temporary import changed, restored_environment
 from lightning_decgan.utils.terminal import after_failure, log_detail
@@ -165,6 +168,10 @@ def _write_page(folders: Sequence[Path], sweep_folder: Path | None) -> list[Run]
         return []
     page = (sweep_folder or paths[0]) / "report.html"
     runs = write_report(paths, page)
+    write_results(jobs_with_options(runs), page.with_name(RESULTS))
+    if sweep_folder:
+        found = races((setting.contender for setting in group_by_setting(runs)), Goal())
+        print(*filter(None, (race.verdict for race in found)), f"results:    {page.with_name(RESULTS)}", sep="\n")
     print(f"report:     {page}")
     return runs
 
@@ -236,7 +243,9 @@ def _build(job: Settled, told: str) -> tuple[Trainer, Any, Any]:
         torch.set_num_threads(min(torch.get_num_threads(), cores))
     seed_everything(config.seed, workers=True, **({"verbose": False} if takes(seed_everything, "verbose") else {}))
     with warnings_logged_once(told):
-        trainer, model, datamodule = make_run(config, job.changes)
+        trainer, model, datamodule = make_run(config, job.changes, job.network)
+    if job.network is not None:
+        log.info("each worker stands for a machine on an emulated network: %s", job.network)
     if job.pretrained is not None:
         log.info("%s", job.pretrained.load_into(model))
     for line in without_effect(config, job.typed, trainer):
@@ -337,5 +346,6 @@ def _environment() -> Iterator[None]:
     finally:
         if "wandb" in sys.modules:  # it would write the next run into this one's
             sys.modules["wandb"].finish(exit_code=int(sys.exception() is not None))
+            sys.modules["wandb"].teardown()  # workers find its service by a variable, which the next run lacks
         if multiprocessing.get_start_method(allow_none=True) != start_method:
             multiprocessing.set_start_method(start_method, force=True)

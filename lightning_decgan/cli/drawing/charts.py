@@ -9,6 +9,7 @@ from typing import NamedTuple, TypeAlias
 
 import numpy as np
 from matplotlib import style
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, MaxNLocator
 
@@ -17,10 +18,13 @@ from lightning_decgan.cli.drawing.pictures import inline_svg
 Series: TypeAlias = Mapping[int, float] | Mapping[float, float]
 """The values of one run, in the order of their steps, seconds or bytes."""
 
-COLORS = "#3d85cf", "#dd7430", "#35a069", "#9d6fc7", "#b8921c", "#d1568f"  # legible on a light and on a dark page
+COLORS = "#3d85cf", "#dd7430", "#35a069", "#9d6fc7", "#b8921c", "#d1568f", "#2fb0bd", "#8d6e63"
+"""Colours that are legible on a light and on a dark page."""
+
 MOST_POINTS, MEANS = 100, 50
 """A curve of more than `MOST_POINTS` points is drawn as `MEANS` means of neighbouring points."""
 
+_WIDE = 8  # the ratio of the longest curve to the shortest from which the x axis is logarithmic
 _GREY = "#808c98"
 _STYLE = {
     "axes.grid": True, "axes.grid.axis": "y", "axes.labelcolor": _GREY, "grid.color": _GREY, "grid.alpha": 0.25,
@@ -84,6 +88,8 @@ def draw_chart(
     x_label: str = "step",
     x_end: float = 0,
     marks: Sequence[float] = (),
+    level: float | None = None,
+    colors: Mapping[str, str] | None = None,
 ) -> Chart | None:
     """Draw each curve as its mean over seeds, in front of a band for their range. Return None if all are empty.
 
@@ -94,9 +100,12 @@ def draw_chart(
         x_label: the quantity on the x axis, such as "step", "seconds" or "MB sent".
         x_end: the x axis runs from 0 to at least this value.
         marks: the places on the x axis that get a dashed line.
+        level: a value on the y axis that gets one.
+        colors: the colour of each curve, by its name; by default `COLORS` in turn.
     """
-    found = {name: curve for name, seeds in curves.items() if len((curve := over_seeds(seeds)).x)}
-    lines = [Line(name, color, curve) for (name, curve), color in zip(found.items(), itertools.cycle(COLORS))]
+    found = {name: curve for name, seeds in curves.items() if (curve := over_seeds(seeds)).x.any()}
+    colors = colors or dict(zip(found, itertools.cycle(COLORS)))
+    lines = [Line(name, colors[name], curve) for name, curve in found.items()]
     if not lines:
         return None
     lowest = min(curve.low.min() for curve in found.values())
@@ -106,10 +115,11 @@ def draw_chart(
         axes = figure.add_axes((0.14, 0.18, 0.81, 0.78), frame_on=False, xlabel=x_label)
         for _, color, curve in lines:
             axes.fill_between(curve.x, curve.low, curve.high, color=color, alpha=0.18, linewidth=0)
-            axes.plot(curve.x, curve.mean, color=color, marker=".", markevery=[-1], clip_on=False)
+            axes.plot(curve.x, curve.mean, color=color, marker=".", markevery=[-1])
         axes.vlines(marks, 0, 1, transform=axes.get_xaxis_transform(), color=_GREY, linestyle="--", linewidth=0.8)
-        axes.set_xlim(0, max(x_end, *(curve.x[-1] for curve in found.values())) or 1)
-        axes.xaxis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10], integer=True))
+        if level is not None:
+            axes.axhline(level, color=_GREY, linestyle="--", linewidth=0.8)
+        _scale_x(axes, [curve.x for curve in found.values()], x_end)
         axes.yaxis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10]))
         if "distance" in title and 0 < 30 * lowest < highest:
             axes.set_yscale("log")
@@ -118,3 +128,15 @@ def draw_chart(
         axes.xaxis.set_major_formatter("{x:,.10g}")
         axes.yaxis.set_major_formatter("{x:,g}")
         return Chart(title, note, x_label, lines, inline_svg(figure))
+
+
+def _scale_x(axes: Axes, places: Sequence[np.ndarray], end: float) -> None:
+    """Begin the x axis at zero, or make it logarithmic if some curves would otherwise be too short to see."""
+    last = max(end, *(x[-1] for x in places))
+    if not end and last > _WIDE * min(x[-1] for x in places):
+        axes.set_xscale("log", nonpositive="mask")
+        axes.xaxis.set_major_locator(LogLocator(numticks=6))
+        axes.minorticks_off()
+    else:
+        axes.set_xlim(0, 1.01 * last)
+        axes.xaxis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10], integer=last >= 4))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from omegaconf import OmegaConf
+from omegaconf import DictConfig, OmegaConf
 
 
 def config_dir() -> Path:
@@ -17,6 +17,13 @@ def config_dir() -> Path:
 def options_of(group: str) -> list[str]:
     """Return the names of a group's options."""
     return sorted(path.stem for path in (config_dir() / group).glob("*.yaml"))
+
+
+def preset(group: str, name: str) -> DictConfig:
+    """Return an option of a group, merged with the other options of that group that it builds on."""
+    own: Any = OmegaConf.load(config_dir() / group / f"{name}.yaml")
+    bases = [preset(group, base) for base in own.pop("defaults", []) if base in options_of(group)]
+    return OmegaConf.merge(*bases, own)  # type: ignore[return-value]
 
 
 def defaults() -> Any:

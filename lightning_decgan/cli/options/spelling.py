@@ -19,7 +19,7 @@ from typing import Any
 from hydra.core.plugins import Plugins
 from hydra.plugins.search_path_plugin import SearchPathPlugin
 from hydra.utils import get_object
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig, OmegaConf, open_dict
 
 from lightning_decgan.cli.options.conf_folder import config_dir, defaults, options_of, top_level_keys
 from lightning_decgan.cli.options.parse import CommandLine
@@ -130,6 +130,22 @@ def check_keys(config: DictConfig) -> None:
         for key in unread_keys(section):
             hint = _hint(where, key, _arguments(get_object(section._target_)))
             raise UsageError(f"nothing reads {where}.{key}{hint or f': {section._target_} has no such argument'}")
+
+
+def drop_other_strategies_options(config: DictConfig, typed: Mapping[str, str]) -> list[str]:
+    """Remove the typed options that this job's strategy does not take but another one does, and return their names."""
+    of_any_strategy = json.loads(ARGUMENTS.read_text())["strategy"]
+    if isinstance(config.strategy, str):
+        return []
+    is_single = typed["strategy"] == "single"  # it is a name, which the first typed option has replaced
+    unread = [*map(str, config.strategy)] if is_single else unread_keys(config.strategy)
+    dropped = [key for key in unread if key in of_any_strategy]
+    with open_dict(config):
+        for key in dropped:
+            del config.strategy[key]
+    if is_single and not config.strategy:
+        config.strategy = "auto"
+    return [name for name in typed if name.startswith("strategy.") and name.split(".")[1] in dropped]
 
 
 def _unread(key: str) -> UsageError:

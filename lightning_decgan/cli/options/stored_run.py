@@ -21,7 +21,7 @@ from lightning_decgan.utils.errors import UsageError
 RESUMED = "resumed"
 """The name by which Hydra finds the options of the run that is resumed."""
 
-_GROUPS_TO_RESUME_WITH = "strategy", "trainer", "callbacks", "logger"
+_GROUPS_TO_RESUME_WITH = "strategy", "network", "trainer", "callbacks", "logger"
 _NOT_TO_RESUME_WITH = "--config-name", "optim.", "model.optimizer"
 _TUNED = "model.augment", "model.generator.width", "model.discriminator.width"
 _OFF_UNLESS_STORED = {
@@ -65,7 +65,7 @@ def _clear_group(config: DictConfig, group: str) -> None:
         config.trainer.devices = "${workers}"
     if group == "trainer" and isinstance(config.strategy, DictConfig):
         config.strategy.pop("workers_per_device", None)  # of trainer=gpu_shared, which would set it again
-    had = config[group]  # of a strategy that is replaced, what trainer=gpu_shared has set stays
+    had = config.get(group)  # of a strategy that is replaced, what trainer=gpu_shared has set stays
     config[group] = OmegaConf.masked_copy(had, "workers_per_device") if isinstance(had, DictConfig) else {}
 
 

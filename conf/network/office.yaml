@@ -1,0 +1,6 @@
+# Offices in different towns.
+defaults:
+  - home
+
+mbit: 100
+latency_ms: 10
