@@ -8,6 +8,8 @@ must not fail. `TORCH_DEVICE_BACKEND_AUTOLOAD=0` turns it off; `import lightning
 In a worker of `decgan run`, the same import hook does two more things. It passes the arguments of each Trainer and
 Fabric through `takeover.py`, and it gives Hydra the time at which `decgan run` began, so that all workers choose the
 same output folder. There `install` also prepares torch for scripts without Lightning (`torchrun/hooks.py`).
+
+In a script that `decgan compare` runs, it hands over to `cli/comparing/takeover.py`.
 """
 
 from __future__ import annotations
@@ -34,6 +36,8 @@ _CONNECTORS = {  # for each module, the class that reads the arguments of a Trai
     "lightning.fabric.connector": "_Connector",
     "lightning_fabric.connector": "_Connector",
 }
+_TRAINERS = "lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer"
+_COMPARING = "lightning_decgan.cli.comparing.takeover"
 _HYDRA = "hydra.core.utils"
 _SHARDING = "torch.distributed.fsdp", "deepspeed"
 _DDP_HOOKS = "lightning_decgan.torchrun.hooks"
@@ -47,7 +51,7 @@ _START_METHODS = {
 
 def install() -> None:
     """Register the strategy's names at once if Lightning's strategies are imported, otherwise when they are."""
-    for name in (*_STRATEGIES, *_CONNECTORS, _HYDRA):
+    for name in (*_STRATEGIES, *_CONNECTORS, *_TRAINERS, _HYDRA):
         module = sys.modules.get(name)
         patch = _patch_for(name)
         if module is not None and patch is not None and not getattr(module.__spec__, "_initializing", False):
@@ -56,12 +60,16 @@ def install() -> None:
         sys.meta_path.insert(0, _Finder())
     if "DECGAN_BEGAN" in os.environ and "torch.optim" in sys.modules:
         import_module(_DDP_HOOKS).install()
+    if "DECGAN_COMPARE" in os.environ and "torch.serialization" in sys.modules:
+        import_module(_COMPARING).protect_files()
 
 
 def _patch_for(name: str) -> Callable[[ModuleType], None] | None:
     """Return the function that patches this module after its import, or None. Patching twice is harmless."""
     if name in _STRATEGIES:
         return _register
+    if name in _TRAINERS and "DECGAN_COMPARE" in os.environ:
+        return import_module(_COMPARING).take_over
     if "DECGAN_BEGAN" not in os.environ:  # the rest is only for workers of `decgan run`
         return None
     if name in _CONNECTORS:
