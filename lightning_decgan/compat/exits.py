@@ -1,30 +1,54 @@
-"""Lets a worker see that its script has failed by `sys.exit(1)`.
+"""Lets a worker see that its script has failed by `sys.exit(1)` or `raise SystemExit(1)`.
 
 Fabric and torch have no hook for the end of a script, so a worker ends its training while Python shuts down. There it
 finds an uncaught error in `sys.last_value`. Python sets that for every exception but `SystemExit`, and tells nobody the
-exit code. So `sys.exit` and `exit` are replaced. A `raise SystemExit(1)` remains unseen.
+exit code. So this module sets it when such an exception leaves the script's outermost frame.
 """
 
 from __future__ import annotations
 
-import builtins
+import gc
 import sys
-from typing import Any, NoReturn
+from functools import cache
+from threading import current_thread, main_thread
 
 
-class _Exit(SystemExit):
-    def __getattribute__(self, name: str) -> Any:
-        value = super().__getattribute__(name)
-        # If no Python code asks for the exit code, the interpreter does: the script has not caught this exception.
-        if name == "code" and value not in (None, 0) and sys._getframe().f_back is None:
-            sys.last_value = SystemExit(value)
-        return value
+def _note(code: object) -> None:
+    if code not in (None, 0):
+        sys.last_value = SystemExit(code)
 
 
-def _exit(code: Any = None) -> NoReturn:
-    raise _Exit() if code is None else _Exit(code)
+if sys.version_info >= (3, 12):
 
+    def _see_unwinding(_code: object, _offset: int, error: BaseException) -> None:
+        if isinstance(error, SystemExit) and sys._getframe(1).f_back is None and current_thread() is main_thread():
+            _note(error.code)
 
-def watch_exits() -> None:
-    """From now on, let an exit with a code other than 0 set `sys.last_value`."""
-    sys.exit = builtins.exit = _exit  # type: ignore[assignment]
+    @cache
+    def watch_exits() -> None:
+        """From now on, let an exit with a code other than 0 set `sys.last_value`. Only exceptions cost any time."""
+        monitoring = sys.monitoring
+        tool = next(number for number in (4, 3, 5, 2, 1, 0) if monitoring.get_tool(number) is None)  # unreserved first
+        monitoring.use_tool_id(tool, "lightning_decgan")
+        monitoring.register_callback(tool, monitoring.events.PY_UNWIND, _see_unwinding)
+        monitoring.set_events(tool, monitoring.events.PY_UNWIND)
+
+else:
+
+    @cache
+    def watch_exits() -> None:
+        """Do the same without `sys.monitoring`, by replacing `SystemExit.code` behind the class's read-only mapping."""
+        (attributes,) = gc.get_referents(vars(SystemExit))
+        slot = attributes["code"]
+
+        def read(error: SystemExit) -> object:
+            if sys._getframe().f_back is None:  # no Python code asks, so the script has not caught this exception
+                _note(slot.__get__(error))
+            return slot.__get__(error)
+
+        def exit_with_instance(code: object = None, /) -> None:  # the original hands the interpreter a bare code
+            raise SystemExit(code)
+
+        attributes["code"] = property(read, slot.__set__)
+        sys._clear_type_cache()
+        sys.exit = exit_with_instance

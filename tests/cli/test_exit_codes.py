@@ -1,4 +1,4 @@
-"""A script without a Trainer that ends by `sys.exit(1)` has failed, like one that raises an error."""
+"""A script without a Trainer that ends by `SystemExit(1)` has failed, like one that raises an error."""
 
 import os
 import subprocess
@@ -19,7 +19,7 @@ for step in range(30):
     model(torch.ones(1, 2)).sum().backward()
     optimizer.step()
     if step == 3 and dist.get_rank() == 1:
-        sys.exit(int(sys.argv[1]))
+        exec(sys.argv[1])
 print("all steps are trained")
 """
 FOR_FABRIC = """
@@ -60,9 +60,9 @@ def run(folder, source, *arguments, workers=1):
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=100)
 
 
-@pytest.mark.parametrize("code", [0, 1])
-def test_the_other_workers_of_a_script_for_torchrun_go_on_only_after_exit_code_0(tmp_path, code):
-    ended = run(tmp_path, FOR_TORCHRUN, str(code), workers=2)
+@pytest.mark.parametrize(("line", "code"), [("raise SystemExit(0)", 0), ("sys.exit(1)", 1), ("raise SystemExit(1)", 1)])
+def test_the_other_workers_of_a_script_for_torchrun_go_on_only_after_exit_code_0(tmp_path, line, code):
+    ended = run(tmp_path, FOR_TORCHRUN, line, workers=2)
     assert (ended.returncode, "all steps are trained" in ended.stdout) == (code, not code), ended.stderr
     assert ("its script has failed with SystemExit" in ended.stderr) == bool(code)
 
