@@ -224,6 +224,7 @@ class Engine:
         grouping = Grouping(self.peers, self.settings, self.sites, self.gossiper.vector.device)
         on_machine, on_device = grouping.form(self.group)
         self.roster.follow_groups()
+        self.optimizers.gets_increments = self.settings.mode.is_open or self.group.size < len(self.peers.world.workers)
         self.exchanges.follow_group(on_machine, on_device)
         self.gradients.watch_parameters()
 

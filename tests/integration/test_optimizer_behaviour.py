@@ -158,11 +158,43 @@ def test_an_increment_survives_an_optimizer_that_returns_to_earlier_weights(work
     assert end(0.25) - end(0.0) == pytest.approx(0.25, abs=1e-12)
 
 
-def test_lost_increments_are_reported_after_the_first_batch(worker, caplog):
-    one = worker(HidesItsStart)
-    one.step()
-    one.watch.look_for_copies()
-    assert "HidesItsStart keeps only 0% of what gossip adds" in caplog.text
+class Constrains(HidesItsStart):
+    constrains_weights = True
+
+
+class MakesMastersLate(Signs):
+    def move(self, weight, group):
+        master = vars(self).setdefault("masters", {}).setdefault(weight, weight.clone())
+        weight.copy_(master.sub_(weight.grad.sign(), alpha=group["lr"]))
+
+
+def steps_until_refused(kind, settings):
+    layer = nn.Linear(2, 2)
+    node = Node(layer, [optimizer := kind(layer.parameters())], **settings)
+    for step in range(4):
+        layer(torch.ones(2)).sum().backward()
+        if step:
+            optimizer.step()
+        try:
+            node.step()
+        except RuntimeError as error:
+            return step, str(error)
+    node.close()
+    return None
+
+
+def test_an_optimizer_that_loses_increments_is_refused_after_its_first_step():
+    for step, error in run_workers(2, steps_until_refused, HidesItsStart, {}):
+        assert step == 1
+        assert "HidesItsStart keeps only 0% of what gossip adds" in error
+        assert "optimizer.state[parameter]" in error
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings"), [(HidesItsStart, {"group_devices": True}), (Constrains, {}), (MakesMastersLate, {})]
+)
+def test_an_optimizer_is_not_refused_if_no_increment_is_lost_or_it_declares_why(kind, settings):
+    assert run_workers(2, steps_until_refused, kind, settings) == [None, None]
 
 
 def test_a_trial_leaves_no_trace():

@@ -112,6 +112,7 @@ class Optimizers:
         before_update: is called when an optimizer has its gradients, with the optimizer and whether it only looks
             ahead. It returns what to call after the step.
         momentum: sees each step, and predicts the next ones.
+        gets_increments: whether there are or may come other groups to gossip with.
         is_training: whether a batch is in progress; optimizer steps outside a batch are ignored.
         steps: the number of batches so far.
         stepped: the optimizers that have stepped since the caller last cleared this set.
@@ -130,6 +131,7 @@ class Optimizers:
         self.pace_factor = 1.0
         self.before_update = before_update
         self.momentum = Momentum()
+        self.gets_increments = False
         self.is_training = False
         self.steps = 0
         self.stepped: set[Optimizer] = set()
@@ -176,7 +178,7 @@ class Optimizers:
         return rates
 
     def look_for_copies(self) -> None:
-        """Find the copies of the weights that third-party optimizers keep, and warn of what gossip cannot reach.
+        """Find the copies of the weights that third-party optimizers keep, and refuse what gossip cannot reach.
 
         Call this after a batch and before increments are added, when each master weight equals its parameter.
         """
@@ -187,22 +189,16 @@ class Optimizers:
             pairs = [(parameter, copy) for parameter, copy in finder.find() if copy.data_ptr() != parameter.data_ptr()]
             for parameter, copy in pairs:
                 by_parameter.setdefault(parameter, {})[copy.data_ptr()] = copy
-            self._warn(optimizer, has_copies=bool(pairs))
+            if self.gets_increments:
+                finder.check(has_copies=bool(pairs), has_stepped=optimizer in self._trains_module)
+            self._warn_if_unreported(optimizer)
         self.copies[:] = [{} for _ in range(max(map(len, by_parameter.values()), default=0))]
         for parameter, copies in by_parameter.items():
             for mapping, copy in zip(self.copies, copies.values(), strict=False):
                 mapping[parameter] = copy
 
-    def _warn(self, optimizer: Optimizer, has_copies: bool) -> None:
+    def _warn_if_unreported(self, optimizer: Optimizer) -> None:
         name = type(optimizer).__name__
-        for profile in profiles(optimizer):
-            # The probe knows only the copies in the state. Master weights elsewhere are found by their values.
-            if profile.loses_increments and (profile.copy_names or not has_copies):
-                self.scale.log_once(
-                    f"{name} keeps only {max(profile.kept, 0):.0%} of what gossip adds to the weights, so the workers"
-                    " may stay apart. If it has a copy of the weights, keep that in optimizer.state[parameter], in the"
-                    " parameter's shape; or use another optimizer"
-                )
         if not any(hasattr(type(each).step, "hooked") for each in with_inner(optimizer)):
             self.scale.log_once(
                 f"the learning rate of {name} cannot be scaled, as torch does not report its steps: call"

@@ -44,6 +44,24 @@ class CopyFinder:
             self._master_weights = _find_master_weights(self._optimizer, self._module)
         yield from self._master_weights.items()
 
+    def check(self, has_copies: bool, has_stepped: bool) -> None:
+        """Raise a RuntimeError if the optimizer would take back what gossip adds, although the copies get it too."""
+        optimizer = self._optimizer
+        losing = [profile for profile in profiles(optimizer) if profile.loses_increments]
+        if not losing or getattr(optimizer, "constrains_weights", False):
+            return
+        # The probe knows only the copies in the state. Master weights elsewhere are found by their values, and may be
+        # made in the first step.
+        is_searched = has_stepped or not hasattr(type(optimizer).step, "hooked")
+        lacks_copies = not has_copies and is_searched and any(values_of(each).any() for each in _parameters(optimizer))
+        if lacks_copies or any(profile.copy_names for profile in losing):
+            raise RuntimeError(
+                f"the optimizer {type(optimizer).__name__} keeps only {max(losing[0].kept, 0):.0%} of what gossip adds"
+                " to the weights, so the workers would not come together. If it has a copy of the weights, keep that in"
+                " optimizer.state[parameter], in the parameter's shape; or use another optimizer. If it only projects"
+                " the weights onto a constraint, set optimizer.constrains_weights = True"
+            )
+
     def _in_state(self) -> Iterator[tuple[Tensor, Tensor]]:
         family = with_inner(self._optimizer)
         found = {profile for each in family for profile in profiles(each)}
