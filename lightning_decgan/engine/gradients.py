@@ -10,8 +10,7 @@ then gives it their weights.
 As under DDP, a module's gradients stay with each member while the program has turned its synchronization off.
 
 If members that do train are at different passes or optimizers, nobody can tell which of their passes belong together.
-They then keep their own gradients until an optimizer needs them, and return to the usual way after some steps in which
-all have done the same.
+Each then takes its own gradients back. For the rest of that step, they are averaged only when an optimizer needs them.
 """
 
 from __future__ import annotations
@@ -38,8 +37,6 @@ _BACKWARD = "a backward pass"
 _READING = "a use of the gradients"
 _STEP = "a step of an optimizer"
 _IN_ORDER = _BACKWARD, _READING, _STEP  # if members are at different ones of these, the first is served first
-
-_FIRST_PATIENCE_STEPS = 8  # doubles whenever the members differ again, since each time costs a step's gradients
 
 after_backward: Callable[[Callable[[], None]], None] = torch.autograd.Variable._execution_engine.queue_callback
 
@@ -69,6 +66,37 @@ class _Request(NamedTuple):
     value: Any
 
 
+class _Mean:
+    """A gradient that has been averaged, and the difference by which this member can get its own back.
+
+    The program may zero, unscale or clip the gradient meanwhile. Its norm tells by which factor the difference follows.
+    """
+
+    def __init__(self, gradient: Tensor, difference: Tensor) -> None:
+        self._gradient = weakref.ref(gradient)
+        self._difference = difference
+        self.norm = _norm(gradient)
+
+    @property
+    def gradient(self) -> Any:
+        """The gradient, or None if the program has dropped it."""
+        return self._gradient()
+
+    def follow(self) -> Tensor:
+        """Scale the difference as the program has scaled the gradient, and return it."""
+        norm = _norm(self.gradient)
+        factor = torch.where(norm == self.norm, 1.0, norm / self.norm)
+        self._difference = torch.where(factor.isfinite(), self._difference * factor, 0)
+        self.norm = norm
+        return self._difference
+
+    def undo(self) -> Tensor:
+        """Return this member's own gradient; zeros if the mean was not finite, and has wiped it out."""
+        gradient, difference = self.gradient, self.follow()
+        own = torch.where(self.norm.isfinite(), gradient.to_dense() + difference, 0)
+        return own.to_sparse(1) if gradient.is_sparse else gradient.copy_(own)
+
+
 class Gradients:
     """Keeps the gradients of a module's parameters the same on all members of a group.
 
@@ -86,15 +114,15 @@ class Gradients:
         self._group = group
         self._module = module
         self._is_training = is_training
-        self._hooks: dict[Tensor, RemovableHandle] = {}
+        self._hooks: list[RemovableHandle] = []
         self._bits: dict[Tensor, int] = {}  # a set of parameters travels as the sum of their bits
         self._reached = set[Tensor]()  # the parameters whose gradients backward passes have changed since their mean
-        self._averaged: dict[Tensor, weakref.ref[Tensor]] = {}  # the gradients that are means, until their step
+        self._averaged: dict[Tensor, _Mean] = {}  # the gradients that are means, until their step
         self._pass = -1  # autograd's number of the last backward pass that was seen
         self.sync = SyncSwitches(module)
         self._in_pass = set[Module]()  # the synchronized modules that the current backward pass has reached
-        self._unpaired_steps = 0  # for how many more steps gradients are averaged only when they are needed
-        self._patience_steps = 0
+        self._pairs_passes = True  # whether gradients are averaged at the end of each backward pass
+        self._has_warned = False
         self.missed_steps = 0
         group.stand_ins.append(self._serve)
 
@@ -112,24 +140,21 @@ class Gradients:
                 continue
             was_trained = parameter.requires_grad  # a frozen network may be trained in its turn
             parameter.requires_grad_(True)
-            self._hooks[parameter] = parameter.register_post_accumulate_grad_hook(self._see_gradient)
+            self._hooks.append(parameter.register_hook(partial(self._before_gradient, parameter)))
+            self._hooks.append(parameter.register_post_accumulate_grad_hook(self._see_gradient))
             parameter.requires_grad_(was_trained)
 
     def close(self) -> None:
         """Remove the hooks from the parameters."""
-        for hook in self._hooks.values():
+        for hook in self._hooks:
             hook.remove()
-        self._hooks = {}
+        self._hooks = []
         self._bits = {}
+        self._averaged = {}
 
     def end_step(self) -> None:
         """Count a step of the group. All members must call this."""
-        self._unpaired_steps = max(self._unpaired_steps - 1, 0)
-
-    @property
-    def _pairs_passes(self) -> bool:
-        """Whether gradients are averaged at the end of each backward pass."""
-        return not self._unpaired_steps
+        self._pairs_passes = True
 
     def complete(self, optimizer: Optimizer, is_step: bool, value: Any = None) -> Any:
         """Average those gradients of an optimizer that are not means yet.
@@ -157,12 +182,23 @@ class Gradients:
 
     def _is_own(self, parameter: Tensor) -> bool:
         """Whether a parameter has a gradient that may differ between the members."""
-        is_mean = parameter in self._averaged and self._averaged[parameter]() is parameter.grad
-        return parameter.grad is not None and (parameter in self._reached or not is_mean)
+        return parameter.grad is not None and (parameter in self._reached or self._mean_in(parameter) is None)
+
+    def _mean_in(self, parameter: Tensor) -> _Mean | None:
+        """Return the mean that a parameter's gradient holds, unless the program has replaced that gradient."""
+        mean = self._averaged.get(parameter)
+        return mean if mean and parameter.grad is not None and mean.gradient is parameter.grad else None
+
+    @torch.compiler.disable
+    def _before_gradient(self, parameter: Tensor, _: Tensor) -> None:
+        if mean := self._mean_in(parameter):
+            mean.follow()
 
     @torch.compiler.disable
     def _see_gradient(self, parameter: Tensor) -> None:
         self._reached.add(parameter)
+        if mean := self._mean_in(parameter):
+            mean.norm = _norm(mean.gradient)
         module = self.sync.owner(parameter)
         if not self._is_training() or not self.sync.is_synchronized(module) or _is_capturing():
             return
@@ -190,8 +226,9 @@ class Gradients:
             has_overflow = purpose.what == _READING and not self._pairs_passes and not _are_finite(with_gradient)
             request = _Request(self._mask(with_gradient), self._mask(sparse), purpose.optimizer, has_overflow, value)
             calls = self._group.meet(Call(purpose.what, request))
+            paired_passes = self._pairs_passes
             self._serve(calls)
-            if _due(calls) == purpose:
+            if _due(calls) == purpose and paired_passes == self._pairs_passes:
                 break
         leaders_call = calls[0]
         if _purpose(leaders_call) != purpose:
@@ -214,10 +251,9 @@ class Gradients:
         if due is None:
             return False
         purposes = [_purpose(call) for call in calls]
-        if set(purposes) - {due, None}:
-            if self._pairs_passes:
-                self._stop_pairing_passes()
-            self._unpaired_steps = self._patience_steps
+        if self._pairs_passes and set(purposes) - {due, None}:
+            self._stop_pairing_passes()
+            return True  # the members' requests are outdated
         if due.what == _STEP and purposes[self._group.rank] != due:
             self.missed_steps += 1
         requests = [_Request(*call.value) for call in calls if _purpose(call) == due]
@@ -230,19 +266,18 @@ class Gradients:
 
     @torch.no_grad()
     def _stop_pairing_passes(self) -> None:
-        """Drop the means of this step, which may mix unrelated passes, and choose how long to wait."""
-        is_first_time = not self._patience_steps
-        self._patience_steps = max(2 * self._patience_steps, _FIRST_PATIENCE_STEPS)
-        for parameter, mean in self._averaged.items():
-            if parameter.grad is not None and mean() is parameter.grad:
-                parameter.grad.zero_()
+        """Take back this member's own gradients, because the means may mix unrelated passes."""
+        self._pairs_passes = False
+        for parameter in self._averaged:
+            if mean := self._mean_in(parameter):
+                parameter.grad = mean.undo()
         self._averaged = {}
-        if self._group.is_leader and is_first_time:
+        if self._group.is_leader and not self._has_warned:
+            self._has_warned = True
             _log.warning(
-                "the workers of this machine make different backward passes, or step different optimizers. So this"
-                " step's gradients are dropped, and while that goes on they are averaged only when an optimizer steps."
-                " torch's own clipping then sees each worker's own gradients. For a pass that does not train, use"
-                " torch.autograd.grad or no_sync()"
+                "the workers of this machine make different backward passes, or step different optimizers. In such a"
+                " step, an optimizer gets the mean of the gradients that its workers have computed themselves. For a"
+                " pass that does not train, torch.autograd.grad or no_sync() is faster"
             )
 
     @torch.inference_mode(False)
@@ -255,16 +290,29 @@ class Gradients:
                 gradients.append(parameter.grad.to_dense())
             else:
                 gradients.append(torch.zeros_like(parameter))
+        own = [*map(self._own_gradient, parameters, gradients)] if counts else []
         self._group.average(gradients, counts, divisor)
         if not counts:
             return
-        for parameter, gradient in zip(parameters, gradients, strict=True):
+        for parameter, gradient, difference in zip(parameters, gradients, own, strict=True):
+            difference -= gradient
             if gradient is not parameter.grad:
                 if parameter in sparse:
                     gradient = gradient.to_sparse(1)
                 parameter.grad = gradient
-            self._averaged[parameter] = weakref.ref(parameter.grad)
+            self._averaged[parameter] = _Mean(gradient, difference)
             self._reached.discard(parameter)
+
+    def _own_gradient(self, parameter: Tensor, gradient: Tensor) -> Tensor:
+        """Return a copy of a dense gradient as it would be without the means of earlier passes."""
+        earlier = self._mean_in(parameter)
+        return gradient + earlier.follow() if earlier else gradient.clone()
+
+
+def _norm(gradient: Tensor) -> Tensor:
+    """Return a gradient's largest magnitude, which cannot overflow as a sum of squares can."""
+    dense = gradient.detach().to_dense()
+    return torch.linalg.vector_norm(dense, torch.inf) if dense.numel() else dense.real.new_zeros(())
 
 
 def _is_capturing() -> bool:

@@ -180,13 +180,16 @@ def test_members_keep_the_same_bases_of_soap(lab, step):
     assert not any(each.said("keep getting different") for each in lab.workers)
 
 
+@pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.parametrize("loss_scale", [1.0, 1024.0])
 @simulated
-def test_a_pass_that_only_rank_0_makes_between_its_steps_teaches_nothing(lab):
+def test_a_pass_that_only_rank_0_makes_between_its_steps_teaches_nothing(lab, set_to_none, loss_scale):
     def step(model, optimizer, number, rank):
         if rank == 0 and number % 3 == 1:
             (1e3 * model.bias.sum() + model.weight.sum()).backward()
-            optimizer.zero_grad()
-        (model.weight.sum() + 0 * model.bias.sum()).backward()
+            optimizer.zero_grad(set_to_none)
+        (loss_scale * (model.weight.sum() + 0 * model.bias.sum())).backward()
+        model.weight.grad.data /= loss_scale
         optimizer.step()
         heights.setdefault(rank, []).append([model.weight.item(), model.bias.item()])
 
@@ -194,7 +197,7 @@ def test_a_pass_that_only_rank_0_makes_between_its_steps_teaches_nothing(lab):
     on_machines(lab, partial(loop, step, 9, partial(nn.Linear, 1, 1), torch.optim.SGD, **GROUPED), (2,))
     moves = torch.tensor(heights[0], dtype=torch.float64).diff(dim=0)
     assert heights[0] == heights[1]
-    assert moves.tolist() == [pytest.approx([-0.05, 0]), *[pytest.approx([-0.1, 0])] * 7]
+    assert moves.tolist() == [pytest.approx([-0.1, 0])] * 8
     assert lab.workers[0].said("make different backward passes")
 
 
@@ -212,7 +215,37 @@ def test_members_may_decide_for_themselves_whether_the_discriminator_steps(lab):
                 node.step()
         return [player.item() for player in players]
 
-    assert on_machines(lab, program, (2,)) == [pytest.approx([-7.5, 7.5], abs=0.51)] * 2
+    assert on_machines(lab, program, (2,)) == [[-8, 8]] * 2
+
+
+@simulated
+def test_the_gradients_of_members_with_unequally_many_passes_add_up(lab):
+    def step(model, optimizer, number, rank):
+        for size in [(1, 2, 4), (8,)][rank]:
+            (size * model.weight.sum()).backward()
+        before = model.weight.item()
+        optimizer.step()
+        assert before - model.weight.item() == pytest.approx(0.1 * 15 / 2)
+
+    on_machines(lab, partial(loop, step, 3, partial(nn.Linear, 1, 1), torch.optim.SGD, **GROUPED), (2,))
+
+
+@simulated
+def test_one_member_may_leave_out_a_step_of_one_of_two_optimizers(lab):
+    def program():
+        players = nn.ParameterList(torch.zeros(()) for _ in range(2))
+        optimizers = [torch.optim.SGD([player], 1.0) for player in players]
+        with Node(players, optimizers, **GROUPED) as node:
+            for number in range(4):
+                for player, optimizer in zip(players, optimizers, strict=True):
+                    optimizer.zero_grad()
+                    player.backward()
+                    if (number, node.rank) != (1, 1) or player is players[1]:
+                        optimizer.step()
+                node.step()
+        return [player.item() for player in players]
+
+    assert on_machines(lab, program, (2,)) == [[-4, -4]] * 2
 
 
 @pytest.mark.parametrize("steps", [(9, 4, 9, 9), (4, 9, 9, 9)], ids=str)

@@ -120,9 +120,9 @@ def test_fabric_leaves_out_only_the_network_that_is_named(lab):
     assert in_a_group(lab, program) == [[1, 0, 2], [1, 2, 2]]
 
 
-@pytest.mark.parametrize("overflow_step", [4, 14])
+@pytest.mark.parametrize(("overflow_at", "steps"), [((2, 0), 16), ((4, 1), 15), ((14, 1), 15)], ids=str)
 @simulated
-def test_an_odd_pass_lets_no_overflow_through_and_is_soon_forgotten(lab, overflow_step):
+def test_an_odd_pass_lets_no_overflow_through_and_costs_no_step(lab, overflow_at, steps):
     def program():
         network, scaler = layer(), torch.amp.GradScaler("cpu")
         optimizer = torch.optim.SGD(network.parameters(), 1.0)
@@ -132,7 +132,7 @@ def test_an_odd_pass_lets_no_overflow_through_and_is_soon_forgotten(lab, overflo
                 if (step, node.rank) == (2, 0):
                     loss_of(network).backward()
                 optimizer.zero_grad()
-                overflows = (step, node.rank) == (overflow_step, 1)
+                overflows = (step, node.rank) == overflow_at
                 scaler.scale(loss_of(network) * (torch.inf if overflows else 1)).backward()
                 scaler.unscale_(optimizer)
                 seen = gradient_of(network)
@@ -143,7 +143,7 @@ def test_an_odd_pass_lets_no_overflow_through_and_is_soon_forgotten(lab, overflo
         return seen, network.weight.item()
 
     found = in_a_group(lab, program)
-    assert found == [(1, -14)] * 2, found
+    assert found == [(1, -steps)] * 2, found
 
 
 @simulated
