@@ -8,6 +8,7 @@ memory.
 
 from __future__ import annotations
 
+import io
 import math
 import os
 import secrets
@@ -49,10 +50,16 @@ class Ticket(NamedTuple):
 
 
 class Content:
-    """A file that several threads use, by default a temporary one. It is closed when none needs it any more."""
+    """A file that several threads use, by default a temporary one. It is closed when none needs it any more.
+
+    Attributes:
+        may_reach_disk: whether the large temporary files of this process go to the disk.
+    """
+
+    may_reach_disk = True
 
     def __init__(self, file: IO[bytes] | None = None) -> None:
-        self._file = file or tempfile.SpooledTemporaryFile(_IN_MEMORY_BYTES)  # noqa: SIM115
+        self._file = file or (tempfile.SpooledTemporaryFile(_IN_MEMORY_BYTES) if self.may_reach_disk else io.BytesIO())  # noqa: SIM115
         self._lock = threading.Lock()
         self.size_bytes = self._file.seek(0, os.SEEK_END)
         weakref.finalize(self, self._file.close)

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from lightning_decgan.compat.lightning_api import call_loading
+from lightning_decgan.compat.lightning_api import CheckpointIO, call_loading
 from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.objects import unpack
 from lightning_decgan.peers.protocols.transfer import Content, FileSender, Ticket, download
@@ -59,6 +59,11 @@ class _Holding(NamedTuple):
     size_bytes: int = 0
 
 
+def follow_plugin(plugin: CheckpointIO) -> None:
+    """Keep all that this process sends or receives off the disk if the user has a plugin, which may encrypt."""
+    Content.may_reach_disk &= is_plain(plugin)
+
+
 @contextmanager
 def local_copy(path: str, run: Run, is_wanted: bool = True, completes: bool = True) -> Iterator[str]:
     """Yield a path at which this worker can read the newest checkpoint of this name. All workers must call this.
@@ -84,14 +89,16 @@ def local_copy(path: str, run: Run, is_wanted: bool = True, completes: bool = Tr
     takers = [each.worker for each in lacking if each.is_wanted]
     with tempfile.TemporaryDirectory() as folder:  # a copy at `path` would be out of date next time
         copy = os.path.join(folder, "copy.ckpt")
-        is_of_other_site = bool(takers) and _transfer(path, copy, run, source, takers)
+        of_other_site = _transfer(path, copy, run, source, takers) if takers else None
         if run.worker in takers:
-            plugin = run.trainer.strategy.checkpoint_io
-            must_complete = completes and (is_of_other_site or run.settings.data == "own")
             # Sites send torch's own format, as each may have another key for its files.
-            if must_complete or (is_of_other_site and not is_plain(plugin)):
-                checkpoint = _read_plain(copy) if is_of_other_site else _read(copy, run)
-                save_and_wait(plugin, site_filter.from_other(checkpoint, run) if must_complete else checkpoint, copy)
+            must_complete = completes and (of_other_site is not None or run.settings.data == "own")
+            if must_complete or of_other_site is not None:
+                checkpoint = read(copy, run) if of_other_site is None else _unpack(of_other_site)
+                of_other_site = None  # frees its memory or its temporary file
+                checkpoint = site_filter.from_other(checkpoint, run) if must_complete else checkpoint
+                save_and_wait(run.trainer.strategy.checkpoint_io, checkpoint, copy)
+                del checkpoint
             yield copy
         else:
             yield path
@@ -113,8 +120,8 @@ def ensure_local(path: str, run: Run, is_wanted: bool) -> bool:
     return False
 
 
-def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int]) -> bool:
-    """Send the source's `path` to the takers' `copy`; return whether it is of another site. All must call this."""
+def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int]) -> Content | None:
+    """Send the source's `path` to the takers' `copy`, but return what comes from another site. All must call this."""
     mesh, is_source, is_private = run.peers.mesh, source.worker == run.worker, run.sites.is_private
     if is_source or run.worker in takers:
         _log.info("%s (%.1f MB) is sent to the machines that lack it", _name(path), source.size_bytes / 1e6)
@@ -136,6 +143,7 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
     answers = run.gather_values(is_source and [offer and offer.ticket, refusal, is_private], "sending a checkpoint")
     ticket, refusal, is_of_other_site = next(filter(None, answers), (None, "that worker was lost", False))
     problem: Exception | None = None
+    of_other_site = Content() if is_of_other_site else None
     if offer is not None:
         offer.wait()
     elif run.worker in takers:
@@ -143,7 +151,7 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
             if ticket is None:
                 raise NotSent(f"{_name(path)} stays on the machine of worker {source.worker}: {refusal}")
             with open(copy, "wb") as written:
-                download(mesh, Ticket(*ticket), Content(written), _name(path))
+                download(mesh, Ticket(*ticket), of_other_site or Content(written), _name(path))
         except _FAILURES as error:
             problem = error
     # Any worker may relay the file, so all stay until it has arrived. Only the source knows when all takers are done,
@@ -152,32 +160,32 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
         run.gather_values(None, "sending a checkpoint")
     if problem is not None:
         raise problem
-    return is_of_other_site
+    return of_other_site
 
 
 def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> FileSender:
     """Offer a checkpoint to some workers. With `is_private` they get only what may leave this site."""
     content = Content(None if is_private else open(path, "rb"))  # noqa: SIM115
     if is_private:
-        checkpoint = site_filter.for_others(_read(path, run), run)
+        checkpoint = site_filter.for_others(read(path, run), run)
         with content.at(0) as file:
             torch.save(checkpoint, file)
     names = [row.name for worker, row in run.peers.mesh.view.rows.items() if worker in workers]
     return FileSender(run.peers.mesh, content, os.path.basename(path), names)
 
 
-def _read(path: str, run: Run) -> Any:
+def read(path: str, run: Run) -> Any:
     """Read a checkpoint that the user's plugin has written, without unpickling."""
     plugin = run.trainer.strategy.checkpoint_io
     if is_plain(plugin):
         if is_damaged_file(path):
             raise damaged(path)
-        return _read_plain(path)
+        return _unpack(Content(open(path, "rb")))
     return call_loading(plugin.load_checkpoint, path, weights_only=True)
 
 
-def _read_plain(path: str) -> Any:
-    with open(path, "rb") as file:
+def _unpack(content: Content) -> Any:
+    with content.at(0) as file:
         return unpack(file)
 
 
