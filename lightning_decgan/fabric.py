@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -27,9 +27,10 @@ from lightning_decgan.compat.ddp_options import OPTIONS_OF_DDP, follow_options, 
 from lightning_decgan.compat.exits import watch_exits
 from lightning_decgan.compat.lightning_api import PACKAGE, ClusterEnvironment, set_rank_zero
 from lightning_decgan.compat.patches import patch
+from lightning_decgan.engine import pending_passes
 from lightning_decgan.engine.connection import connect, refuse_to_join
 from lightning_decgan.engine.core import Engine
-from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
+from lightning_decgan.engine.driver import LoopDriver
 from lightning_decgan.engine.plain_loop import PlainLoop
 from lightning_decgan.engine.same_start import SameStart
 from lightning_decgan.engine.step_boundary import StepBoundary
@@ -49,6 +50,7 @@ from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.assignable import AssignableSettings
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
 from lightning_decgan.strategy.checkpoints.format import WholeFiles, damaged
+from lightning_decgan.strategy.checkpoints.sending import follow_plugin
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
@@ -242,6 +244,8 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         environment = self._set_ranks()  # a spawned worker knows its rank only now
         settings = self.settings
         super().setup_environment()
+        if type(self.checkpoint_io) is not _Checkpoints:
+            follow_plugin(self.checkpoint_io)
         place = partial(start.find_place, environment, self.num_nodes, "")
         self._peers = connect(settings, environment.world_size(), place)
         # What `fabric.setup` returns passes this call on to DDP's wrapper, which does not exist here.
@@ -288,6 +292,8 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         start.check_optimizers([optimizer])
         self._loop.optimizers().append(optimizer)
         self._boundary.idle_steps[optimizer] = 0
+        if len(self._boundary.idle_steps) > 1:
+            _watch_forward_passes()
         self._until_optimizer.close()
         return optimizer
 
@@ -324,6 +330,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
     def optimizer_step(self, optimizer: Any, **kwargs: Any) -> Any:
         driver = self._begin()
         output = super().optimizer_step(optimizer, **kwargs)
+        pending_passes.see_step(optimizer)
         # A step that a gradient scaler has skipped counts too: the neighbours wait for the exchange.
         if self._boundary.ends_step(optimizer):
             self._end_step(driver)
@@ -412,9 +419,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         steps = self._loop.steps + 1
         if self._draws is not None:  # Fabric has no hook before a step
             self._draws.before_step(driver.engine.group)
-        # An optimizer that has been idle for some batches is not waited for. When it steps again, this exchange may
-        # fall between two optimizers' steps of one batch.
-        with hidden_from_autograd(held(self._loop.optimizers()) if len(self._boundary.idle_steps) > 1 else ()):
+        with pending_passes.keeping_weights(held(self._loop.optimizers())):
             driver.end_step()
             driver.begin_step()
         set_rank_zero(self.global_rank)
@@ -475,6 +480,20 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         if isinstance(error, Exception) and not isinstance(error, PeerError) and not self.settings.mode.is_open:
             self._driver.engine.peers.mesh.fail(describe_error(error, self._driver.engine.sites.is_private))
         self._end(is_over=error is None)
+
+
+@cache
+def _watch_forward_passes() -> None:
+    """Report the forward passes of all modules that Fabric sets up. A hook would be copied and compiled with them."""
+    original = _FabricModule.forward
+
+    @wraps(original)
+    def forward(module: Any, *args: Any, **kwargs: Any) -> Any:
+        output = original(module, *args, **kwargs)
+        pending_passes.see_forward(module, output)
+        return output
+
+    patch(_FabricModule, forward=forward)
 
 
 def _can_be_joined(peers: Peers) -> bool:

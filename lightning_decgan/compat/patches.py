@@ -2,8 +2,9 @@
 
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
-Python's code is not compared: `exits.py` replaces `sys.exit`, `strategy/signals/requeue.py` wraps `Process.start`,
-`cli/comparing/protection.py` wraps `open`, and `cli/commands/train.py` turns off a check of argparse.
+Python's code is not compared: `exits.py` replaces `sys.exit` and `SystemExit.code` in Python 3.11,
+`strategy/signals/requeue.py` wraps `Process.start`, and `cli/commands/train.py` turns off a check of argparse.
+`cli/comparing/protection.py` wraps `open`.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ PATCHES = {
     "torch.distributed:is_initialized": "keeps Lightning from making a gloo group around prepare_data",
     # ---- by fabric.py and strategy/sync_batchnorm.py ----
     "torch.nn.parallel:DistributedDataParallel.register_comm_hook": "is given to Fabric's wrapper, and does nothing",
+    "lightning.fabric.wrappers:_FabricModule.forward": "notes a pass whose backward pass may follow an exchange",
     "torch.nn.modules.batchnorm:_BatchNorm.forward": "normalizes over the batches of a machine's devices",
     # ---- by like_ddp.py, added_hooks.py, signals/ and worker_processes.py of strategy/ ----
     "lightning.pytorch:Trainer.model": "is a proxy with DDP's attributes",

@@ -116,10 +116,7 @@ class LoopDriver:
 
 
 def hidden_from_autograd(parameters: Iterable[Tensor]) -> ExitStack:
-    """Return a context manager within which autograd does not see that these parameters change.
-
-    A front end that sees only the optimizers' steps may gossip while another network's backward pass is still to come.
-    """
+    """Return a context manager within which autograd does not see that these parameters change."""
     stack = ExitStack()
     for parameter in parameters:
         stack.enter_context(torch.autograd._unsafe_preserve_version_counter(parameter))

@@ -31,9 +31,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from lightning_decgan.engine import plain_loop
+from lightning_decgan.engine import pending_passes, plain_loop
 from lightning_decgan.engine.connection import refuse_to_join
-from lightning_decgan.engine.driver import LoopDriver, hidden_from_autograd
+from lightning_decgan.engine.driver import LoopDriver
 from lightning_decgan.engine.same_start import SameStart, digest_weights, refuse_start
 from lightning_decgan.engine.step_boundary import StepBoundary
 from lightning_decgan.gossip.averaging.edits import fingerprints
@@ -129,6 +129,11 @@ class Worker:
         self._training = self._training or self._begin_training()
         self._training.see_forward()
         self._training.engine.gradients.sync.see_forward(wrapper.module, wrapper.require_backward_grad_sync)
+
+    @torch.compiler.disable
+    def after_forward(self, wrapper: DistributedDataParallel, output: Any) -> None:
+        """Note a forward pass, whose backward pass may follow an exchange."""
+        pending_passes.see_forward(wrapper.module, output)
 
     def average(self) -> None:
         """Give all wrapped networks the exact mean of all workers. A collective."""
@@ -305,6 +310,7 @@ class _Training:
         if not self._trains(optimizer):
             return
         self._depth = max(self._depth - 1, 0)
+        pending_passes.see_step(optimizer)
         if not self._depth and self._boundary.ends_step(optimizer):
             self._end_step()
 
@@ -313,13 +319,13 @@ class _Training:
 
     def _end_step(self) -> None:
         engine = self.engine
-        with hidden_from_autograd(engine.gossiper.vector.tensors):
+        with pending_passes.keeping_weights(engine.gossiper.vector.tensors):
             self._driver.end_step()
-        self.means.count_step()
-        self._lag_limit.step()
-        if engine.peers.world.is_outside:
-            raise WorkerLost(f"the others have evicted this worker: {engine.peers.mesh.members.own.reason}")
-        self._driver.begin_step()
+            self.means.count_step()
+            self._lag_limit.step()
+            if engine.peers.world.is_outside:
+                raise WorkerLost(f"the others have evicted this worker: {engine.peers.mesh.members.own.reason}")
+            self._driver.begin_step()
         self._uses.after_step()
         self.means.after_step()
 

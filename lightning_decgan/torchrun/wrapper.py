@@ -86,7 +86,10 @@ class DistributedDataParallel(TorchWrapper):
         if self.device_ids and (args or kwargs):
             moved_args, moved_kwargs = _to_kwargs(args, kwargs, self.device, False)
             args, kwargs = moved_args[0], moved_kwargs[0]
-        return self.module(*args, **kwargs)
+        output = self.module(*args, **kwargs)
+        if torch.is_grad_enabled():
+            _worker().after_forward(self, output)
+        return output
 
     def join_hook(self, **kwargs: Any) -> Any:
         """Return the hook that gives all workers their exact mean at the end of a `join` block."""
