@@ -123,6 +123,7 @@ class FidelityCallback(Callback):
         self.images = images
         self.min_real_images = check_integer("min_real_images", min_real_images, 0)
         self.fidelity = Fidelity(features, **fidelity)
+        vars(self.fidelity)["has_renewed_features"] = True  # the strategy need not keep those of workers that leave
         self._may_shrink_subsets = "kernel_subset_size" not in fidelity
         self._settings = self.fidelity.settings  # for as many images as they need
         if self.samples < self.fidelity.settings.kernel_subset_size:

@@ -236,6 +236,11 @@ class _Group(ProcessGroup):
             raise WorkerLost(f"worker {worker} was lost in a collective that needs everybody's values")
         return [shares[worker].body.view(flat.dtype) for worker in workers]
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether collectives reach no other worker, as before this one has joined."""
+        return self._collectives.is_alone
+
     def gather_lists(self, what: str, own: TensorLists) -> list[TensorLists]:
         """Return every worker's lists of tensors, in rank order. A worker that is lost meanwhile is left out."""
         return gather_lists(self._collectives, what, own, self._subgroup or "all")

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
+from torch.nn import Module
+
 from lightning_decgan.compat.lightning_api import (
     PACKAGE,
     AsyncCheckpointIO,
@@ -77,6 +79,12 @@ def averaged_modules(trainer: Any) -> list[Any]:
     """Return the LightningModule, followed by the averaged copies that `WeightAveraging` callbacks keep of it."""
     averages = (getattr(callback, "_average_model", None) for callback in trainer.callbacks)
     return [trainer.lightning_module, *(module for module in averages if module is not None)]
+
+
+def all_layers(trainer: Any) -> list[Module]:
+    """Return the layers and metrics of the LightningModule, and those in the attributes of the callbacks."""
+    held = (value for callback in trainer.callbacks for value in vars(callback).values() if isinstance(value, Module))
+    return [layer for module in (trainer.lightning_module, *held) for layer in module.modules()]
 
 
 # ---- counters ----

@@ -14,9 +14,10 @@ from torchmetrics.image.fid import FrechetInceptionDistance
 from torchmetrics.image.inception import InceptionScore
 from torchmetrics.image.kid import KernelInceptionDistance
 
-from lightning_decgan import DecentralizedGossipStrategy
+from lightning_decgan import DecentralizedGossipStrategy, Node
 from tests.distributed.models import make_trainer
-from tests.simulation.runners import simulated
+from tests.simulation.groups import on_machines
+from tests.simulation.runners import simulate, simulated
 
 IMAGES, EPOCHS = 48, 4
 REAL, FAKE = torch.rand(2, IMAGES, 1, 1, 3, generator=torch.Generator().manual_seed(0))
@@ -65,12 +66,27 @@ def in_one_process():
     return pytest.approx(scores.take(), rel=1e-4)
 
 
-def fit(seconds, note, evaluate="consensus", adds_real=lambda module: module.current_epoch == 0, **settings):
+def in_first_epoch(module):
+    return module.current_epoch == 0
+
+
+def never(module):
+    return False
+
+
+def if_it_has_none(module):
+    return not module.with_kept.kid.real_features
+
+
+def fit(seconds, note, evaluate="consensus", adds_real=in_first_epoch, at_start=lambda module: None, **settings):
     class Scored(LightningModule):
         def __init__(self):
             super().__init__()
             self.weight = nn.Parameter(torch.zeros(2))
             self.of_training, self.of_validation, self.with_kept = Scores(), Scores(), Scores(keeps_real=True)
+
+        def on_train_start(self):
+            at_start(self)
 
         def training_step(self, rows):
             time.sleep(seconds)
@@ -100,8 +116,12 @@ def fit(seconds, note, evaluate="consensus", adds_real=lambda module: module.cur
 
 
 def notebook():
+    def note(kind, module, values):
+        if not module.trainer.sanity_checking:
+            found[kind, module.trainer.world_size].append(values)
+
     found = defaultdict(list)
-    return found, lambda kind, module, values: found[kind, module.trainer.world_size].append(values)
+    return found, note
 
 
 @pytest.mark.parametrize("evaluate", ["consensus", "fast"])
@@ -125,21 +145,80 @@ def with_a_joiner(lab, **settings):
     lab.finish()
     assert first.has_succeeded
     assert late.has_succeeded
-    return found, first
+    return found
 
 
 @simulated
 def test_every_kind_of_state_is_right_with_a_worker_that_joins(lab):
     expected = in_one_process()
-    found, first = with_a_joiner(lab)
+    found = with_a_joiner(lab)
     del found["training", 2][:2]  # in the epoch of the join, some samples are trained on twice
     for kind in ("training", "validation", "kept"):
         assert len(found[kind, 2]) >= 4
         assert found[kind, 2] == [expected] * len(found[kind, 2]), kind
-    assert not first.said("real samples")
+
+
+def adds_its_share(module):
+    for metric in (module.with_kept.fid, module.with_kept.kid):
+        metric.update(REAL[module.global_rank :: module.trainer.world_size], real=True)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"adds_real": if_it_has_none},
+        {"adds_real": if_it_has_none, "num_sanity_val_steps": -1},
+        {"adds_real": never, "at_start": adds_its_share},
+    ],
+    ids=["in a validation", "in the sanity check", "at the start"],
+)
+def test_real_features_that_a_joiner_adds_once_more_do_not_count(settings):
+    kept = simulate(kept_with_a_joiner, settings)
+    assert len(kept) >= 4
+    assert kept == [in_one_process()] * len(kept)
+
+
+def kept_with_a_joiner(lab, settings):
+    return with_a_joiner(lab, **settings)["kept", 2]
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+@simulated
+def test_the_real_features_of_a_lost_worker_stay(lab, lost):
+    expected, (found, note) = in_one_process(), notebook()
+    workers = lab.torchrun(partial(fit, 0.2, note, num_nodes=2), [lab.network.add(), lab.network.add()])
+    lab.until(lambda: len(found["training", 2]) == 2)
+    workers[lost].kill()
+    lab.finish()
+    assert found["kept", 1] == [expected] * (EPOCHS - 1)
 
 
 @simulated
-def test_real_features_that_a_joiner_adds_once_more_get_a_warning(lab):
-    _, first = with_a_joiner(lab, adds_real=lambda module: not module.with_kept.kid.real_features)
-    assert len(first.said(f"has {IMAGES * 3 // 2} real samples instead of {IMAGES}")) == 2
+def test_a_joiner_has_the_real_features_after_the_first_worker_has_left(lab):
+    expected, (found, note) = in_one_process(), notebook()
+    first = lab.run(partial(fit, 0.2, note))
+    lab.until(lambda: found["training", 1])
+    lab.run(partial(fit, 0.2, note), join=first.machine)
+    lab.until(lambda: len(found["training", 2]) == 2)
+    first.kill()
+    lab.finish()
+    assert len(found["kept", 1]) >= 2
+    assert found["kept", 1] == [expected] * len(found["kept", 1])
+
+
+@simulated
+def test_real_features_that_are_added_in_every_validation_count_each_time(lab):
+    def script():
+        node = Node(layer := nn.Linear(1, 1), [torch.optim.SGD(layer.parameters())])
+        metric, scores = Scores(keeps_real=True).fid, []
+        for rows in torch.arange(IMAGES).chunk(3):
+            metric.update(REAL[rows[node.rank :: 2]], real=True)
+            metric.update(FAKE[node.rank :: 2], real=False)
+            scores.append(metric.compute().item())
+            metric.reset()
+        node.close()
+        return scores
+
+    *_, expected, _ = in_one_process().expected
+    for *earlier, last in on_machines(lab, script, (1, 1)):
+        assert earlier[0] != earlier[1] != last == pytest.approx(expected, rel=1e-4)
