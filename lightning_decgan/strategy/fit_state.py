@@ -8,6 +8,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+from torch.utils._pytree import tree_leaves
+
 from lightning_decgan.compat.lightning_api import SIGTERMException, TrainerFn, set_rank_zero
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.seeding.generators import drawing_from
@@ -15,12 +17,14 @@ from lightning_decgan.gossip.seeding.seeds import RandomNumbers
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.gossip.workers.sites import Sites
+from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.peers.rendezvous.launcher import Launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.data.resume import DataOrder
+from lightning_decgan.strategy.data.samplers import sampler_of
 from lightning_decgan.strategy.introspection.access_tracking import AccessTracker
 from lightning_decgan.strategy.introspection.hooks import named_callbacks
 from lightning_decgan.strategy.traits import Traits, combined, own_traits
@@ -53,7 +57,7 @@ class Run:
         draws: decides on the random numbers of the current or last `fit`.
         stage: the stage of the current `fit`; None outside of a `fit`.
         is_training: true from `on_train_start` until the `fit` is torn down.
-        is_split_in_setup: whether the user's `setup` has read the rank and the world size.
+        workers_in_setup: the world size if the user's `setup` has read it and the rank; otherwise 0.
         is_in_setup: whether the `setup` hooks run.
         traits: those of all workers' programs that lead to collectives.
         data_order: tracks the position of the training loaders, for resuming.
@@ -63,6 +67,7 @@ class Run:
         read_own_checkpoint: returns the checkpoint that holds this site's own state, while that has yet to be resumed.
         before_batch: called before each batch.
         may_requeue: whether SLURM's requeue signal is handled, which may save a checkpoint during a validation.
+        fixed_sharing: replaces `sharing` while something is prepared for workers that have not come yet.
         until_return: holds what is undone when the current call of the Trainer returns or raises.
         on_members: called during the training, when workers may have come or gone.
     """
@@ -75,7 +80,8 @@ class Run:
         self.engine: Engine | None = None
         self.draws: RandomNumbers | None = None
         self.stage: Stage | None = None
-        self.is_training = self.is_split_in_setup = False
+        self.is_training = False
+        self.workers_in_setup = 0
         self.data_order = DataOrder(seen=int)  # `int()` is 0: no batch is done. Unlike a lambda, it can be pickled.
         self.is_in_setup = False
         self.traits = Traits()
@@ -84,6 +90,7 @@ class Run:
         self.read_own_checkpoint: Callable[[], dict[str, Any]] = dict
         self.before_batch: Callable[[], object] = bool
         self.may_requeue = False
+        self.fixed_sharing: SharingPolicy | None = None
         self.until_return = ExitStack()
         self.on_members: Callable[[], object] = bool  # does nothing, and can be pickled
         self._situation: tuple[Any, ...] = ()  # all that the last `update_members` has depended on
@@ -117,7 +124,7 @@ class Run:
     @property
     def sharing(self) -> SharingPolicy:
         """The object that decides what this worker may send of the module and its callbacks."""
-        return self.sites.sharing(self.module, named_callbacks(self.trainer))
+        return self.fixed_sharing or self.sites.sharing(self.module, named_callbacks(self.trainer))
 
     @property
     def worker(self) -> int:
@@ -133,6 +140,22 @@ class Run:
     def is_planning(self) -> bool:
         """Whether `setup` or `configure_optimizers` runs."""
         return self.is_in_setup or getattr(self.module, "_current_fx_name", None) == "configure_optimizers"
+
+    @property
+    def is_split_in_setup(self) -> bool:
+        """Whether `setup` may have divided the training data for good. A `DistributedSampler` can get any share."""
+        if not self.workers_in_setup or self.sites.has_own_data:
+            return False
+        return None in map(sampler_of, tree_leaves(self.trainer.train_dataloader))
+
+    def check_split(self) -> None:
+        """Raise WorkerLost if a worker is gone whose share of the data no other can take."""
+        if len(self.peers.world.workers) < self.workers_in_setup and self.is_split_in_setup:
+            raise WorkerLost(
+                "a worker is gone, and setup() has read the rank and the world size, so it may have given that worker"
+                " data that no other would train on. To go on after a loss, leave the split to a DistributedSampler;"
+                " under decgan run, train_dataloader() or __iter__ may split the data too"
+            )
 
     @property
     def is_outside(self) -> bool:

@@ -39,6 +39,7 @@ from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip import OuterNesterov
 from lightning_decgan.gossip.compression import Compression
 from lightning_decgan.gossip.exchange.rounds import Tamper
+from lightning_decgan.gossip.metrics import real_features
 from lightning_decgan.gossip.metrics.site_metrics import SiteMetrics
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.optimizers.optimizer_state import on_this_machine
@@ -49,7 +50,7 @@ from lightning_decgan.peers.backend import BACKEND
 from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.strategy import added_hooks, internals, replaced_methods, sync_batchnorm
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
-from lightning_decgan.strategy.checkpoints import best_model, loading
+from lightning_decgan.strategy.checkpoints import best_model, loading, sending
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.data import resume
@@ -351,6 +352,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     def setup_environment(self) -> None:
         trainer = self.trainer
         replaced_methods.install(trainer)
+        sending.follow_plugin(self.checkpoint_io)
         # Tensors that are created in inference mode cannot be changed in place later. That matters only on the CPU:
         # when Lightning moves a model back from a GPU, it replaces them with ordinary copies.
         if self.root_device.type == "cpu":
@@ -480,7 +482,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self.run.is_in_setup = True
         elif name == "post_setup":
             self.run.is_in_setup = False
-            self.run.is_split_in_setup = world.asked == {"rank", "size"}
+            self.run.workers_in_setup = len(world.workers) if world.asked == {"rank", "size"} else 0
         elif name == "train_dataloader()":
             self.run.data_order.forget_loaders()
         elif name == "run-stage":
@@ -509,7 +511,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         # What the user's hooks have changed and seeded is recorded first, as a resume or a join changes it again.
         steps.edits.close()
         steps.draws.begin()
-        if run.stage is Stage.TRAINING and finished_fits.take_result(run):
+        assert self._adapter is not None
+        if run.stage is Stage.TRAINING and finished_fits.take_result(run, self._adapter):
             run.stage = Stage.OVER
             raise _TunerExitException  # Lightning's way to return from `fit` without training
         if not self.is_outside:
@@ -552,6 +555,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self._adapter.begin_training()  # A join loads the state that this begins to watch.
         if self.is_outside:
             steps.draws.note_late_join()
+            real_features.note_late_start(internals.all_layers(self.trainer))
         if self.settings.may_declare_pace and not self.run.traits.needs_every_step:
             engine.policy = engine.policy._replace(may_skip=True)
         engine.begin(is_resumed=is_resumed)
@@ -687,9 +691,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             # If a resumed run had nothing left to train, Lightning has skipped the final hooks.
             if run.stage is Stage.TRAINING and trainer.fit_loop.max_batches and not trainer.interrupted:
                 steps.before_last_hooks()
-            if run.stage is Stage.OVER and not trainer.interrupted:
+            if run.stage is Stage.OVER and run.is_training and self._adapter and not trainer.interrupted:
                 with Activity("ending the training"):
-                    finished_fits.keep_result(run)
+                    finished_fits.keep_result(run, self._adapter)
             trainer.callbacks = [
                 callback for callback in trainer.callbacks if not isinstance(callback, added_hooks.FirstHooks)
             ]

@@ -8,12 +8,14 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader, DistributedSampler
 from torchmetrics import CatMetric
 
 from lightning_decgan import DecentralizedGossipStrategy
+from lightning_decgan.peers import WorkerLost
 from tests.distributed.models import make_trainer
-from tests.simulation.commands import results_of
+from tests.simulation.commands import results_of, variables
 from tests.simulation.runners import simulated
 from tests.simulation.test_safe_defaults import STEPS, KeepsFirstBatch, Stream, join_late
 
@@ -127,3 +129,43 @@ def test_the_others_take_turns_with_the_unshuffled_shard_of_a_lost_worker(lab):
     lost.kill()
     results_of(lab, others)
     assert seen[4] | seen[5] == {*range(12)}
+
+
+@pytest.mark.parametrize("launcher", ["decgan run", "torchrun"])
+@pytest.mark.parametrize("has_sampler", [False, True])
+@simulated
+def test_a_run_whose_setup_has_split_the_data_does_not_go_on_without_a_workers_share(lab, launcher, has_sampler):
+    steps = []
+
+    class Splits(SplitsInSetup):
+        def train_dataloader(self):
+            rank, size = (0, 1) if has_sampler else self.shard
+            return DataLoader(range(rank, 24, size))
+
+        def note(self, batch):
+            steps.append(self.global_step)
+            if has_sampler:
+                self.trainer.strategy.min_workers = 1  # or the run would pause
+
+    def script():
+        options = {"callbacks": [ModelCheckpoint("saved")], "enable_checkpointing": True}
+        options |= {"num_nodes": 1 if launcher == "decgan run" else 3, "use_distributed_sampler": has_sampler}
+        trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_steps=STEPS, **options)
+        trainer.fit(Splits())
+
+    machines = [lab.network.add() for _ in range(3)]
+    if launcher == "torchrun":
+        lab.torchrun(script, machines)
+    else:
+        for machine in machines:
+            lab.run(script, machine, machines[0], variables(min_workers=3))
+    *others, lost = lab.workers
+    lab.until(lambda: 3 in steps)
+    lost.kill()
+    lab.finish()
+    if has_sampler:
+        assert all(worker.has_succeeded for worker in others)
+        return
+    assert all(isinstance(worker.error, WorkerLost) for worker in others)
+    assert any("setup() has read the rank" in str(worker.error) for worker in others)
+    assert bool([*lab.folder.glob("saved/last-*.ckpt")]) == (launcher == "decgan run")

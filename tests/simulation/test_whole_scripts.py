@@ -1,7 +1,9 @@
 """What a script does around `fit` works on every machine of `decgan run`: predicting, loading, and fitting again."""
 
+import io
 import os
 import time
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -11,13 +13,14 @@ import torch.distributed as dist
 from lightning.fabric import Fabric
 from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.plugins.io import TorchCheckpointIO
 from lightning.pytorch.trainer.connectors import accelerator_connector
 from torch.utils.data import DataLoader
 
 from lightning_decgan import Node
 from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
 from lightning_decgan.peers import RunEnded
-from lightning_decgan.peers.protocols import results
+from lightning_decgan.peers.protocols import results, transfer
 from lightning_decgan.strategy import autoload
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.evaluation.setup import Evaluations
@@ -30,6 +33,8 @@ ROWS = torch.arange(16.0)
 
 class Counter(LightningModule):
     """Each step adds 1 to its weights. Its loss is lowest after the second epoch."""
+
+    own_attributes = ("samples",)
 
     def __init__(self, size=1):
         super().__init__()
@@ -196,9 +201,104 @@ def test_a_machine_that_joins_the_second_fit_gets_the_result_of_the_first_but_no
     first, second = finish(lab)
     assert first[0] == {"final": 24, "loss": 1, "has trained": True, "score": 0, "height": 16}
     assert second == [first[0] | {"has trained": False}, first[1]]
-    assert late.said("what hooks have computed, samples")
     assert len(late.said("this worker has joined")) == 1
     assert not late.said("data of its own")
+
+
+class Remembers(Counter):
+    """Has momentum, a schedule, and attributes that its hooks compute."""
+
+    def __init__(self):
+        super().__init__()
+        self.epochs, self.heights, self.has_ended = 0, [], False
+
+    def on_train_epoch_end(self):
+        super().on_train_epoch_end()
+        self.epochs += 1
+        self.heights.append(self.height)
+
+    def on_fit_end(self):
+        self.has_ended = True
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), lr=1.0, momentum=0.5)
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+
+class Scrambles(TorchCheckpointIO):
+    def save_checkpoint(self, checkpoint, path, storage_options=None):
+        torch.save(checkpoint, content := io.BytesIO())
+        Path(path).parent.mkdir(parents=True, exist_ok=True)
+        Path(path).write_bytes(content.getvalue()[::-1])
+
+    def load_checkpoint(self, path, map_location=None, weights_only=True):
+        return torch.load(io.BytesIO(Path(path).read_bytes()[::-1]), weights_only=weights_only)
+
+
+def two_fits(home, plugin=TorchCheckpointIO):
+    def progress(checkpoint):
+        momentum = checkpoint["optimizer_states"][0]["state"][0]["momentum_buffer"].item()
+        return checkpoint["global_step"], checkpoint["epoch"], momentum, checkpoint["lr_schedulers"][0]["_last_lr"]
+
+    options = {"callbacks": [saver := ModelCheckpoint(home, monitor="loss")], "enable_checkpointing": True}
+    trainer = make_trainer("auto", 1, max_epochs=3, default_root_dir=home, plugins=[plugin()], **options)
+    trainer.fit(module := Remembers(), DataLoader(ROWS, 2))
+    trainer.save_checkpoint(home / "final.ckpt")
+    found = [progress(plugin().load_checkpoint(path)) for path in (home / "final.ckpt", saver.best_model_path)]
+    found.append((trainer.global_step, module.epochs, module.heights, module.has_ended))
+    Path("fold 1").touch()
+    make_trainer("auto", 1, max_epochs=3).fit(Remembers(), DataLoader(ROWS, 2))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("options", "plugin"),
+    [('{"data": "shared"}', TorchCheckpointIO), ('{"shared_attributes": ["heights"]}', Scrambles)],
+)
+@simulated
+def test_a_machine_that_passes_over_a_fit_gets_its_optimizers_counters_and_attributes(lab, options, plugin):
+    start(lab, partial(two_fits, plugin=plugin), options)
+    lab.until(Path("fold 1").exists)
+    start(lab, partial(two_fits, plugin=plugin), options)
+    first, late = finish(lab)
+    assert [steps for steps, *_ in first] == [24, 16, 24]
+    assert late == first
+
+
+@simulated
+def test_a_machine_that_would_lack_an_attribute_of_a_finished_fit_is_refused_with_the_flag(lab):
+    first, late = join_second_fold(lab, two_fits, two_fits)
+    lab.finish()
+    assert (first.error, late.error.code) == (None, 2)
+    assert late.said("--shared-attribute heights")
+
+
+@pytest.mark.parametrize("data", ["shared", "own"])
+@simulated
+def test_with_a_checkpoint_plugin_no_weights_that_are_sent_reach_a_disk_without_it(lab, data):
+    def script(home):
+        options = {"callbacks": [saver := ModelCheckpoint(home, monitor="loss")], "enable_checkpointing": True}
+        trainer = make_trainer("auto", 1, max_epochs=3, default_root_dir=home, plugins=[Scrambles()], **options)
+        trainer.fit(Counter(1000), DataLoader(ROWS, 2))
+        return Scrambles().load_checkpoint(saver.best_model_path)["global_step"]
+
+    def look(content, offset):
+        with at(content, offset) as file:
+            yield file
+            if not isinstance(getattr(file, "_file", file), io.BytesIO):
+                file.seek(0)
+                on_disk.append(file.read(2) if file.readable() else Path(file.name).read_bytes()[:2])
+
+    on_disk, at = [], transfer.Content.at
+    transfer.Content.at, transfer._IN_MEMORY_BYTES = contextmanager(look), 1
+    start(lab, script, f'{{"data": "{data}"}}')
+    lab.wait(1)
+    late = start(lab, script, f'{{"data": "{data}"}}')
+    first, second = finish(lab)
+    assert first == second
+    assert late.said("this worker has joined")
+    assert late.said("is sent to the machines")
+    assert b"PK" not in on_disk  # how the files of `torch.save` begin
 
 
 @pytest.mark.parametrize(

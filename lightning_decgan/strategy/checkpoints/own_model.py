@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from torch import Tensor
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
-from lightning_decgan.peers import GroupBroken, RunEnded
+from lightning_decgan.peers import RunEnded, WorkerLost
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
@@ -87,7 +87,7 @@ class OwnModel:
         """Save this worker's model if it leaves in good order. After its own error its state cannot be trusted."""
         engine = self._run.engine
         is_signal = isinstance(error, SystemExit) and self._run.trainer.received_sigterm
-        is_leaving = is_signal or isinstance(error, KeyboardInterrupt | RunEnded | GroupBroken)
+        is_leaving = is_signal or isinstance(error, KeyboardInterrupt | RunEnded | WorkerLost)
         if not self._is_needed or engine is None or not (is_leaving and self.has_trained):
             return
         if not engine.group.has_sound_weights():

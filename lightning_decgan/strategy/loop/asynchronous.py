@@ -34,6 +34,7 @@ from lightning_decgan.strategy.loop.rates import RunsRates
 from lightning_decgan.strategy.loop.skipping import Skipping
 from lightning_decgan.strategy.loop.steps import NotTrained, Steps
 from lightning_decgan.strategy.traits import Traits
+from lightning_decgan.utils.temporary import changed
 
 
 class AsynchronousSteps(Steps):
@@ -69,6 +70,8 @@ class AsynchronousSteps(Steps):
         self._loaders.follow()
         if self._has_had_late_worker:
             self._loaders.check_late_start()
+        if self._run.is_split_in_setup and self._run.settings.mode.is_open:  # no worker can join, so never pause
+            self._run.until_return.enter_context(changed(self._run.settings, min_workers=1))
         if (rest := self._checkpoints.loader.rest_of_epoch) is not None:
             self._epochs.load_state_dict(rest)
         super().begin_training()

@@ -128,7 +128,7 @@ class Loaders:
 
     def check_late_start(self) -> None:
         """Refuse to join if the others' `setup` may have divided all data among them already."""
-        if self._run.is_split_in_setup and not self.samplers and not self._run.sites.has_own_data:
+        if self._run.is_split_in_setup:
             refuse(
                 "setup() reads the rank and the world size, so the other workers may have split all data among them."
                 " Split it in train_dataloader() or in __iter__, or start all machines together with --min-workers"
@@ -163,12 +163,7 @@ class Loaders:
             internals.remake_training_loaders(self._trainer)
         self._inspect_loaders()
         self._trainer.fit_loop.max_batches, self._trainer.val_check_batch = length, interval
-        if self._run.is_split_in_setup:
-            self._say(
-                "the workers have changed, but setup() has read the rank and the world size only once. If it splits the"
-                " data by them, some is now used twice or not at all: split it in train_dataloader() or in __iter__"
-            )
-        elif math.isinf(length):
+        if math.isinf(length):
             self._say("the workers have changed, so the stream begins again, to be split by the new ranks: shuffle it")
 
     def _compare_first_batches(self, batch: Any) -> None:

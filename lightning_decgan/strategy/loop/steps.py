@@ -195,6 +195,7 @@ class Steps:
         position = self._trainer.current_epoch, self._batches.current.ready + 1
         self._engine.begin_batch(position)
         self._run.update_members()
+        self._run.check_split()
         if self._group_may_end_early is None:
             self._group_may_end_early = self._group.any("a comparison of hooks", self._may_end_early)
         self._has_met_group = False

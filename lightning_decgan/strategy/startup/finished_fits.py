@@ -2,7 +2,8 @@
 
 The machine runs the script from the top, and so comes to fits that the run has finished. The script may go on to test,
 save or build on their models. So each machine keeps the result of every `fit`, and the late one loads it instead of
-training. Nobody knows yet who will ask, so a result holds only what may leave a site.
+training. A result is the copy that a joining worker would get, with the checkpoints that the script may open. Nobody
+knows yet who will ask, so without `data="shared"` it holds only what may leave a site.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import logging
 import math
 import os
-from collections.abc import Mapping
+import pickle
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -18,18 +19,21 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.engine.connection import refuse_to_join
-from lightning_decgan.gossip.sharing.policy import SharingPolicy, completed, is_single_number
+from lightning_decgan.gossip.joining.unsaved import find_unsaved, load_unsaved
+from lightning_decgan.gossip.sharing.policy import SharingPolicy, is_single_number
 from lightning_decgan.gossip.workers.sites import Data, data_of
 from lightning_decgan.peers.protocols import results
 from lightning_decgan.peers.protocols.objects import pack
 from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.strategy import internals
+from lightning_decgan.strategy.checkpoints import sending, site_filter
 from lightning_decgan.strategy.checkpoints.best_model import PATHS, redirect, savers_of
-from lightning_decgan.strategy.checkpoints.format import is_plain
+from lightning_decgan.strategy.checkpoints.format import is_plain, save_and_wait
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.loop.adapter import TrainerAdapter
 from lightning_decgan.utils.files import replaced
+from lightning_decgan.utils.temporary import changed
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -37,34 +41,43 @@ _MAPPED_BYTES, _MOST_MAPPINGS = 1 << 27, 8
 _NEXT_FIT_SECONDS = 60.0  # how long a worker that has just missed a `fit` waits for the run to begin another
 
 
-class _QuietSharingPolicy(SharingPolicy):
-    """A policy that logs nothing, as most results are never sent. The worker that loads one names what it lacks."""
+class _FixedSharingPolicy(SharingPolicy):
+    """A policy that no change of the workers affects. It logs nothing, as most results are never sent."""
+
+    def between_sites(self, is_private: bool) -> SharingPolicy:
+        """Return this policy."""
+        return self
 
     def name_in_log(self, paths: object) -> None:
         """Do nothing."""
 
 
-def keep_result(run: Run) -> None:
+def keep_result(run: Run, adapter: TrainerAdapter) -> None:
     """Keep the result of the `fit` that has just ended, once on each machine."""
     trainer, mesh = run.trainer, run.peers.mesh
     if run.is_outside or not run.is_first_of_command:
         return
     try:
-        sharing = _QuietSharingPolicy(run.sharing.declarations, lambda: True, set())
-        with run.peers.world.solo():  # the user's `state_dict` may have collectives
-            weights = sharing.select(run.module.state_dict())
-        savers = savers_of(trainer)
-        monitors = [saver.monitor for saver in savers]
+        is_private = run.settings.data != "shared" or run.sites.is_private
+        sharing = _FixedSharingPolicy(run.sharing.declarations, lambda: is_private, set())
+        with (
+            run.peers.world.solo(),  # hooks that save a checkpoint may have collectives
+            changed(run, fixed_sharing=sharing),
+            changed(adapter.attributes, sharing=sharing),
+        ):
+            copy = adapter.copy()
+            checkpoints = _read_checkpoints(run, copy)
         _, logged = internals.last_logged(trainer)
         result = {
             "work": mesh.members.own.status["work"],
             "digests": [*data_of(mesh.members.own).digests],
-            "weights": weights,
-            "savers": [_describe_saver(saver, weights, sharing) for saver in savers],
+            "copy": copy,
+            "unsaved": find_unsaved(run.module, copy["state_dict"], sharing.kept_buffers(run.module)),
+            "checkpoints": checkpoints,
             "logged": {
                 name: float(value)
                 for name, value in logged.items()
-                if is_single_number(value) and sharing.allows("" if name in monitors else name, value)
+                if is_single_number(value) and sharing.allows(name, value)
             },
         }
         _keep(result, run)
@@ -85,33 +98,53 @@ def _keep(result: dict[str, Any], run: Run) -> None:
         kept.in_memory[session] = pack(result).tobytes()
 
 
-def _describe_saver(saver: ModelCheckpoint, final: Mapping[str, Any], sharing: SharingPolicy) -> dict[str, Any]:
-    """Return a callback's best score, and the weights at each of its `PATHS`; None for a file that cannot be read."""
-    described: dict[str, Any] = {"score": None if saver.best_model_score is None else float(saver.best_model_score)}
-    known = final
-    for attribute in (attribute for attribute in PATHS if getattr(saver, attribute)):
-        described[attribute] = None
-        others = [final] if known is final else [known, final]
-        with suppress(Exception):  # it may be at a URL, hold pickled objects, or have a plugin's format
-            described[attribute] = known = _read_weights(getattr(saver, attribute), sharing, others)
-    return described
+def _read_checkpoints(run: Run, final: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return for each `ModelCheckpoint` the files at its `PATHS`, or the name of the error that reading one gives."""
+    known = [final]
+    found: list[dict[str, Any]] = []
+    for saver in savers_of(run.trainer):
+        files: dict[str, Any] = {}
+        found.append(files)
+        for attribute in PATHS:
+            path = getattr(saver, attribute)
+            if not path or "://" in path:  # a URL opens on every machine
+                continue
+            try:
+                files[attribute] = _read_checkpoint(path, run, known)
+                known.append(files[attribute])
+            except Exception as error:  # it may hold pickled objects, or be on another machine
+                files[attribute] = type(error).__name__
+    return found
 
 
-def _read_weights(path: str, sharing: SharingPolicy, others: list[Mapping[str, Any]]) -> dict[str, Any]:
-    """Return a checkpoint's weights, with the tensors of `others` where they are equal, as those are saved once."""
+def _read_checkpoint(path: str, run: Run, others: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return a checkpoint with the tensors of `others` where they are equal, as those are saved once."""
+    is_mapped = is_plain(run.trainer.strategy.checkpoint_io)
 
-    def map_file() -> dict[str, Any]:
-        return sharing.select(torch.load(path, "cpu", weights_only=True, mmap=True)["state_dict"])
+    def read_file() -> dict[str, Any]:
+        checkpoint = torch.load(path, "cpu", weights_only=True, mmap=True) if is_mapped else sending.read(path, run)
+        return site_filter.for_others(checkpoint, run)
 
-    weights = map_file()
+    checkpoint = read_file()
+    places, of_others = _places(checkpoint), [*map(_places, others)]
     # What was read of a mapped file stays in this process's memory, so a large one is mapped anew for each part.
-    parts = min(math.ceil(os.path.getsize(path) / _MAPPED_BYTES), _MOST_MAPPINGS)
+    parts = min(math.ceil(os.path.getsize(path) / _MAPPED_BYTES), _MOST_MAPPINGS) if is_mapped else 1
     for part in range(parts):
-        mapped = weights if parts == 1 else map_file()
-        compared = [*mapped.items()][part::parts]
-        for other in others:
-            weights.update({name: other[name] for name, it in compared if _is_same(it, other.get(name))})
-    return weights
+        compared = places if parts == 1 else _places(read_file())
+        for keys, holder in [*compared.items()][part::parts]:
+            candidates = (other[keys][keys[-1]] for other in of_others if keys in other)
+            if (same := next((each for each in candidates if _is_same(holder[keys[-1]], each)), None)) is not None:
+                places[keys][keys[-1]] = same
+    return checkpoint
+
+
+def _places(state: Any, keys: tuple[Any, ...] = ()) -> dict[tuple[Any, ...], Any]:
+    """Return the dictionary or list that holds each tensor of a checkpoint, by the keys that lead to that tensor."""
+    places: dict[tuple[Any, ...], Any] = {}
+    if isinstance(state, dict | list):
+        for key, value in state.items() if isinstance(state, dict) else enumerate(state):
+            places |= {(*keys, key): state} if isinstance(value, Tensor) else _places(value, (*keys, key))
+    return places
 
 
 def _is_same(one: Any, other: Any) -> bool:
@@ -119,7 +152,7 @@ def _is_same(one: Any, other: Any) -> bool:
     return are_dense and one.dtype == other.dtype and torch.equal(one.cpu(), other.cpu())
 
 
-def take_result(run: Run) -> bool:
+def take_result(run: Run, adapter: TrainerAdapter) -> bool:
     """If the run has gone on to a later `fit`, load its result of this one. Return whether that was so.
 
     Raises:
@@ -129,7 +162,11 @@ def take_result(run: Run) -> bool:
     if not run.is_outside or not is_over(mesh) or not (later := _wait_for_later_fit(run)):
         return False
     _log.info("the run has finished this fit and is in a later one, so this worker copies the finished model")
-    if (result := results.fetch(mesh)) is None:
+    try:
+        result = results.fetch(mesh)
+    except pickle.UnpicklingError:
+        _refuse(run, "its checkpoint holds Python objects. Let state_dict and on_save_checkpoint give plain values")
+    if result is None:
         _refuse(run, f"no machine has sent its model (each keeps {results.MOST_BYTES / 1e9:g} GB of such models)")
     digests = [*data_of(mesh.members.own).digests]
     has_later_data = digests and digests != result["digests"] and any(digests == [*data.digests] for data in later)
@@ -137,7 +174,7 @@ def take_result(run: Run) -> bool:
         _refuse(run, "it had another model, other settings or other data. All scripts must make the same calls of fit")
     with suppress(OSError, RuntimeError):  # the disk may be full
         _keep(result, run)  # for later machines, and before this one's own buffers complete it
-    _load(result, run, os.path.join(launcher.journal.folder, f"fit-{mesh.session}-of-worker-{mesh.worker}"))
+    _load(result, run, adapter, os.path.join(launcher.journal.folder, f"fit-{mesh.session}-of-worker-{mesh.worker}"))
     mesh.tell(data=[*Data(setting=run.settings.data)])  # beside a later fit's data, this one's looks like another site
     launcher.restart.note_begin()  # after a death, a checkpoint of the next fit must not be taken for this one's
     return True
@@ -156,27 +193,25 @@ def _wait_for_later_fit(run: Run) -> list[Data]:
         return later()
 
 
-def _load(result: dict[str, Any], run: Run, folder: str) -> None:
+def _load(result: dict[str, Any], run: Run, adapter: TrainerAdapter, folder: str) -> None:
     """Give the module and the Trainer a result, and write the checkpoints that the script may open into `folder`."""
-    trainer, own = run.trainer, run.module.state_dict()
-    lacking = [name for name in own if name not in result["weights"]]
-    run.module.load_state_dict(completed(result["weights"], own), strict=False)  # `state_dict` may leave some out
+    trainer = run.trainer
+    adapter.begin_training()
+    adapter.take_over(result["copy"], is_new=True)
+    with adapter.refusing_lack():
+        adapter.state_transfer.check_after_first_step()  # no step will build what is lacking
+    load_unsaved(run.module, result["unsaved"])
     trainer.callback_metrics.update({name: torch.tensor(value) for name, value in result["logged"].items()})
-    for number, (saver, described) in enumerate(zip(savers_of(trainer), result["savers"], strict=False)):
-        saver.best_model_score = None if described["score"] is None else torch.tensor(described["score"])
-        for attribute in (attribute for attribute in PATHS if attribute in described):
-            if described[attribute] is None:
-                lacking.append(attribute)
+    for number, (saver, files) in enumerate(zip(savers_of(trainer), result["checkpoints"], strict=False)):
+        for attribute in (attribute for attribute in PATHS if attribute in files):
+            if isinstance(files[attribute], str):
+                _log.warning("%s is empty here, as the run could not read that file (%s)", attribute, files[attribute])
+                redirect(saver, attribute, "")
                 continue
-            checkpoint = internals.dump_checkpoint(trainer) | {"state_dict": completed(described[attribute], own)}
             file = os.path.join(folder, f"{attribute}-{number}{saver.FILE_EXTENSION}")
-            trainer.strategy.checkpoint_io.save_checkpoint(checkpoint, file)
-            internals.wait_until_written(trainer.strategy.checkpoint_io)
+            save_and_wait(trainer.strategy.checkpoint_io, site_filter.from_other(files[attribute], run), file)
             redirect(saver, attribute, file)
-    _log.warning(
-        "fit returns with the run's weights and scores. This worker has run none of its batches, and lacks %s",
-        ", ".join(["the optimizers' state", "the step count", "what hooks have computed", *lacking]),
-    )
+    internals.call_hook(trainer, "on_fit_end")  # the result was taken before this hook
 
 
 def _refuse(run: Run, why: str) -> NoReturn:
