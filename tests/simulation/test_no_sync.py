@@ -120,9 +120,11 @@ def test_fabric_leaves_out_only_the_network_that_is_named(lab):
     assert in_a_group(lab, program) == [[1, 0, 2], [1, 2, 2]]
 
 
-@pytest.mark.parametrize(("overflow_at", "steps"), [((2, 0), 16), ((4, 1), 15), ((14, 1), 15)], ids=str)
+@pytest.mark.parametrize(("overflow_at", "fall"), [((2, 0), 17), ((4, 1), 15), ((14, 1), 15)], ids=str)
 @simulated
-def test_an_odd_pass_lets_no_overflow_through_and_costs_no_step(lab, overflow_at, steps):
+def test_an_odd_pass_lets_no_overflow_through_and_costs_no_step(lab, overflow_at, fall):
+    """Each step descends by 1, and an overflow leaves one out. Within the odd step, rank 1 descends alone, by 2."""
+
     def program():
         network, scaler = layer(), torch.amp.GradScaler("cpu")
         optimizer = torch.optim.SGD(network.parameters(), 1.0)
@@ -143,7 +145,7 @@ def test_an_odd_pass_lets_no_overflow_through_and_costs_no_step(lab, overflow_at
         return seen, network.weight.item()
 
     found = in_a_group(lab, program)
-    assert found == [(1, -steps)] * 2, found
+    assert found == [(1, -fall)] * 2, found
 
 
 @simulated
