@@ -35,7 +35,7 @@ from lightning_decgan.engine.plain_loop import PlainLoop
 from lightning_decgan.engine.same_start import SameStart
 from lightning_decgan.engine.step_boundary import StepBoundary
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
-from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.progress.clock import BatchRecord, move_schedules
 from lightning_decgan.gossip.seeding.seeds import RandomNumbers, draw_own_random_numbers
 from lightning_decgan.gossip.settings import Settings
@@ -340,15 +340,13 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
     def clip_gradients_norm(
         self, module: Module, optimizer: Optimizer, max_norm: float, *args: Any, **kwargs: Any
     ) -> Any:
-        max_norm *= self._begin().engine.optimizers.scale.limit_factor(optimizer)
         self._begin().engine.correct_gradients(optimizer, getattr(self.precision, "scaler", None))
         return super().clip_gradients_norm(module, optimizer, max_norm, *args, **kwargs)
 
     @override
     def clip_gradients_value(self, module: Module, optimizer: Optimizer, clip_val: float) -> None:
-        factor = self._begin().engine.optimizers.scale.limit_factor(optimizer)
         self._begin().engine.correct_gradients(optimizer, getattr(self.precision, "scaler", None))
-        super().clip_gradients_value(module, optimizer, clip_val * factor)
+        super().clip_gradients_value(module, optimizer, clip_val)
 
     def _refuse_step(self, optimizer: Optimizer, *_: Any) -> None:
         """Raise an error if an optimizer that was not set up steps on the model's parameters.

@@ -33,9 +33,9 @@ class Node:
         schedulers: the learning rate schedulers. Your loop steps them; the node does so for the steps that it skips.
         **settings: arguments of `DecentralizedGossipStrategy`: `pace`, `topology`, `compression`, `gossip_every`,
             `outer`, `rounds`, `overlap`, `max_delay`, `buffers`, `seed`, `timeout`, `world_timeout`, `on_failure`,
-            `min_workers`, `max_mbit`, `lr_scale`, `data`, `site_weight`, `site_per_worker`, `site_correction`,
-            `shared_attributes`, `own_attributes`, `group_devices`. A node does not see your data: with `data="own"` all
-            sites have equal weight, unless each passes its number of samples as `site_weight`.
+            `min_workers`, `max_mbit`, `lr_scale`, `slow_momentum`, `data`, `site_weight`, `site_per_worker`,
+            `site_correction`, `shared_attributes`, `own_attributes`, `group_devices`. A node does not see your data:
+            with `data="own"` all sites have equal weight, unless each passes its number of samples as `site_weight`.
 
     Raises:
         ValueError, TypeError: a setting is not valid.

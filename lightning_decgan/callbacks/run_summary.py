@@ -65,7 +65,7 @@ class RunSummary(Callback):
         >>> trainer = Trainer(callbacks=[RunSummary("run/summary.json")], accelerator="cpu", logger=False)
     """
 
-    own_attributes = ("validations", "bytes_sent")
+    own_attributes: tuple[str, ...] = ("validations", "bytes_sent")
 
     def __init__(self, path: str | Path) -> None:
         super().__init__()

@@ -127,7 +127,7 @@ def settle(config: DictConfig, request: Request, swept: Mapping[str, str] | None
         UsageError: if a value cannot be used, or contradicts the run that is resumed, joined or begun from.
     """
     from lightning_decgan.cli.changes import Changes
-    from lightning_decgan.cli.options.network import settle_network
+    from lightning_decgan.cli.network import settle_network
     from lightning_decgan.cli.options.pretrained import Pretrained
 
     typed = request.line.typed | dict(swept or {})

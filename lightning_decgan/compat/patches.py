@@ -33,7 +33,7 @@ PATCHES = {
     f"{_LOOPS}:_FitLoop.max_batches": "notices that the program reads the length of an epoch",
     "lightning.pytorch:Trainer.save_checkpoint": "makes all workers meet before the model is read",
     f"{_CONNECTORS}.checkpoint_connector:_CheckpointConnector.resume_start": "fetches a file from another machine",
-    "lightning.pytorch.plugins:Precision.clip_gradients": "scales the limit to one worker's larger gradients",
+    "lightning.pytorch.plugins:Precision.clip_gradients": "corrects a site's gradients first",
     f"{_CONNECTORS}.logger_connector.result:_ResultCollection.log": "avoids a collective for each value",
     f"{_CONNECTORS}.logger_connector.logger_connector:_LoggerConnector.log_metrics": "reduces the values of steps",
     "lightning.pytorch.profilers:Profiler.profile": "tells whose hook reads a rank or the length of an epoch",
@@ -64,6 +64,11 @@ PATCHES = {
     "torch.utils.data:DistributedSampler.__iter__": "yields a share that fits the worker's pace",
     "lightning.fabric.utilities.distributed:_DatasetSamplerWrapper.reset": "draws the same order on all workers",
     "torch.optim:Optimizer.add_param_group": "lets a joining worker run the hooks that it has missed",
+    # ---- by clipping.py and descent.py of gossip/optimizers/ ----
+    "torch._tensor:Tensor.register_hook": "notices a hook that could reverse a gradient",
+    "torch.autograd.function:BackwardCFunction.__init__": "notices an autograd Function that could",
+    "torch.nn.utils.clip_grad:_clip_grads_with_norm_": "scales the limit to one worker's noisier gradients",
+    "torch.nn.utils.clip_grad:clip_grad_value_": "does the same",
     # ---- by peers/backend.py, gossip/metrics/metric_states.py and gossip/metrics/site_metrics.py ----
     "torch.distributed.distributed_c10d:_pickler": "sends no pickle to another site",
     "torch.distributed.distributed_c10d:_unpickler": "unpickles nothing from strangers",
@@ -141,6 +146,16 @@ def patch(owner: Any, /, **replacements: Any) -> None:
 def patched(owner: Any, /, **replacements: Any) -> AbstractContextManager[None]:
     """Replace attributes of a module within a block."""
     return changed(owner, **_listed(replacements))
+
+
+def patch_decorated(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Wrap a function inside its decorator, so that the patch also holds where it was imported before.
+
+    `wrapper` gets the function, followed by its arguments.
+    """
+    decorated = getattr(owner, name)
+    (cell,) = (each for each in decorated.__closure__ if each.cell_contents is decorated.__wrapped__)
+    cell.cell_contents = partial(_listed({name: wrapper})[name], cell.cell_contents)
 
 
 def patch_class(instance: Any, subclass: type) -> None:

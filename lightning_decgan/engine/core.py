@@ -140,7 +140,8 @@ class Engine:
         # The model, and what moves it.
         self.sharing = self.sites.sharing(module)
         self.consensus = Consensus(training.modules, self.sharing.kept_buffers)
-        scale = LearningRateScale(settings.lr_scale, should_log=lambda: world.is_first)
+        declared_power = getattr(module, "gossip_lr_power", lambda optimizer: None)
+        scale = LearningRateScale(settings.lr_scale, lambda: world.is_first, declared_power)
         self.optimizers = Optimizers(module, training.optimizers, scale, self._before_update)
         self.gradients = Gradients(self.group, module, lambda: self.optimizers.is_training)
         # The layout must not change when a site joins.
@@ -156,8 +157,7 @@ class Engine:
                 group=self.group,
                 roster=self.roster,
                 freshness=self.freshness,
-                momentum=self.optimizers.momentum,
-                damping=scale.damping,
+                optimizers=self.optimizers,
                 drift=self.drift,
                 recorder=self.recorder,
             )
@@ -251,6 +251,8 @@ class Engine:
         # An outer step moves the mean when its exchange is applied, and `Auto` may let exchanges finish late.
         if self.settings.outer is not None or self.exchanges.may_use_auto:
             self.gossiper.may_be_late = True
+        if self.optimizers.given:
+            self.optimizers.scale.check_count(len(self.optimizers.given))
         if self.settings.buffers != "local":
             self.broadcasts.begin(self.steps)
         self.watch_updates()
@@ -264,16 +266,25 @@ class Engine:
         world.enter((*position, 0))
         self.update_members()
         self.exchanges.assign_codebook_restarts()
-        factors = self.replicas.broadcast(NEXT_BATCH, self._influence.factors())
+        self._prepare_optimizers()
         self.replicas.compare()
         self.gradients.watch_parameters()
-        self.optimizers.is_training = True
-        self.optimizers.steps = self.steps
-        self.optimizers.scale.steps = self.steps
-        self.optimizers.pace_factor, self.optimizers.scale.workers = factors
         self.roster.stopwatch.start(self.gossiper.vector.device)
         self._steps_before_batch = self.steps
         self._waited_seconds_before_batch = self._waited_seconds
+
+    def _prepare_optimizers(self) -> None:
+        """Tell the optimizers how to scale this batch's steps. The group's leader decides."""
+        optimizers, gossiper = self.optimizers, self.gossiper
+        own = *self._influence.factors(), gossiper.swap_steps, gossiper.has_jumped, optimizers.backward_code
+        gossiper.has_jumped = self.freshness.is_stale  # gossip goes on replacing stale weights
+        decided = self.replicas.broadcast(NEXT_BATCH, own)
+        optimizers.pace_factor, optimizers.scale.workers, swap_steps, has_jumped, optimizers.backward_code = decided
+        optimizers.is_training = True
+        optimizers.steps = optimizers.scale.steps = self.steps
+        if has_jumped:
+            optimizers.slow_momentum.forget()
+        optimizers.choose_slow_momentum(self.settings.slow_momentum, swap_steps)
 
     @property
     def _waited_seconds(self) -> float:
@@ -392,6 +403,7 @@ class Engine:
         steps = self.steps
         if self.group.is_leader:
             self.gossiper.step()
+            self.gossiper.has_jumped = True
         self.move_to(steps)  # no batch was trained
         self.replicas.broadcast("the gossip without data", None)
 

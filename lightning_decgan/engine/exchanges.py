@@ -21,8 +21,9 @@ from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.model.layout import Layout, caches
 from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, whole_model_bytes
 from lightning_decgan.gossip.model.origin import Origin
-from lightning_decgan.gossip.optimizers.damping import Damping
-from lightning_decgan.gossip.optimizers.momentum import Momentum
+from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.optimizers.profile import is_known
+from lightning_decgan.gossip.optimizers.slow_momentum import suitable_groups
 from lightning_decgan.gossip.progress.freshness import Freshness
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.workers.grouping import Sharers
@@ -58,8 +59,7 @@ class Exchanges:
         group: Group,
         roster: Roster,
         freshness: Freshness,
-        momentum: Momentum,
-        damping: Damping,
+        optimizers: Optimizers,
         drift: Drift,
         recorder: Recorder,
     ) -> None:
@@ -69,13 +69,13 @@ class Exchanges:
         self.layout = layout
         self._roster = roster
         self._freshness = freshness
-        self._momentum = momentum
+        self._optimizers = optimizers
         self._group = group
         self._drift = drift
         self._recorder = recorder
         mesh = peers.mesh
         self.origin = Origin()
-        self.correction = Correction(training.optimizers, damping)
+        self.correction = Correction(training.optimizers, optimizers.scale.damping)
         self.topology = settings.make_topology(mesh.place.workers)
         self._compression = settings.compression
         self._bandwidth_check: BandwidthCheck | None = None  # set while the run may still switch to `Auto`
@@ -111,9 +111,12 @@ class Exchanges:
         optimizers = self._training.optimizers()
         if self._peers.mesh.place.workers > 1 or settings.mode.is_open:
             is_corrected = settings.corrects(has_sites=settings.data == "own")
-            check_fits(vector, optimizers, is_corrected=is_corrected, **on_machine._asdict())
+            has_leads = settings.lr_scale in (None, "auto") and settings.slow_momentum is not False
+            has_leads &= len(optimizers) == 1 and is_known(optimizers[0]) and bool(suitable_groups(optimizers[0]))
+            extras = {"is_corrected": is_corrected, "has_leads": has_leads}
+            check_fits(vector, optimizers, **extras, **on_machine._asdict())
             has_fragments = uses_fragments(self._compression, settings.rounds, settings.outer)
-            check_fits_device(vector, optimizers, has_fragments, is_corrected=is_corrected, **on_device._asdict())
+            check_fits_device(vector, optimizers, has_fragments, **extras, **on_device._asdict())
 
     def follow_group(self, on_machine: Sharers, on_device: Sharers) -> None:
         """Adapt to the groups, which have just been formed. A follower's exchange is empty, as it never swaps.
@@ -131,7 +134,7 @@ class Exchanges:
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's gossip state for a checkpoint."""
-        state = self.gossiper.state_dict()
+        state = self.gossiper.state_dict() | {"optimizers": self._optimizers.state_dict()}
         if self._followers:
             state["followers"] = self._followers
         return state
@@ -165,6 +168,8 @@ class Exchanges:
         elif self._bandwidth_check is not None and state["exchange"].get("is_auto"):
             self._switch_to_auto()
         mismatch = self.gossiper.load_state_dict(state, mismatch)
+        if "optimizers" in state and not mismatch:
+            self._optimizers.load_state_dict(state["optimizers"])
         self.layout.with_codebooks = True
         self.layout.has_exact_buffers = has_exact_buffers
         # After this collective all workers continue with the same exchange number.
@@ -260,7 +265,7 @@ class Exchanges:
             "drift": self._drift,
             "origin": self.origin,
             "count_swap": self._recorder.count_swap,
-            "momentum": self._momentum,
+            "momentum": self._optimizers.momentum,
         }
         if not self._group.is_leader:  # with fragments it has no buffers
             arguments |= {"compression": Auto(), "rounds": 1, "outer": None}

@@ -9,6 +9,8 @@ from lightning_decgan.gossip.compression import Exact
 def list_extras(engine: Engine) -> list[str]:
     """Return a few words for each addition that is in use."""
     extras = engine.optimizers.scale.describe()
+    if engine.optimizers.slow_momentum.leads:
+        extras.append("slow momentum")
     if engine.settings.corrects(engine.roster.has_sites) and engine.optimizers.scale.workers > 1:
         extras.append("gradients corrected for the workers' different data")
     if (compression := engine.exchanges.compression) not in (None, Exact()):

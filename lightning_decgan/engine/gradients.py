@@ -28,7 +28,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from lightning_decgan.engine.no_sync import SyncSwitches
-from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.peers.group import Call, Group
 
 _log = logging.getLogger("lightning_decgan")

@@ -22,7 +22,7 @@ from torch.nn.parallel.distributed import _find_tensors
 from torch.optim import Optimizer
 
 from lightning_decgan.engine.driver import hidden_from_autograd
-from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.probe import held
 
 _pending = WeakSet["_Pass"]()  # only the graph of a pass keeps it alive
 

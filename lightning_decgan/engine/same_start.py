@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.gossip.model.consistency import digest_lines
-from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.rendezvous.meeting import Peers
 

@@ -48,7 +48,7 @@ from lightning_decgan.gan.step import (
     simultaneous_step,
 )
 from lightning_decgan.malloc import keep_freed_memory
-from lightning_decgan.optim import OptimisticAdam, get_optimizer
+from lightning_decgan.optim import OptimisticAdam, OptimisticSOAP, get_optimizer
 from lightning_decgan.utils.checks import check_choice, check_integer, check_number
 
 PenaltySpec: TypeAlias = str | Penalty | LazyPenalty
@@ -473,6 +473,16 @@ class DecentralizedGANModule(LightningModule, Objective):
             show_in_progress_bar(self.trainer, shown)
         for name, loss in self._losses.items():
             self.log(name, loss, batch_size=len(real))
+
+    def gossip_lr_power(self, optimizer: Optimizer) -> float | None:
+        """The power of the number of workers that scales an optimizer's steps under gossip; None for the usual one.
+
+        With SOAP, the full factor helps the generator, and any factor harms the discriminator.
+        """
+        if not isinstance(optimizer, OptimisticSOAP):
+            return None
+        is_generators = not {*self.generator.parameters()}.isdisjoint(optimizer.param_groups[0]["params"])
+        return 0.5 if is_generators else 0.0
 
     @property
     def may_skip_steps(self) -> bool:

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from lightning_decgan.gossip.compression import Auto, BFloat16, Exact, build_compression
 from lightning_decgan.gossip.mode import Mode, PacePolicy
-from lightning_decgan.gossip.optimizers.lr_scale import Setting
+from lightning_decgan.gossip.optimizers.lr_scale import Setting, check_setting
 from lightning_decgan.gossip.outer import OuterNesterov
 from lightning_decgan.gossip.sharing.declarations import Declared, check_names
 from lightning_decgan.launch.description import Launch
@@ -28,6 +28,7 @@ _CHOICES: dict[str, tuple[Any, ...]] = {
     "on_failure": ("continue", "raise"),
     "pace": (None, "own", "equal"),
     "site_correction": (None, True, False),
+    "slow_momentum": (None, True, False),
 }
 
 
@@ -54,6 +55,7 @@ class Settings:
     pace: Literal["own", "equal"] | None = None
     max_mbit: float | None = None
     lr_scale: Setting = None
+    slow_momentum: bool | None = None
     data: Literal["own", "shared"] | None = None
     site_weight: float = 1.0
     shared_attributes: Sequence[str] = ()
@@ -124,10 +126,7 @@ class Settings:
             setattr(self, name, check_integer(name, getattr(self, name), least))
         if self.max_delay is not None:
             self.max_delay = check_integer("max_delay", self.max_delay, 0)
-        if isinstance(self.lr_scale, str) and self.lr_scale != "auto":
-            raise ValueError(f"lr_scale must be None, 'auto' or a positive number, found {self.lr_scale!r}")
-        if self.lr_scale not in (None, "auto"):
-            self.lr_scale = check_number("lr_scale", self.lr_scale, "(0, inf)")
+        self.lr_scale = check_setting(self.lr_scale)
         if self.timeout is not None:
             _check_duration("timeout", self.timeout)
         _check_duration("world_timeout", self.world_timeout)
@@ -149,6 +148,8 @@ class Settings:
             raise ValueError(f"buffers must not be 'average' with {codec}, whose errors could make variances negative")
         if self.outer is not None and self.buffers == "average":
             raise ValueError("buffers must not be 'average' with outer, whose momentum could make variances negative")
+        if self.slow_momentum and self.outer is not None:
+            raise ValueError("slow_momentum must be None or False with outer, which has its own momentum, found True")
         if self.max_delay != 0 and not self.overlap:
             raise ValueError(f"max_delay must be 0 with overlap=False, found {self.max_delay}")
         if self.pace == "own" and not self.overlap:
@@ -159,6 +160,8 @@ class Settings:
         # Without overlap, training follows the paper's equations, which have neither a factor nor a correction.
         if self.lr_scale is None and not self.overlap:
             self.lr_scale = 1.0
+        if self.slow_momentum is None and self.outer is not None:
+            self.slow_momentum = False
         if self.site_correction is None and not self.overlap:
             self.site_correction = False
         if self.mode.is_open and self.may_compress:  # a worker that joins later may have a slow network

@@ -32,7 +32,7 @@ HOW_TO_CONNECT = (
 )
 """What to tell of a script that trains alone."""
 
-RUN_OPTIONS = ("pace", "max_mbit", "min_workers", "data", "lr_scale", "evaluate")
+RUN_OPTIONS = ("pace", "max_mbit", "min_workers", "data", "lr_scale", "slow_momentum", "evaluate")
 """The settings of the strategy that `decgan run` has flags for, and that a machine takes over from the run."""
 
 MACHINE_OPTIONS = ("group_devices", "site_weight", "shared_attributes", "own_attributes")

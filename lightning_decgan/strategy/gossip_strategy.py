@@ -143,8 +143,14 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         lr_scale: a factor on the learning rates, applied inside the optimizers' steps, so schedules do not see it.
             `"auto"` is √N for Adam and similar optimizers, so that the workers' mean moves as far as under DDP, and 1
             for others. N counts groups, so it is 2 for two machines of eight GPUs. A number applies to all optimizers,
-            and 1 turns scaling off. `None` means `"auto"`, but 1 with `overlap=False` and for a checkpoint that was
-            trained without the factor. `"auto"` falls if machines have their own data and their weights stay far apart.
+            and 1 turns scaling off. A list such as `[1, "auto"]` has a factor for each optimizer. `None` means `"auto"`
+            for a program's only optimizer, and its square root for each of several. It means 1 with `overlap=False`,
+            and a resumed run keeps its factors. All but numbers fall if machines have their own data and their weights
+            stay far apart.
+        slow_momentum: whether that factor multiplies only what lasts after the workers' averaging, and not each
+            worker's own noisy step. It takes one more copy of the weights, and harms any adversarial training. `None`
+            turns it on for a program with one optimizer like Adam, unless its gradients pass through an autograd
+            Function, a hook or compiled code, which could reverse them. A number as `lr_scale` turns it off.
         data: `"own"`: each machine has data of its own, which its workers share and which stays there. `"shared"`: all
             machines have the same data, or may see each other's. `None`: the workers compare their data, and what
             cannot be compared counts as private. At equal pace under launchers other than `decgan run`, a difference
@@ -213,7 +219,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         *,
         pace: Literal["own", "equal"] | None = None,
         max_mbit: float | None = None,
-        lr_scale: float | Literal["auto"] | None = None,
+        lr_scale: float | Literal["auto"] | list[float | Literal["auto"]] | None = None,
+        slow_momentum: bool | None = None,
         data: Literal["own", "shared"] | None = None,
         site_weight: float = 1.0,
         site_correction: bool | None = None,
@@ -257,6 +264,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             pace=pace,
             max_mbit=max_mbit,
             lr_scale=lr_scale,
+            slow_momentum=slow_momentum,
             data=data,
             site_weight=site_weight,
             shared_attributes=shared_attributes,

@@ -39,7 +39,7 @@ from lightning_decgan.engine.step_boundary import StepBoundary
 from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.gossip.mode import TORCHRUN_POLICY
 from lightning_decgan.gossip.model import consistency
-from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.description import Launch

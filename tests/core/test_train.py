@@ -26,7 +26,9 @@ def test_the_summary_tells_of_all_workers(run):  # noqa: F811
     assert told == ("finished", 2, "one_peer_exponential", 2)
     assert (summary["steps"], summary["images_seen"]) == (4, 2 * 4 * 8)
     assert summary["spectral_gap"] == pytest.approx(1.0)
-    assert summary["bytes_sent_per_worker"][0] == summary["bytes_sent_per_worker"][1] > 0
+    first, second = summary["bytes_sent_per_worker"]
+    assert first == pytest.approx(second, rel=0.05)  # the first also sends the initial state
+    assert second > 0
     assert summary["consensus_distance"] > 0
     assert summary["features"] == "digits_cnn"
     assert summary["scores"] != summary["scores_before"]

@@ -3,12 +3,16 @@
 # ruff: noqa: F811  # the fixture is imported
 import copy
 import logging
+from contextlib import closing
 
 import pytest
 import torch
 from lightning.pytorch.core.optimizer import LightningOptimizer
+from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
-from lightning_decgan import DecentralizedGossipStrategy, OptimisticAdam
+from lightning_decgan import DecentralizedGANModule, DecentralizedGossipStrategy, OptimisticAdam, OptimisticSOAP
+from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
+from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.workers.weighting import Work, weigh
 from lightning_decgan.optim import ExtraAdam, ExtraSGD
 from tests.unit.scaled_optimizers import (
@@ -101,10 +105,68 @@ def test_the_program_sees_its_own_rate_in_the_closure_and_after_the_step(worker)
     )
 
 
-def test_sgd_keeps_its_rate_and_its_limit_for_clipping_gets_the_factor(worker):
-    sgd = worker(lambda parameters: torch.optim.SGD(parameters, RATE))
-    assert (sgd.watch.scale.limit_factor(sgd.optimizer), sgd.step()) == (2, 1)
-    assert sgd.watch.scale.limit_factor(adam([torch.zeros(1)])) == 1
+def sgd(parameters):
+    return torch.optim.SGD(parameters, RATE)
+
+
+@pytest.mark.parametrize(
+    "clip",
+    [
+        lambda weights: clip_grad_norm_(iter(weights), 0.25),
+        lambda weights: clip_grad_norm_(weights[0], max_norm=0.25),
+        lambda weights: clip_grad_value_(parameters=weights, clip_value=0.25),
+    ],
+)
+@pytest.mark.parametrize(("make", "setting", "limit"), [(sgd, None, 0.5), (sgd, 1.0, 0.25), (adam, None, 0.25)])
+def test_the_limit_of_torchs_clipping_gets_the_factor_for_sgd(worker, clip, make, setting, limit):
+    def clipped(weight):
+        weight.grad = torch.ones_like(weight)
+        clip([weight])
+        return weight.grad.item()
+
+    one = worker(make, setting)
+    one.watch.steps = 1
+    assert clipped(one.module[0]) == pytest.approx(limit, abs=1e-5)
+    assert clipped(torch.nn.Parameter(torch.ones(1))) == pytest.approx(0.25, abs=1e-5)
+    one.watch.close()
+    assert clipped(one.module[0]) == pytest.approx(0.25, abs=1e-5)
+
+
+def test_sgd_keeps_its_rate(worker):
+    assert worker(sgd).step() == 1
+
+
+def players(setting, module=None, stored=None):
+    """Return the factors on the steps of a program with two Adams, among sixteen workers."""
+    module = module or torch.nn.ParameterList([torch.ones(1, dtype=torch.float64) for _ in range(2)])
+    optimizers = [adam([weight]) for weight in module] if isinstance(module, torch.nn.ParameterList) else None
+    optimizers = optimizers or module.configure_optimizers()
+    scale = LearningRateScale(setting, declared_power=getattr(module, "gossip_lr_power", lambda optimizer: None))
+    with closing(Optimizers(module, optimizers.copy, scale)):
+        scale.workers = 16
+        for optimizer in optimizers:
+            optimizer.param_groups[0].update(stored or {})
+        return [scale.factors(optimizer)[0] for optimizer in optimizers]
+
+
+@pytest.mark.parametrize(("setting", "factors"), [(None, [2, 2]), ("auto", [4, 4]), ([1, "auto"], [1, 4]), (3, [3, 3])])
+def test_several_optimizers_get_a_lower_power_unless_the_user_declares_more(setting, factors):
+    assert players(setting) == factors
+
+
+def test_several_optimizers_that_have_trained_with_the_full_factor_keep_it():
+    assert players(None, stored={"gossip_lr_scale": "auto"}) == [4, 4]
+
+
+def test_a_list_of_factors_must_have_one_for_each_optimizer():
+    with pytest.raises(ValueError, match=r"one factor for each of the 2 optimizers, found \[1.0\]"):
+        players([1])
+
+
+@pytest.mark.parametrize(("setting", "factors"), [(None, [1, 4]), ("auto", [4, 4])])
+def test_the_gan_module_gives_soap_the_factor_only_on_the_generator(setting, factors):
+    gan = DecentralizedGANModule(torch.nn.Linear(2, 2), torch.nn.Linear(2, 1), latent_dim=2, optimizer=OptimisticSOAP)
+    assert players(setting, gan) == factors
 
 
 def test_an_unknown_optimizer_keeps_its_rate_and_the_log_says_so_once(worker, caplog):
@@ -136,8 +198,8 @@ def test_the_log_tells_the_factor_and_tells_it_again_when_workers_have_come(work
         for one.watch.scale.workers in (1, 2, 2, 2.1, 4, 4):
             one.step()
     assert [line.partition(";")[0] for line in caplog.messages] == [
-        "the steps of Adam are scaled by 1.4, to move about as far as DDP, whose batch would be 2 times as large",
-        "the steps of Adam are scaled by 2, to move about as far as DDP, whose batch would be 4 times as large",
+        "the steps of Adam are scaled by 1.4, as DDP's batch would be 2 times as large",
+        "the steps of Adam are scaled by 2, as DDP's batch would be 4 times as large",
     ]
 
 
@@ -184,7 +246,7 @@ def test_the_factor_for_a_very_slow_worker_is_limited():
 
 def test_the_order_of_the_paper_has_no_factor_and_a_wrong_setting_is_named():
     assert DecentralizedGossipStrategy(overlap=False).settings.lr_scale == 1
-    with pytest.raises(ValueError, match="lr_scale must be None, 'auto' or a positive number, found 'off'"):
+    with pytest.raises(ValueError, match=r"lr_scale must be None, 'auto', a positive number or a list .* found 'off'"):
         DecentralizedGossipStrategy(lr_scale="off")
     with pytest.raises(ValueError, match="lr_scale must be"):
         DecentralizedGossipStrategy(lr_scale=0)
@@ -219,15 +281,6 @@ def test_an_optimizers_own_change_of_its_rate_stays_and_its_steps_get_the_factor
         assert one.step(lambda: None) == pytest.approx(2**0.5 * alone.step())
         own, plain = (float(each.optimizer.param_groups[0]["lr"]) for each in (one, alone))
         assert own == pytest.approx(plain)
-
-
-def test_the_log_says_that_rare_rows_move_less_than_under_ddp(worker, caplog):
-    one = worker(torch.optim.SparseAdam)
-    one.module[0].grad = torch.ones_like(one.module[0]).to_sparse()
-    with caplog.at_level(logging.INFO):
-        one.optimizer.step()
-    assert "moves less far than under DDP" in caplog.text
-    assert "as under DDP" not in caplog.text
 
 
 @pytest.mark.parametrize("make", [adam, Wrapper])

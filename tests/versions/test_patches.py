@@ -25,7 +25,8 @@ def digest(target):
     *classes, name = path.split(".")
     owner = importlib.import_module(module)
     owner = getattr(owner, *classes) if classes else owner
-    source = textwrap.dedent(inspect.getsource(owner))
+    is_renamed = classes and owner.__module__ == "torch"  # inspect would look for it in the wrong file
+    source = textwrap.dedent(inspect.getsource(importlib.import_module(module) if is_renamed else owner))
     function = None if classes else inspect.unwrap(getattr(owner, name))
     if inspect.isfunction(function) and function.__name__ == name:  # a package may have it from one of its modules
         source = inspect.getsource(function)
@@ -35,7 +36,7 @@ def digest(target):
     ]
     lines = source.splitlines()
     code = [line for node in functions for line in lines[node.lineno - 1 : node.end_lineno]]
-    code = code or [line for line in lines if name in line]
+    code = code or [line for line in lines if name in line or name == "__init__"]  # a patch may add that
     assert code, f"{target} is gone"
     return hashlib.sha256("\n".join(code).encode()).hexdigest()[:12]
 

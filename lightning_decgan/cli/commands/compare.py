@@ -41,7 +41,7 @@ def main(argv: Sequence[str]) -> int:
     """Runs `decgan compare`. Returns 1 if a run of the script has failed."""
     arguments = _parse(argv)
     folder = _claim_folder(arguments.output)
-    network: dict[str, Any] = dict(preset("network", arguments.network))  # type: ignore[arg-type]
+    network: dict[str, Any] = dict(preset("network", arguments.network))
     network |= {key: value for key in network if (value := getattr(arguments, key, None)) is not None}
     command = [sys.executable, str(arguments.script), *arguments.arguments]
     began, summaries, goals = time.time(), {}, []
@@ -141,7 +141,7 @@ def _wait(script: psutil.Popen, job: Job) -> int:
     """Wait for the script, and say from time to time how far it is."""
     while True:
         with suppress(psutil.TimeoutExpired):
-            return int(script.wait(_NEWS_SECONDS))
+            return int(script.wait(_NEWS_SECONDS) or 0)
         steps = read_summary(Path(job.folder)).get("steps") or 0
         print(f"{job.method}: step {steps} of at most {job.steps}", file=sys.stderr, flush=True)
 

@@ -118,7 +118,12 @@ def _make_parser() -> Parser:
         "--lr-scale",
         type=_lr_scale,
         metavar="X",
-        help="the factor on learning rates, or auto (default: the root of the number of workers, where it is needed)",
+        help="the factor on learning rates, or auto, or one for each optimizer as in 1,auto (default: as needed)",
+    )
+    parser.add_argument(
+        "--slow-momentum",
+        action=argparse.BooleanOptionalAction,
+        help="whether that factor applies after the averaging (default: where the training cannot be adversarial)",
     )
     parser.add_argument(
         "--group-devices",
@@ -255,11 +260,12 @@ def _meet_and_start(
     supervisor.start_all(first, first + (SIBLING_SECONDS if place.begins_here else RETURN_SECONDS))
 
 
-def _lr_scale(text: str) -> float | str:
+def _lr_scale(text: str) -> float | str | list[float | str]:
     try:
-        return text if text == "auto" else number(positive=True)(text)
+        factors = [part if part == "auto" else number(positive=True)(part) for part in text.split(",")]
     except argparse.ArgumentTypeError:
-        raise argparse.ArgumentTypeError(f"must be auto or a number above 0, found {text}") from None
+        raise argparse.ArgumentTypeError(f"must be auto or a number above 0, or such as 1,auto, found {text}") from None
+    return factors if len(factors) > 1 else factors[0]
 
 
 def _name_checkpoint(journal: Journal, script: str, has_finished: bool) -> None:

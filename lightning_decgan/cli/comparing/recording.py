@@ -29,7 +29,8 @@ _LEAST_POINTS = 5  # a script that validates less often is validated more
 def callbacks_for(job: Job, strategy: Any, scripts_callbacks: Sequence[Callback]) -> list[Callback]:
     """Return all callbacks of a job's Trainer."""
     # The job of one machine measures the time of a step, and the command rescales its times afterwards.
-    network = Network(**job.network | {"step_ms": job.network["step_ms"] or 1e3})
+    values: dict[str, Any] = job.network | {"step_ms": job.network["step_ms"] or 1e3}
+    network = Network(**values)
     others = [callback for callback in scripts_callbacks if not isinstance(callback, RunSummary)]
     return [EmulatedClock(network, strategy), *others, StopAfterBatches(job.steps), StepTimer(), Recorder(job)]
 
@@ -37,7 +38,7 @@ def callbacks_for(job: Job, strategy: Any, scripts_callbacks: Sequence[Callback]
 def silent_logger(folder: str) -> Any:
     """Return a logger that accepts the calls of any other, and writes nothing."""
 
-    class SilentLogger(DummyLogger):  # type: ignore[misc, valid-type]
+    class SilentLogger(DummyLogger):
         save_dir = log_dir = root_dir = folder
 
     return SilentLogger()
@@ -67,7 +68,7 @@ class Recorder(RunSummary):
         if training_batches(trainer):
             self._refuse(f"it resumes a checkpoint at step {training_batches(trainer)}: let it begin anew")
         epoch_steps = trainer.num_training_batches
-        epochs = trainer.max_epochs if trainer.max_epochs not in (None, -1) else math.inf
+        epochs = trainer.max_epochs if trainer.max_epochs and trainer.max_epochs > 0 else math.inf
         steps = min(self._job.steps, epochs * epoch_steps)
         self._every = max(int(steps) // _POINTS, 1)
         if not trainer.enable_validation:

@@ -102,6 +102,6 @@ def _make_strategy(job: Job, scripts_strategy: Any, workers_per_device: int) -> 
         return scripts_strategy
     options = preset("strategy", job.method)
     # Values that link to the options of `decgan train` take the class's defaults.
-    own = {key: options[key] for key in options if not OmegaConf.is_interpolation(options, key)}
+    own = {key: options[key] for key in options if not OmegaConf.is_interpolation(options, str(key))}
     make: Callable[..., Any] = hydra.utils.instantiate
     return make(own, start_method="popen", workers_per_device=workers_per_device, _convert_="all")

@@ -8,7 +8,7 @@ from functools import cache
 import numpy as np
 import torch
 import torch.nn.functional as F
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_decgan.gan.networks.memory_format import channels_last
 from lightning_decgan.utils.checksum import checksum
@@ -41,6 +41,28 @@ def feature_maps(images: Tensor, file: str | None) -> list[Tensor]:
         inner = convolve(f"{block}.conv2", F.relu(convolve(f"{block}.conv1", maps, 1 + halves)))
         outputs.append(F.relu(inner + (convolve(f"{block}.downsample.0", maps, 2) if halves else maps)))
     return outputs[2::2]
+
+
+class ResNetFeatures(nn.Module):
+    """A feature network for scores of small colour photographs: the channel means of ResNet-18's third stage.
+
+    Images are enlarged to twice their side first. It is far cheaper than Inception, and its scores are no FID.
+
+    Args:
+        file: the weights of ResNet-18; by default they are downloaded once.
+    """
+
+    name, num_features = "resnet18", 256
+
+    def __init__(self, file: str | None = None) -> None:
+        super().__init__()
+        self.file = file
+        digest_weights(file)  # reads them now, before any worker starts
+
+    def forward(self, images: Tensor) -> Tensor:
+        """Map images in [-1, 1] to their features."""
+        enlarged = F.interpolate(images.expand(-1, 3, -1, -1), scale_factor=2, mode="bilinear")
+        return feature_maps(enlarged, self.file)[-1].mean((2, 3))
 
 
 @cache

@@ -42,7 +42,7 @@ from lightning_decgan.gossip.correction import untrained
 from lightning_decgan.gossip.correction.ledger import Ledger, Stamp
 from lightning_decgan.gossip.exchange.link import Link
 from lightning_decgan.gossip.optimizers.damping import Damping
-from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.optimizers.response import Piece, Response
 from lightning_decgan.gossip.tensors.device import CPU, bundles, has_streams, move

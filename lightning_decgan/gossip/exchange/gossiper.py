@@ -13,6 +13,7 @@ If the program loads other weights (`model/reloads.py`), swaps of snapshots from
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import time
@@ -24,6 +25,7 @@ from typing import Any
 
 import torch
 
+from lightning_decgan.gossip.exchange.passes import Passes
 from lightning_decgan.gossip.exchange.report import GossipReport
 from lightning_decgan.gossip.exchange.rounds import Exchange, Tamper
 from lightning_decgan.gossip.model.reloads import Reloads
@@ -110,6 +112,8 @@ class Gossiper:
         self.tamper: Tamper | None = None
         self.changed: list[Span | None] = []  # where increments were added; None is all. The caller clears it
         self.reloads = Reloads(lambda: self.vector.tensors)
+        self.has_jumped = False  # whether the weights were replaced, and not trained. The caller clears it
+        self.passes = Passes()
         self.step_offset = 0  # the steps that other workers have counted and this one has not
         self.emulated_step_seconds = 0.0  # on an emulated network, messages are sized for steps of this length
         self._judged_step = 0  # the step of the last `Reloads.end_step`, with that offset
@@ -136,6 +140,12 @@ class Gossiper:
         """The duration of a step without gossip; during the first step, the time that it has taken so far."""
         return self._timer.seconds or self._timer.seconds_so_far()
 
+    @property
+    def swap_steps(self) -> float:
+        """About how many steps lie between two swaps of a weight with the same neighbour."""
+        links = math.ceil(math.log2(max(self.exchange.neighborhood.topology.workers, 2)))
+        return links * self.passes.steps
+
     def begin_timing(self) -> None:
         """Start timing the first batch."""
         self._timer.begin_batch()
@@ -153,6 +163,7 @@ class Gossiper:
             self.exchange.begin_anew()
             self.reloads.forget()
         else:
+            self.passes.count_step()
             self._look_for_reload()
             if self.vector.device.type == "cpu":
                 with waiting(Wait.GOSSIP):
@@ -184,7 +195,7 @@ class Gossiper:
     def _take_reload(self) -> None:
         if self.reloads.take_result():
             self._reload_step = self._judged_step
-            self._is_outdated = True
+            self._is_outdated = self.has_jumped = True
 
     def _step(self) -> None:
         if self.totals.steps % self.every == 0:
@@ -272,8 +283,12 @@ class Gossiper:
             increments = self.exchange.increments
             if isinstance(increments, Fragments):
                 self.changed += [span for span, _ in increments.parts]
+                self.passes.count_swap(
+                    sum(span.blocks for span, _ in increments.parts) / max(increments.blocks.count, 1)
+                )
             else:
                 self.changed.append(None)
+                self.passes.count_swap(min(report.swaps, 1))
             self.exchange.add_increments()
         late_steps = max(0, self.totals.steps - report.step - 1)
         wait_seconds = time.perf_counter() - started
@@ -295,6 +310,7 @@ class Gossiper:
         self.reloads.forget()
         self._reload_step = 0
         self._is_outdated = False
+        self.has_jumped = True
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint, including the increments in flight, which are not copied."""
@@ -310,6 +326,8 @@ class Gossiper:
             "increments": None,
             "exchange": self.exchange.state_dict(),
             "is_due": self._is_due,
+            "passes": vars(self.passes).copy(),
+            "has_jumped": self.has_jumped,
             "codebooks": {name: codebook.state_dict() for name, codebook in self.vector.codebooks.items()},
         }
         if report is not None:
@@ -328,6 +346,7 @@ class Gossiper:
         self.forget()
         self.totals = GossipTotals(**state["totals"])
         self._is_due = state["is_due"]
+        self.passes, self.has_jumped = Passes(**state.get("passes", {})), state.get("has_jumped", False)
         self.number = state["number"]
         if mismatch or state["tag"] != self.exchange.tag:  # all workers drop their increments, whose sum is zero
             return mismatch or "another set of exchanged tensors"

@@ -16,7 +16,7 @@ from torch.nn.parameter import is_lazy
 
 from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.model.inventory import History, find_sources, named_tensors
-from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.optimizers.profile import FIRST_MOMENTS, SECOND_MOMENTS, is_known, profiles
 from lightning_decgan.gossip.tensors.views import memory_of
 

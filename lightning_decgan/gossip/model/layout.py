@@ -12,7 +12,8 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.optimizers.optimizers import Optimizers, held
+from lightning_decgan.gossip.optimizers.optimizers import Optimizers
+from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.gossip.tensors.codebooks import Codebook, find_codebooks

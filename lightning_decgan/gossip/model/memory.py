@@ -70,6 +70,7 @@ def check_fits(
     optimizers: Sequence[Optimizer],
     *,
     is_corrected: bool = False,
+    has_leads: bool = False,
     workers: int = 1,
     gossiping: int | None = None,
 ) -> None:
@@ -81,10 +82,11 @@ def check_fits(
         vector: the tensors that gossip.
         optimizers: this worker's optimizers.
         is_corrected: whether the gradients are corrected for the sites' data.
+        has_leads: whether the weights get slow momentum.
         workers: the workers on this machine. All are assumed to be like this one.
         gossiping: how many of them gossip, which a group's followers do not; `None`: all.
     """
-    needs = _training_bytes(vector, optimizers, is_corrected) if vector.device == CPU else {}
+    needs = _training_bytes(vector, optimizers, is_corrected, has_leads) if vector.device == CPU else {}
     needs["the mean"] = MEAN_MODELS * vector.size_bytes
     gossip_bytes = int(ORIGIN_MODELS * vector.size_bytes)  # whole snapshots take more
     advice = "Give it more memory or swap space, or train fewer parameters"
@@ -97,6 +99,7 @@ def check_fits_device(
     has_fragments: bool,
     *,
     is_corrected: bool = False,
+    has_leads: bool = False,
     workers: int = 1,
     gossiping: int | None = None,
 ) -> None:
@@ -108,7 +111,7 @@ def check_fits_device(
     if mem_get_info is None:
         return
     _, total_bytes = mem_get_info(vector.device)
-    needs = _training_bytes(vector, optimizers, is_corrected, gradients=1)
+    needs = _training_bytes(vector, optimizers, is_corrected, has_leads, gradients=1)
     gossip_bytes = device_bytes(vector.size_bytes, has_fragments)
     may_compress = not has_fragments and gossiping != 0
     advice = "Use compression='auto', or train fewer parameters" if may_compress else "Train fewer parameters"
@@ -116,11 +119,11 @@ def check_fits_device(
 
 
 def _training_bytes(
-    vector: FlatVector, optimizers: Sequence[Optimizer], is_corrected: bool, gradients: int = 0
+    vector: FlatVector, optimizers: Sequence[Optimizer], is_corrected: bool, has_leads: bool, gradients: int = 0
 ) -> dict[str, int]:
     """Return what each worker keeps on the vector's device, whether it gossips or not."""
     moments = _moments(optimizers)
-    models = {"weights": 1, "gradients": gradients, "Adam's moments": moments}
+    models = {"weights": 1, "gradients": gradients, "Adam's moments": moments, "slow momentum": int(has_leads)}
     needs = {name: count * vector.size_bytes for name, count in models.items()}
     if is_corrected:  # with Adam, a further byte for each weight tells whether it has had a gradient
         blocks = Blocks(vector)
@@ -146,6 +149,8 @@ def _refuse_above(
     advice: str,
 ) -> None:
     needs = {name: workers * size for name, size in each_worker.items()}
+    if needs.get("slow momentum"):
+        advice += ". slow_momentum=False saves a copy of the weights"
     needs["gossip"] = (workers if gossiping is None else gossiping) * gossip_bytes
     if (needed_bytes := sum(needs.values())) > available_bytes:
         terms = " + ".join(f"{size / 1e9:.3g} GB for {name}" for name, size in needs.items() if size)

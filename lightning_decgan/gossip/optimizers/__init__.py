@@ -2,6 +2,10 @@
 
 optimizers.py        finds the optimizers that step, and hooks into their steps. Read this first
 lr_scale.py          the factor on their learning rates
+slow_momentum.py     the same factor after the averaging; descent.py says whether that is safe
+rare_rows.py         a further factor for rows of an embedding that few workers train
+clipping.py          the factor on the limit for clipping
+damping.py           lowers the factor between sites that stay far apart
 profile.py           what an optimizer does, from a table or from a trial; probe.py copies it for the trial
 weight_copies.py     optimizers that keep copies of the weights
 unsharded.py         optimizers that shard their step

@@ -7,7 +7,9 @@ It is only for optimizers whose step does not grow with the gradient; `profile.p
 At the start of a run the workers' gradients still agree, and √N would be too much. So the factor rises to it from 1.
 Between sites whose weights stay far apart it falls again (`damping.py`).
 
-A row of an embedding that only one worker trains would need N. Sparse gradients hint at such rows, and the log says so.
+The factor also enlarges the noise that carries the workers apart. A program with one optimizer may get it as slow
+momentum instead, which does not (`slow_momentum.py`). A program with several may be a GAN, whose discriminator suffers
+from that noise. So its optimizers get a lower power of N, unless the module or the user says which of them is whose.
 
 SGD needs no factor. But clipping cuts a worker's noisy gradients more than DDP's, so there the limit gets the factor.
 """
@@ -16,20 +18,25 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_decgan.gossip.optimizers.damping import Damping
-from lightning_decgan.gossip.optimizers.probe import is_third_party, with_inner
+from lightning_decgan.gossip.optimizers.probe import held, is_third_party, with_inner
 from lightning_decgan.gossip.optimizers.profile import OptimizerProfile, profiles
+from lightning_decgan.utils.checks import check_number
 
 _log = logging.getLogger("lightning_decgan")
 
-Setting = float | Literal["auto"] | None
-"""What a user may give as `lr_scale`."""
+Factor = float | Literal["auto"]
+Setting = Factor | list[Factor] | tuple[Factor, ...] | None
+"""What a user may give as `lr_scale`: a factor for all optimizers, one for each, or None for the default."""
+
+FULL_POWER, SHARED_POWER = 0.5, 0.25
+"""The powers of N for `"auto"` or a program's only optimizer, and by default for each of several."""
 
 MOST_WORKERS = 16
 """Beyond this number the factor stops growing: nothing larger has been measured."""
@@ -43,13 +50,10 @@ GROUP_KEY = "gossip_lr_scale"
 Its value is `"rising"` at first and then `"auto"`, or 1 for an optimizer that has trained without the factor.
 """
 
+DEFAULT_KEY = "gossip_lr_default"
+"""A key beside it, which is true if the optimizer has begun with the default factor, and not with `"auto"`."""
+
 _LOG_RATIO = 1.2  # the factor is logged again when it has grown or shrunk by this ratio
-_RARE_ROWS = (
-    "gets sparse gradients. A row that only one worker trains in a step moves less far than under DDP, because it is"
-    " averaged with the other workers' unchanged rows. If most rows are that rare, set lr_scale (--lr-scale) to about"
-    " the number of workers, counting slower ones in part. If the model has dense layers too, multiply only the rows'"
-    " learning rate instead, by the square root of that number"
-)
 _DAMPED = (
     "the sites' weights stay far apart, so their learning rates are lowered until that ends. A number as lr_scale"
     " (--lr-scale) keeps them fixed"
@@ -61,25 +65,49 @@ _WHY_NOT = {
 }
 
 
+def check_setting(setting: Any) -> Factor | tuple[Factor, ...] | None:
+    """Return `lr_scale` with a tuple in the place of any list; raises a ValueError or TypeError if it is not valid."""
+
+    def checked(factor: Any) -> Factor:
+        if isinstance(factor, str) and factor != "auto":
+            raise ValueError(
+                f"lr_scale must be None, 'auto', a positive number or a list with one of the last two for each"
+                f" optimizer, found {setting!r}"
+            )
+        return "auto" if isinstance(factor, str) else check_number("lr_scale", factor, "(0, inf)")
+
+    if isinstance(setting, Sequence) and not isinstance(setting, str):
+        return tuple(map(checked, setting or [""]))
+    return None if setting is None else checked(setting)
+
+
 class LearningRateScale:
     """Chooses the factor for each optimizer, and says in the log what it is.
 
     Args:
-        setting: a number for all optimizers; `"auto"`: √N for those that need it; `None`: the same, but 1 for an
-            optimizer whose state comes from a run without the factor.
+        setting: the user's `lr_scale`. A number stays as it is. `"auto"` is √N for an optimizer that needs it. With
+            `None` an optimizer keeps the factor that it has trained with, and a new one gets the default.
         should_log: returns whether this worker should write the log messages.
+        declared_power: returns the module's choice of the power of N for an optimizer, if it has one.
 
     Attributes:
+        optimizers: returns the program's optimizers that are known so far, in their order.
         workers: N, the samples that all workers train on in one step of the run, divided by the fastest worker's.
         steps: the steps that the run has done. Until it is set, the factor counts as risen.
-        damping: lowers the factor √N. A number that the user has set stays as it is.
+        damping: lowers every factor that is not a number of the user's.
     """
 
-    def __init__(self, setting: Setting, should_log: Callable[[], bool] = lambda: False) -> None:
-        self._setting, self._should_log = setting, should_log
+    def __init__(
+        self,
+        setting: Setting,
+        should_log: Callable[[], bool] = lambda: False,
+        declared_power: Callable[[Optimizer], float | None] = lambda optimizer: None,
+    ) -> None:
+        self._setting, self._should_log, self._declared_power = check_setting(setting), should_log, declared_power
+        self.optimizers: Callable[[], Sequence[Optimizer]] = list
         self.workers, self.steps = 1.0, RISING_STEPS
         self.damping = Damping()
-        self._logged_factors: dict[type, float] = {}  # the factor that was last logged for each optimizer class
+        self._logged_factors: dict[str, float] = {}  # the factor that was last logged for each optimizer
         self._logged_lines: set[str] = set()
 
     def factors(self, optimizer: Optimizer) -> list[float]:
@@ -90,33 +118,64 @@ class LearningRateScale:
         inner_groups = (group for inner in with_inner(optimizer)[1:] for group in inner.param_groups)
         passed_on = {parameter for group in inner_groups for parameter in group["params"]}
         return [
-            1.0 if passed_on.issuperset(group["params"]) else self._factor(optimizer, group, profile)
+            1.0 if passed_on.issuperset(group["params"]) else self._factor(optimizer, profile)
             for group, profile in zip(optimizer.param_groups, profiles(optimizer), strict=True)
         ]
 
+    def is_chosen(self, optimizer: Optimizer) -> bool:
+        """Whether an optimizer's factor follows the number of workers, and is not a number of the user's."""
+        return self._setting_for(optimizer) in (None, "auto") and self._wants_factor(optimizer)
+
     def risen(self, optimizer: Optimizer, factor: float) -> float:
         """Return the value that one of an optimizer's `factors` has risen to in this step."""
-        if isinstance(self._setting, int | float) or optimizer.param_groups[0].get(GROUP_KEY) != "rising":
+        if optimizer.param_groups[0].get(GROUP_KEY) != "rising" or not self.is_chosen(optimizer):
             return factor
         return 1 + (factor - 1) * (self.steps + 1) / RISING_STEPS
+
+    def check_count(self, count: int) -> None:
+        """Raise a ValueError if the user has given a factor for each optimizer, but not for `count` of them."""
+        if isinstance(self._setting, tuple) and len(self._setting) != count:
+            raise ValueError(
+                f"lr_scale must have one factor for each of the {count} optimizers, found {[*self._setting]}"
+            )
 
     def describe(self) -> list[str]:
         """Return a few words on each factor that is in use."""
         if isinstance(self._setting, int | float):
             return [f"learning rates times {self._setting:g}"] if self._setting != 1 else []
-        return [
-            f"{kind.__name__} scaled by {factor:.2g}" for kind, factor in self._logged_factors.items() if factor != 1
-        ]
+        return [f"{name} scaled by {factor:.2g}" for name, factor in self._logged_factors.items() if factor != 1]
 
-    def log_once(self, line: str) -> None:
+    def log_once(self, line: str, level: int = logging.WARNING) -> None:
         """Log a line about an optimizer, as soon as there are other workers."""
         if self.workers > 1 and line not in self._logged_lines:
             self._logged_lines.add(line)
             if self._should_log():
-                _log.warning("%s", line)
+                _log.log(level, "%s", line)
 
-    def _factor(self, optimizer: Optimizer, group: dict[str, Any], profile: OptimizerProfile) -> float:
-        root, name = self._root, type(optimizer).__name__
+    def _place(self, optimizer: Optimizer) -> int:
+        """Return an optimizer's place among the program's, or that of the first that shares a parameter with it."""
+        known = self.optimizers()
+        if optimizer in known:
+            return known.index(optimizer)
+        own = {*held([optimizer])}
+        return next((place for place, other in enumerate(known) if not own.isdisjoint(held([other]))), 0)
+
+    def _setting_for(self, optimizer: Optimizer) -> Factor | None:
+        if not isinstance(self._setting, tuple):
+            return self._setting
+        if (place := self._place(optimizer)) >= len(self._setting):
+            self.check_count(len(self.optimizers()))
+        return self._setting[place]
+
+    def _name(self, optimizer: Optimizer) -> str:
+        place = f" (optimizer {self._place(optimizer)})" if len(self.optimizers()) > 1 else ""
+        return type(optimizer).__name__ + place
+
+    def _factor(self, optimizer: Optimizer, profile: OptimizerProfile) -> float:
+        name = type(optimizer).__name__
+        if isinstance(number := self._setting_for(optimizer), int | float):
+            self._logged_factors[self._name(optimizer)] = number
+            return number
         if profile.step == "unknown":
             self.log_once(
                 f"{name} could not be tried on a dummy parameter ({profile.failure}), so its learning rate is not"
@@ -132,55 +191,73 @@ class LearningRateScale:
             self.log_once(f"the learning rate of {name} is not scaled, as {_WHY_NOT[profile.step]}")
         if profile.step != "normalized":
             return 1.0
-        if any(parameter.grad is not None and parameter.grad.is_sparse for parameter in group["params"]):
-            self.log_once(f"{name} {_RARE_ROWS}")
         if not self._wants_factor(optimizer):
             advice = "to scale it, set lr_scale='auto', and undo any rise that you have made by hand"
             line = f"{name} has trained before without a factor on its learning rate, and goes on so: {advice}"
             return self._log_if_changed(optimizer, 1.0, line)
-        self._log_if_changed(optimizer, root, f"the steps of {name} are scaled by {self._explain()}")
+        factor = self.counted_workers ** self._power(optimizer)
+        if factor > 1:
+            self._log_if_changed(optimizer, factor, f"the steps of {self._name(optimizer)} {self._explain(optimizer)}")
         if self.workers == 1:
             return 1.0
         self.damping.keep_in(optimizer)
         if self.damping.factor < 1 / _LOG_RATIO:
             self.log_once(_DAMPED)
-        return root * self.damping.factor
+        return factor * self.damping.factor
 
-    def limit_factor(self, optimizer: Optimizer) -> float:
-        """Return the factor on the clipping threshold for an optimizer's gradients."""
-        steps = {profile.step for each in with_inner(optimizer) for profile in profiles(each)}
-        if isinstance(self._setting, int | float) or steps - {"unknown"} != {"proportional"}:
+    def _power(self, optimizer: Optimizer) -> float:
+        """Return the power of N that is the factor on an optimizer's normalized steps."""
+        if self._setting is not None or not optimizer.param_groups[0].get(DEFAULT_KEY):
+            return FULL_POWER
+        if (declared := self._declared_power(optimizer)) is not None:
+            return declared
+        return FULL_POWER if len(self.optimizers()) <= 1 else SHARED_POWER
+
+    def _explain(self, optimizer: Optimizer) -> str:
+        factor = self.counted_workers ** self._power(optimizer)
+        why = f"as DDP's batch would be {self.counted_workers:.2g} times as large"
+        if self._power(optimizer) == SHARED_POWER:
+            full = f"lr_scale='auto' gives them {self.counted_workers**FULL_POWER:.2g}"
+            return f"are scaled by {factor:.2g}, {why}. If your optimizers do not play against each other, {full}"
+        return f"are scaled by {factor:.2g}, {why}; lr_scale=1 turns that off"
+
+    def limit_factor(self, parameters: Sequence[Tensor]) -> float:
+        """Return the factor on the limit to which the gradients of some parameters are clipped."""
+        clipped = {*parameters}
+        owners = [each for each in self.optimizers() if not clipped.isdisjoint(held([each]))]
+        steps = {profile.step for owner in owners for each in with_inner(owner) for profile in profiles(each)}
+        if steps - {"unknown"} != {"proportional"} or not all(map(self.is_chosen, owners)):
             return 1.0
-        if not self._wants_factor(optimizer):
-            return 1.0
-        what = f"the limit for clipping the gradients of {type(optimizer).__name__}"
-        return self._log_if_changed(optimizer, self._root, f"{what} is scaled by {self._explain()}")
+        factor = self.counted_workers**FULL_POWER
+        line = (
+            f"the limit for clipping the gradients of {self._name(owners[0])} is scaled by {factor:.2g}, as DDP's batch"
+            f" would be {self.counted_workers:.2g} times as large; lr_scale=1 turns that off"
+        )
+        return self._log_if_changed(owners[0], factor, line)
 
     @property
-    def _root(self) -> float:
-        return math.sqrt(min(self.workers, MOST_WORKERS))
-
-    def _explain(self) -> str:
-        why = f"to move about as far as DDP, whose batch would be {self._root**2:.2g} times as large"
-        return f"{self._root:.2g}, {why}; lr_scale=1 turns that off"
+    def counted_workers(self) -> float:
+        """N, as far as the factor follows it."""
+        return min(self.workers, MOST_WORKERS)
 
     def _wants_factor(self, optimizer: Optimizer) -> bool:
         """Whether an optimizer has had the factor from its first step on, or the user wants it in any case."""
         group = optimizer.param_groups[0]
         if GROUP_KEY not in group:
             group[GROUP_KEY] = 1 if any(map(_has_stepped, optimizer.state.values())) else "rising"
+            group[DEFAULT_KEY] = self._setting is None
         # The end of the rise is stored, because a plain loop that resumes may count its steps from zero again.
         has_risen = group[GROUP_KEY] == "rising" and self.steps >= RISING_STEPS
-        if has_risen or (group[GROUP_KEY] == 1 and self._setting == "auto"):
+        if has_risen or (group[GROUP_KEY] == 1 and self._setting is not None):
             group[GROUP_KEY] = "auto"
         return group[GROUP_KEY] in ("rising", "auto")
 
     def _log_if_changed(self, optimizer: Optimizer, factor: float, line: str) -> float:
         """Log `line` if the factor differs clearly from the one that was last logged; returns `factor`."""
-        logged = self._logged_factors.get(type(optimizer), math.inf)
+        logged = self._logged_factors.get(self._name(optimizer), math.inf)
         has_enough_workers = self.workers >= _LOG_RATIO**2  # with fewer, √N is too close to 1 to mention
         if has_enough_workers and not 1 / _LOG_RATIO < factor / logged < _LOG_RATIO:
-            self._logged_factors[type(optimizer)] = factor
+            self._logged_factors[self._name(optimizer)] = factor
             if self._should_log():
                 _log.log(logging.WARNING if factor == 1 else logging.INFO, "%s", line)
         return factor

@@ -5,9 +5,10 @@ torch calls `_before_step` and `_after_step` around the step of every optimizer 
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,10 +21,13 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from lightning_decgan.gossip.optimizers import clipping, descent
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.momentum import Momentum
-from lightning_decgan.gossip.optimizers.probe import DECAY_NAMES, is_dense, is_third_party, with_inner
-from lightning_decgan.gossip.optimizers.profile import profiles
+from lightning_decgan.gossip.optimizers.probe import DECAY_NAMES, held, is_dense, is_third_party, with_inner
+from lightning_decgan.gossip.optimizers.profile import OptimizerProfile, profiles
+from lightning_decgan.gossip.optimizers.rare_rows import RareRows
+from lightning_decgan.gossip.optimizers.slow_momentum import SlowMomentum, suitable_groups
 from lightning_decgan.gossip.optimizers.unsharded import GroupOfOne, default_group, sharding_error
 from lightning_decgan.gossip.optimizers.weight_copies import CopyFinder, OverwriteDetector
 from lightning_decgan.utils.look_ahead import register_look_ahead_hook
@@ -32,6 +36,10 @@ _WATCHED_STEP = 10  # in this step, optimizers in doubt are checked for overwrit
 _STARTS_PROPORTIONAL = (
     "acts like SGD at first and like Adam later, so the factor on its learning rate makes early steps larger than under"
     " DDP. If the start is unstable, lengthen the warm-up, or set lr_scale=1"
+)
+_MAY_BE_A_GAME = (
+    "which could reverse gradients. Slow momentum would harm such a game, so it is off. If none is reversed, many"
+    " workers on a slow network learn sooner with slow_momentum=True (--slow-momentum)"
 )
 _CLOSURES_DIFFER = (
     "LBFGS decides from each machine's own gradients how often it calls its closure, so a collective in the closure"
@@ -49,6 +57,7 @@ class _Step:
         undo: callbacks that restore the optimizer's settings after the step.
         rates: the scaled learning rates that are set for this step, each with its ratio to the user's.
         stretched: the ids of the groups whose movement is scaled in place of their learning rate.
+        adjustments: begin what changes the weights' move, once the gradients are final. Each returns its end.
     """
 
     optimizer: Optimizer
@@ -56,6 +65,7 @@ class _Step:
     undo: list[Callable[[], Any]] = field(default_factory=list)
     rates: list[tuple[Any, float]] = field(default_factory=list)
     stretched: list[int] = field(default_factory=list)
+    adjustments: list[Callable[[], Callable[[], None]]] = field(default_factory=list)
 
     def enter(self, context: AbstractContextManager[Any]) -> None:
         """Stay in a context until this step ends."""
@@ -106,7 +116,10 @@ class Optimizers:
     Attributes:
         given: the optimizers that the user has declared.
         found: other optimizers that have stepped and hold parameters of the module.
-        copies: the optimizers' copies of the weights, by parameter. A parameter's second copy is in a second mapping.
+        copies: the tensors that get a parameter's increments too, by parameter: the leads of slow momentum, and then
+            the optimizers' copies of the weights. A parameter's second copy is in a further mapping.
+        slow_momentum: applies the factor of `scale` in the place of the learning rates, where it can.
+        backward_code: a few words on code that could reverse the gradients, once any has been seen (`descent.py`).
         pace_factor: scales the whole step of every optimizer, so that a slow worker makes up for taking fewer steps.
         scale: provides a second factor, which applies to learning rates but not to weight decay.
         before_update: is called when an optimizer has its gradients, with the optimizer and whether it only looks
@@ -127,7 +140,10 @@ class Optimizers:
     ) -> None:
         self._module, self._given, self.scale = module, given, scale or LearningRateScale(1.0)
         self.found: list[Optimizer] = []
-        self.copies: list[dict[Tensor, Tensor]] = []
+        self.scale.optimizers = self.all
+        self.slow_momentum, self._rare_rows = SlowMomentum(), RareRows(module)
+        self.copies: list[dict[Tensor, Tensor]] = [self.slow_momentum.leads]
+        self.backward_code = descent.hook_on(module.parameters())
         self.pace_factor = 1.0
         self.before_update = before_update
         self.momentum = Momentum()
@@ -144,19 +160,71 @@ class Optimizers:
             register_optimizer_step_post_hook(self._after_step),
             register_look_ahead_hook(self._looking_ahead),
         ]
+        clipping.scale_limits()
+        clipping.limit_factors.append(self._limit_factor)
+        descent.watch_backward_code()
+        descent.listeners.append(self._see_backward_code)
 
     @property
     def given(self) -> Sequence[Optimizer]:
         """The optimizers that the user has declared, fetched each time because they may be replaced in training."""
         return self._given()
 
+    def all(self) -> list[Optimizer]:
+        """Return the optimizers that were given, followed by those that were found."""
+        return [*self.given, *self.found]
+
+    def choose_slow_momentum(self, setting: bool | None, swap_steps: float) -> None:
+        """Choose the groups that get slow momentum in this batch.
+
+        Args:
+            setting: the user's `slow_momentum`.
+            swap_steps: the steps in which a link swaps each weight once.
+        """
+        optimizers = self.all()
+        may_have = len(optimizers) == 1 if setting is None else setting
+        groups = []
+        if may_have and self.scale.workers > 1 and not self._has_weight_copies:
+            groups = [group for each in optimizers for group in suitable_groups(each) if self.scale.is_chosen(each)]
+        if groups and setting is None and self.backward_code:
+            self.scale.log_once(f"the training uses {self.backward_code}, {_MAY_BE_A_GAME}", logging.INFO)
+            groups = []
+        self.slow_momentum.begin_batch(groups, swap_steps)
+
+    def _see_backward_code(self, description: str) -> None:
+        self.backward_code = self.backward_code or description
+
+    @property
+    def _has_weight_copies(self) -> bool:
+        return len(self.copies) > 1
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what this object adds to the optimizers' own state, on the CPU."""
+        names: dict[Tensor, str] = {parameter: name for name, parameter in self._module.named_parameters()}
+        return {
+            "slow_momentum": self.slow_momentum.state_dict(names),
+            "rows": self._rare_rows.state_dict(names),
+            "backward_code": self.backward_code,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore `state_dict`."""
+        parameters = dict(self._module.named_parameters())
+        self.slow_momentum.load_state_dict(state["slow_momentum"], parameters)
+        self._rare_rows.load_state_dict(state["rows"], parameters)
+        self.backward_code = self.backward_code or state["backward_code"]
+
     def close(self) -> None:
-        """Remove the step hooks, and restore the settings that a failed step has left changed."""
+        """Remove the hooks, and restore the settings that a failed step has left changed."""
         for hook in self._hooks:
             hook.remove()
+        with suppress(ValueError):  # it may be closed twice
+            clipping.limit_factors.remove(self._limit_factor)
+            descent.listeners.remove(self._see_backward_code)
         while self._steps:  # a step has failed
             with suppress(RuntimeError):
                 self._after_step(self._steps[-1].optimizer)
+        self.slow_momentum.forget()
 
     def used_rates(self) -> dict[str, float]:
         """Return the learning rate of each group's last step, under names such as `lr-Adam` and `lr-Adam-1/pg2`.
@@ -165,7 +233,7 @@ class Optimizers:
         pace. Reading a rate that is on a GPU waits for the device.
         """
         rates, counts = {}, Counter[str]()
-        for optimizer in (each for outer in (*self.given, *self.found) for each in with_inner(outer)):
+        for optimizer in (each for outer in self.all() for each in with_inner(outer)):
             is_wrapper = any(inner in self._used_rates for inner in with_inner(optimizer)[1:])
             if is_wrapper or optimizer not in self._used_rates:
                 continue
@@ -182,7 +250,7 @@ class Optimizers:
 
         Call this after a batch and before increments are added, when each master weight equals its parameter.
         """
-        optimizers = [each for each in (*self.given, *self.found) if any(map(is_third_party, with_inner(each)))]
+        optimizers = [each for each in self.all() if any(map(is_third_party, with_inner(each)))]
         self._finders = {each: self._finders.get(each) or CopyFinder(each, self._module) for each in optimizers}
         by_parameter: dict[Tensor, dict[int, Tensor]] = {}
         for optimizer, finder in self._finders.items():
@@ -192,9 +260,9 @@ class Optimizers:
             if self.gets_increments:
                 finder.check(has_copies=bool(pairs), has_stepped=optimizer in self._trains_module)
             self._warn_if_unreported(optimizer)
-        self.copies[:] = [{} for _ in range(max(map(len, by_parameter.values()), default=0))]
+        self.copies[1:] = [{} for _ in range(max(map(len, by_parameter.values()), default=0))]
         for parameter, copies in by_parameter.items():
-            for mapping, copy in zip(self.copies, copies.values(), strict=False):
+            for mapping, copy in zip(self.copies[1:], copies.values(), strict=False):
                 mapping[parameter] = copy
 
     def _warn_if_unreported(self, optimizer: Optimizer) -> None:
@@ -212,10 +280,14 @@ class Optimizers:
         if optimizer not in self._trains_module:
             module_parameters = {*self._module.parameters()}.intersection(held([optimizer]))
             self._trains_module[optimizer] = bool(module_parameters)
-            if module_parameters.difference(held([*self.given, *self.found])):
+            if module_parameters.difference(held(self.all())):
                 self.found.append(optimizer)
         # An undeclared optimizer of something else, such as a latent vector, is left alone.
         return self._trains_module[optimizer] or optimizer in self.given
+
+    def _limit_factor(self, parameters: Sequence[Tensor]) -> float:
+        # Under Fabric, a run may begin only with its first optimizer step. So no run scales the limit before that.
+        return self.scale.limit_factor(parameters) if self.is_training and self.steps else 1.0
 
     @contextmanager
     def _looking_ahead(self, optimizer: Optimizer) -> Iterator[None]:
@@ -265,43 +337,56 @@ class Optimizers:
         self._turn_off_sharding(step)
         self._scale_rates(step)
         self.momentum.see_step(optimizer)
-        step.undo += self.before_update(optimizer, False)
+        after_update = self.before_update(optimizer, False)  # this gives a group's members the same gradients
+        step.undo += [begin() for begin in step.adjustments] + after_update
         if self.steps == _WATCHED_STEP and optimizer in self._finders:
             self._watch_for_overwriting(step)
 
     def _scale_rates(self, step: _Step) -> None:
         """Multiply an optimizer's learning rates by their factors, until the step ends."""
         optimizer = step.optimizer
-        # An optimizer inside another may share its groups, or have been given its rate.
-        outer_factors = {id(rate): factor for other in self._steps if other is not step for rate, factor in other.rates}
-        scales = self.scale.factors(optimizer)
-        used: list[tuple[Any, float]] = []
-        for group, profile, full_scale in zip(optimizer.param_groups, profiles(optimizer), scales, strict=True):
-            scale = self.scale.risen(optimizer, full_scale)
-            rate, factor = group.get("lr"), self.pace_factor * scale
-            outer_factor = outer_factors.get(id(rate))
-            is_scaled_already = outer_factor is not None and (scale == 1.0 or outer_factor == factor)
-            is_stretched = any(id(group) in other.stretched for other in self._steps)
-            needs_factor = not (factor == 1.0 or is_scaled_already or is_stretched)
-            missing_factor = factor / (outer_factor or 1.0) if needs_factor else 1.0
-            used.append((rate.clone() if isinstance(rate, Tensor) else rate, missing_factor))
-            if rate is None or not needs_factor:
-                continue
+        groups = zip(optimizer.param_groups, profiles(optimizer), self.scale.factors(optimizer), strict=True)
+        self._used_rates[optimizer] = [self._scale_group(step, *each) for each in groups]
+
+    def _scale_group(
+        self, step: _Step, group: dict[str, Any], profile: OptimizerProfile, full_scale: float
+    ) -> tuple[Any, float]:
+        """Apply a group's factors, and return the user's rate and all that it is multiplied by."""
+        optimizer, rate = step.optimizer, group.get("lr")
+        users_rate = rate.clone() if isinstance(rate, Tensor) else rate
+        if full_scale != 1.0 and self.scale.is_chosen(optimizer) and not self._has_weight_copies:
+            step.adjustments.append(partial(self._rare_rows.begin_step, group, profile, self.scale.counted_workers))
+        scale, slow_scale = self.scale.risen(optimizer, full_scale), 1.0
+        if self.slow_momentum.has(group):  # it takes effect slowly in any case, and cannot shorten a step
+            scale, slow_scale = min(full_scale, 1.0), max(full_scale, 1.0)
+            step.adjustments.append(partial(self.slow_momentum.begin_step, group, users_rate, slow_scale))
+        missing_factor = self._missing_factor(step, group, scale)
+        if rate is not None and missing_factor != 1.0:
             if profile.starts_proportional and scale > 1:
                 self.scale.log_once(f"{type(optimizer).__name__} {_STARTS_PROPORTIONAL}")
             # An optimizer that computes its next rate should see the user's. Its copies of the weights, and an
             # optimizer inside it, would not follow a stretched step.
-            if profile.changes_rate and not (self.copies or profile.copy_names or with_inner(optimizer)[1:]):
+            has_followers = self._has_weight_copies or profile.copy_names or with_inner(optimizer)[1:]
+            if profile.changes_rate and not has_followers:
                 step.stretch(group, missing_factor)
             else:
                 step.set(group, "lr", rate * missing_factor, missing_factor)
-                step.rates.append((group["lr"], factor))
+                step.rates.append((group["lr"], self.pace_factor * scale))
+        if rate is not None and profile.has_decoupled_decay and (missing_factor, slow_scale) != (1.0, 1.0):
             # A rate that is a tensor belongs to a compiled step, which is compiled again for each new weight decay.
-            divisor = 2 ** (round(8 * math.log2(full_scale)) / 8) if isinstance(rate, Tensor) else scale
-            for name in DECAY_NAMES:
-                if profile.has_decoupled_decay and group.get(name):
-                    step.set(group, name, group[name] / divisor, 1 / divisor)
-        self._used_rates[optimizer] = used
+            divisor = 2 ** (round(8 * math.log2(full_scale)) / 8) if isinstance(rate, Tensor) else scale * slow_scale
+            for name in filter(group.get, DECAY_NAMES):
+                step.set(group, name, group[name] / divisor, 1 / divisor)
+        return users_rate, missing_factor * slow_scale
+
+    def _missing_factor(self, step: _Step, group: dict[str, Any], scale: float) -> float:
+        """Return the factor that a group's rate still lacks. An outer optimizer may share the group, or its rate."""
+        factor = self.pace_factor * scale
+        outer_factors = {id(rate): factor for other in self._steps if other is not step for rate, factor in other.rates}
+        outer_factor = outer_factors.get(id(group.get("lr")))
+        is_scaled_already = outer_factor is not None and scale == 1.0
+        is_stretched = any(id(group) in other.stretched for other in self._steps)
+        return 1.0 if factor == 1.0 or is_scaled_already or is_stretched else factor / (outer_factor or 1.0)
 
     def _turn_off_sharding(self, step: _Step) -> None:
         name = type(step.optimizer).__name__
@@ -317,14 +402,9 @@ class Optimizers:
         if not any(each.failure or each.loses_increments for each in profiles(step.optimizer)):
             return
         trained = (tensor for tensor in held([step.optimizer]) if tensor.grad is not None and is_dense(tensor))
-        without_copy = (tensor for tensor in trained if not any(tensor in copies for copies in self.copies))
+        without_copy = (tensor for tensor in trained if not any(tensor in copies for copies in self.copies[1:]))
         if (largest := max(without_copy, key=Tensor.numel, default=None)) is not None:
             step.enter(torch.compiler.set_stance("force_eager"))  # compiled code cannot be watched
             detector = OverwriteDetector(largest).__enter__()
             # It must not see the other callbacks read the parameter, and its error must not keep them from running.
             step.undo = [detector.stop, *step.undo, partial(detector.check, step.optimizer)]
-
-
-def held(optimizers: Sequence[Optimizer]) -> list[Tensor]:
-    """Return all parameters that the optimizers hold."""
-    return [parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"]]

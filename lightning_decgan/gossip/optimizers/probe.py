@@ -205,3 +205,8 @@ def state_of(optimizers: Sequence[Optimizer], parameter: Tensor) -> list[tuple[s
 
 def _package(cls: type) -> str:
     return cls.__module__.partition(".")[0]
+
+
+def held(optimizers: Sequence[Optimizer]) -> list[Tensor]:
+    """Return all parameters that the optimizers hold."""
+    return [parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"]]

@@ -80,6 +80,7 @@ class OptimizerProfile:
         failure: why the optimizer could not be tried. The other attributes are then those of a base class, if any.
         starts_proportional: whether normalized steps are proportional at first, as when second moments start at 1.
         changes_rate: whether its steps leave another `lr` in the group than they have found there.
+        is_sparse: whether it takes only sparse gradients.
         is_adam: whether its update is exactly Adam's. Others, such as LAMB, take much smaller steps from such a state.
         has_known_moments: whether `FIRST_MOMENTS` and `SECOND_MOMENTS` in its state are what their names say.
     """
@@ -93,6 +94,7 @@ class OptimizerProfile:
     failure: str = ""
     starts_proportional: bool = False
     changes_rate: bool = False
+    is_sparse: bool = False
     is_adam: bool = False
     has_known_moments: bool = False
 
@@ -291,7 +293,9 @@ class _Trial:
         is_late = step == "normalized" and self._steps == _MANY_STEPS  # the short runs have looked proportional
         names = frozenset(dict(state))
         found = OptimizerProfile(step, is_decoupled, names, frozenset(copies), kept)
-        return replace(found, starts_proportional=is_late, changes_rate=plain.has_changed_rate)
+        return replace(
+            found, starts_proportional=is_late, changes_rate=plain.has_changed_rate, is_sparse=self.is_sparse
+        )
 
     def _kind_of_step(self, plain: _Run) -> StepKind:
         """Fit `step ~ gradient^a * rate^b`. To move as under DDP, N workers need `√N^((1 - a) / b)` times the rate."""

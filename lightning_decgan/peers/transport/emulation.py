@@ -20,7 +20,7 @@ from lightning_decgan.utils.checks import check_choice, check_number
 
 # A packet takes 1,538 bytes on the wire for 1,448 of data, and every second one is acknowledged with 90.
 _PAYLOAD_PART = 1448 / (1538 + 90 / 2)
-_TIMED_STEPS = 15
+_LEAST_TIMED_STEPS, _TIMED_STEPS = 2, 15
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,9 @@ class EmulatedLine:
     @property
     def _slowdown(self) -> float:
         """The real seconds that an emulated second takes."""
-        return statistics.median([*self._real_steps] or [self.step_seconds]) / self.step_seconds
+        # A first step, or one after a validation, may take minutes. Messages would stay queued for as long.
+        steps = self._real_steps if len(self._real_steps) >= _LEAST_TIMED_STEPS else [self.step_seconds]
+        return statistics.median_low(steps) / self.step_seconds
 
     def end_steps(self, count: int = 1) -> None:
         """Advance the clock by the steps that have passed since the last call."""

@@ -28,7 +28,7 @@ from torchmetrics import Metric, MetricCollection
 
 from lightning_decgan.compat.lightning_api import LightningModule, ProgressBar
 from lightning_decgan.gossip.optimizers.damping import DAMPING_KEY
-from lightning_decgan.gossip.optimizers.lr_scale import GROUP_KEY
+from lightning_decgan.gossip.optimizers.lr_scale import DEFAULT_KEY, GROUP_KEY
 from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, is_single_number
 from lightning_decgan.gossip.tensors.views import sample
@@ -113,7 +113,8 @@ class Attributes:
             reader.found[path] = Attribute(trainer, {"": optimizer}, "", path, type(optimizer))
             for index, group in enumerate(optimizer.param_groups):
                 # The learning rates are sent with the counters after each batch, and the parameters by their names.
-                reader.add_entries(f"{path}, group {index}", group, group, ("lr", "params", GROUP_KEY, DAMPING_KEY))
+                left_out = "lr", "params", GROUP_KEY, DEFAULT_KEY, DAMPING_KEY
+                reader.add_entries(f"{path}, group {index}", group, group, left_out)
         reader.is_thorough = False  # the large collections of the data are its samples
         sources = trainer.datamodule, getattr(trainer.train_dataloader, "dataset", None)
         for path, data in zip(DATA_PATHS, sources, strict=True):

@@ -17,7 +17,7 @@ from lightning_decgan.compat.patches import patch
 from lightning_decgan.engine.connection import refuse_to_join
 from lightning_decgan.gossip.model.consistency import declared_texts
 from lightning_decgan.gossip.model.inventory import shadow_weights
-from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.progress.clock import BatchRecord, move_schedules, read_schedules, set_rates
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, without_rest_of_storage
 from lightning_decgan.strategy import internals

@@ -261,18 +261,13 @@ class Steps:
     def clip_gradients(
         self, original: Callable[..., None], optimizer: Any, clip_val: float = 0.0, *args: Any, **kwargs: Any
     ) -> None:
-        """Clip the gradients as `gradient_clip_val` or `self.clip_gradients` asks.
-
-        One worker's gradients are noisier than DDP's mean gradient, so the same limit would cut them more. For
-        optimizers such as SGD, `lr_scale="auto"` therefore multiplies the limit by √N, with N workers.
-        """
+        """Correct the gradients for this site's data, and clip them as `gradient_clip_val` or the module asks."""
         inner = getattr(optimizer, "_optimizer", optimizer)  # unwraps a LightningOptimizer
         if clip_val:
             # With manual optimization and a scaler, only the program knows whether the gradients are still scaled.
             has_scaler = getattr(self._trainer.precision_plugin, "scaler", None) is not None
             if self._trainer.lightning_module.automatic_optimization or not has_scaler:
                 self._engine.correct_gradients(inner)
-            clip_val = clip_val * self._engine.optimizers.scale.limit_factor(inner)
         original(optimizer, clip_val, *args, **kwargs)
 
     def run_batch_end_hook(self, callback: Any, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:

@@ -18,7 +18,7 @@ from lightning_decgan.compat.lightning_api import (
     TorchElasticEnvironment,
     rank_zero_warn,
 )
-from lightning_decgan.gossip.optimizers.optimizers import held
+from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.peers.transport.place import Place
 
 _LARGE_BYTES = 1 << 20  # the user is warned if the optimizers hold more bytes of frozen parameters
