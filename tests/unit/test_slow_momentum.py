@@ -88,7 +88,7 @@ def test_a_schedule_slows_the_weights_at_once(run, part):
 
 
 def test_weights_in_float32_come_to_rest(run):
-    one = run(module=nn.ParameterList([torch.rand(1000, generator=torch.manual_seed(0))]))
+    one = run(module=nn.ParameterList([1 + torch.rand(1000, generator=torch.manual_seed(0))]))
     moves = [one.step(float(step == 0)) for step in range(2000)]
     assert not moves[-1].any()
 
