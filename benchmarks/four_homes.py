@@ -35,8 +35,8 @@ import torch
 from huggingface_hub import constants
 from photographs import Dino, Judge, real_pixels
 from PIL import Image
+from support.curves import seconds_to, smoothed
 from support.harness import ROOT, Result, WorkerFailed, make_parser, markdown_table, measure_all, say, write_report
-from support.real_gan_report import seconds_to, smoothed
 from support.shaped_network import HOME, ShapedNetwork
 from torch import Tensor
 
@@ -171,7 +171,7 @@ def speed_up(result: Result) -> float:
     """Return one machine's time divided by the homes', to the worse of their last scores. Curves are smoothed."""
     curves = [smoothed(result[name]["curve"]) for name in (ALONE, TOGETHER)]
     target = max(curve[-1][2] for curve in curves)
-    alone, together = (seconds_to(target, [*curve, curve[-1]]) for curve in curves)
+    alone, together = (seconds_to(target, curve) for curve in curves)
     return alone / together
 
 

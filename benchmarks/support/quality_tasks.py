@@ -1,8 +1,6 @@
-"""The transformer of the quality benchmark. It needs only torch, so that other libraries can train it too.
+"""The transformer of `learning.py` and `quality_rivals.py`. It needs only torch, so other libraries can train it.
 
-It has one layer and 34,000 weights, and predicts the next letter of the English dictionary in Debian's dict-gcide. The
-network is a function of weights whose first dimension is the worker, so that a simulation gets all workers' gradients
-in one call. `Transformer` is the same network as an ordinary module.
+It has one layer and 34,000 weights, and predicts the next letter of the English dictionary in Debian's dict-gcide.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-LETTERS, CONTEXT, WIDTH, HEADS = 64, 8, 48, 3
+LETTERS, CONTEXT, WIDTH, HEAD_WIDTH = 64, 8, 48, 16
 STEPS, WARMUP_STEPS, BATCH_SIZE = 3000, 50, 6
 RATES = {"best": 1.5e-3, "usual": 5e-4}
 """The learning rate that is best for one machine, and one that scripts often have."""
@@ -38,34 +36,42 @@ def draw(size: int = BATCH_SIZE, generator: torch.Generator | None = None) -> Te
     return pieces()[torch.randint(len(pieces()), (size,), generator=generator)].long()
 
 
-def initial_weights() -> list[Tensor]:
+def initial_weights(width: int = WIDTH) -> list[Tensor]:
     """Return the embeddings of letters and of positions, the layer's four matrices, and the output's matrix."""
-    layer = [(WIDTH, 3 * WIDTH), (WIDTH, WIDTH), (WIDTH, 4 * WIDTH), (4 * WIDTH, WIDTH)]
-    matrices = [nn.Linear(*shape).weight.detach().T.contiguous() for shape in [*layer, (WIDTH, LETTERS)]]
-    return [torch.randn(LETTERS, WIDTH) / 20, torch.randn(CONTEXT, WIDTH) / 20, *matrices]
+    layer = [(width, 3 * width), (width, width), (width, 4 * width), (4 * width, width)]
+    matrices = [nn.Linear(*shape).weight.detach().T.contiguous() for shape in [*layer, (width, LETTERS)]]
+    return [torch.randn(LETTERS, width) / 20, torch.randn(CONTEXT, width) / 20, *matrices]
 
 
 def loss(weights: Sequence[Tensor], batches: Tensor) -> Tensor:
     """Return the mean cross-entropy of each worker's model on its batch, `(workers, size, CONTEXT + 1)`."""
 
     def project(values: Tensor, matrix: Tensor) -> Tensor:
-        return functional.layer_norm(values, [WIDTH]).bmm(matrix)
+        return functional.layer_norm(values, [width]).bmm(matrix)
 
     letters, positions, attend, merge, widen, narrow, output = weights
+    width = letters.shape[-1]
     rows = batches[..., :-1] + LETTERS * torch.arange(len(batches)).view(-1, 1, 1)
-    stream = (functional.embedding(rows, letters.reshape(-1, WIDTH)) + positions.unsqueeze(1)).flatten(1, 2)
-    query, key, value = project(stream, attend).view(-1, CONTEXT, 3 * HEADS, WIDTH // HEADS).transpose(1, 2).chunk(3, 1)
+    stream = (functional.embedding(rows, letters.reshape(-1, width)) + positions.unsqueeze(1)).flatten(1, 2)
+    query, key, value = (
+        project(stream, attend).view(-1, CONTEXT, 3 * width // HEAD_WIDTH, HEAD_WIDTH).transpose(1, 2).chunk(3, 1)
+    )
     heads = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
     stream = stream.baddbmm(heads.transpose(1, 2).reshape_as(stream), merge)
     stream = stream.baddbmm(project(stream, widen).relu_(), narrow)
     return functional.cross_entropy(project(stream, output).view(-1, LETTERS), batches[..., 1:].flatten())
 
 
+def held_back() -> Tensor:
+    """Return 8,000 runs of letters that no training sees."""
+    text = pieces(is_held_back=True)
+    return text[:: len(text) // 8000][:8000].long()
+
+
 @torch.no_grad()
 def score(weights: Iterable[Tensor]) -> float:
     """Return one model's loss on 64,000 letters that were held back. Lower is better."""
-    text, model = pieces(is_held_back=True), [tensor[None] for tensor in weights]
-    batches = text[:: len(text) // 8000][:8000].long().split(200)
+    batches, model = held_back().split(200), [tensor[None] for tensor in weights]
     return float(sum(loss(model, batch[None]) for batch in batches) / len(batches))
 
 
@@ -82,9 +88,9 @@ def schedule(step: int, steps: int = STEPS) -> float:
 class Transformer(nn.Module):
     """One worker's model. Calling it on a batch gives the loss."""
 
-    def __init__(self) -> None:
+    def __init__(self, width: int = WIDTH) -> None:
         super().__init__()
-        self.weights = nn.ParameterList(initial_weights())
+        self.weights = nn.ParameterList(initial_weights(width))
 
     def forward(self, batch: Tensor) -> Tensor:
         return loss([tensor[None] for tensor in self.weights], batch[None])

@@ -171,33 +171,6 @@ class ShapedNetwork:
         return device
 
 
-class ShapedLoopback(ShapedNetwork):
-    """One node whose packets to 127.0.0.1 pass through the switch: for a launcher that starts all workers itself.
-
-    Args:
-        mbit: Mbit/s that all connections share, in both directions together; `None` sets no limit.
-        delay_ms: one-way delay of every packet.
-    """
-
-    def __init__(self, mbit: float | None = None, delay_ms: float = 0.0) -> None:
-        super().__init__(1, mbit, delay_ms)
-
-    def command(self, words: Sequence[str]) -> list[str]:
-        """The command that runs `words` on the node."""
-        return ["ip", "netns", "exec", self._names[0], *words]
-
-    def _make_node(self, node: int) -> int:
-        device, name, eth0 = super()._make_node(node), self._names[node], self.interface
-        # Linux drops packets with a loopback address, or with its own, on any other interface than `lo`.
-        for setting in ("route_localnet", "accept_local"):
-            _ip("netns", "exec", name, "sh", "-c", f"echo 1 > /proc/sys/net/ipv4/conf/{eth0}/{setting}")
-        # Only packets that come back from the switch are delivered; all others take the route to it.
-        _ip("-n", name, "rule", "add", "priority", "1", "iif", eth0, "lookup", "local")
-        _ip("-n", name, "rule", "del", "priority", "0")
-        _ip("-n", name, "route", "add", "127.0.0.1", "dev", eth0, "src", "127.0.0.1", "congctl", "cubic")
-        return device
-
-
 def _ip(*arguments: str, check: bool = True) -> None:
     done = subprocess.run(["ip", *arguments], capture_output=True, text=True, check=False)
     if check and done.returncode:

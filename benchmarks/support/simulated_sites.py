@@ -6,9 +6,8 @@ the package chooses for a large model on a GPU.
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict, deque
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from threading import Event
 from typing import Any
@@ -100,12 +99,6 @@ class Site:
         around = Neighborhood(worker, build_topology("one_peer_exponential", sites))
         settings = self.vector, around, self._mail, 1, Auto(), None, 0, None, origin
         self._exchange = CorrectedExchange(self.correction, Weighting, around, *settings, momentum=momentum)
-
-    def free_links_to(self, workers: Container[int]) -> None:
-        """Tell the codecs of the links to these workers that their line has no limit."""
-        for neighbor, link in self._exchange._links.items():
-            if neighbor in workers:
-                link.auto.follow(Line(math.inf, latency_seconds=0.0, step_seconds=1.0))
 
     def exchange(self, is_sending: bool) -> None:
         """Send the next message, or add the answer to the last one."""

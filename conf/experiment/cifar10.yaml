@@ -19,5 +19,7 @@ model:
     width: 16
   discriminator:
     width: 16
+data:
+  validation_fraction: 0.04  # scores compare with these 2,000 images
 trainer:
-  limit_val_batches: 1.0  # scores compare with all 5,000 validation images
+  num_sanity_val_steps: 0

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import paper
 import pytest
 import real_size
 import theory
@@ -178,25 +177,6 @@ def test_an_emulated_network_has_the_delay_and_the_rate_that_were_asked_for() ->
     assert not list(Path("/run/netns").glob(f"shaped-{os.getpid()}-*"))
 
 
-ROUND_TRIP = """
-import socket, time
-server = socket.create_server(("127.0.0.1", 0))
-began = time.perf_counter()
-socket.create_connection(server.getsockname(), timeout=10)
-print(time.perf_counter() - began)
-"""
-
-
-@pytest.mark.processes
-def test_a_shaped_loopback_delays_packets_to_its_own_address() -> None:
-    try:
-        with shaped_network.ShapedLoopback(delay_ms=30) as network:
-            seconds = subprocess.check_output(network.command([sys.executable, "-c", ROUND_TRIP]))
-    except shaped_network.NetworkUnavailable as reason:
-        pytest.skip(str(reason))
-    assert 0.060 <= float(seconds) < 5
-
-
 # ---- speed ----
 
 
@@ -216,20 +196,6 @@ def test_a_part_that_fails_leaves_the_rest_of_the_table_for_real_size(run: Any, 
     table = (tmp_path / "real_size.md").read_text()
     assert "needs copy_bytes from the part 'together'" in failed["error"]
     assert (table.count("13.7 Mbit/s"), table.count("not measured")) == (1, len(real_size.ROWS) - 1)
-
-
-# ---- the paper's comparison ----
-
-
-def test_the_manual_shows_the_lines_that_the_papers_comparison_runs() -> None:
-    page = (BENCHMARKS.parent / "docs" / "sweeps.md").read_text()
-    assert all(f"\n{line}\n" in page for line in paper.LINES.values())
-
-
-def test_the_time_of_a_run_leaves_its_validations_out() -> None:
-    # A step takes 1 s before the validation and 2 s after it, and the validation takes 100 s.
-    clock = {10: 10.0, 20: 20.0, 30: 135.0, 40: 155.0, 50: 175.0}
-    assert paper.training_seconds(clock, validations=[25, 50]) == [25.0, 75.0]
 
 
 # ---- theory ----

@@ -5,13 +5,14 @@ from functools import partial
 
 import pytest
 import torch
-from support.quality_simulation import Line
+from support.simulated_sites import gossiping
 from torch import nn
 from torch.optim import Adam, AdamW
 
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.exchange.forecast import Forecast
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
+from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Fragments, Span
 from lightning_decgan.optim import OptimisticAdam
@@ -74,21 +75,20 @@ def test_other_messages_hold_the_present_weights(case):
     assert not forecast_in_updates(**WITHOUT_FORECAST[case]).any()
 
 
-def test_on_noisy_gradients_workers_stay_closer_and_their_mean_is_the_same():
+def test_on_noisy_gradients_workers_stay_closer_and_their_mean_is_the_same(monkeypatch):
     def train(has_forecast):
+        if not has_forecast:
+            monkeypatch.setattr(Momentum, "has_steps", False)
         torch.manual_seed(0)
         rows = torch.zeros(2, 15 * BLOCK, dtype=torch.float64)
-        modules = nn.ModuleList(nn.ParameterList([row]) for row in rows)
-        optimizers = [Adam(modules.parameters())]
-        with closing(Optimizers(modules, optimizers.copy)) as hooks:
-            hooks.is_training = True
-            line = Line(modules, optimizers, 0.15, False, hooks.momentum if has_forecast else None)
-            for step in range(1, 100):
-                for parameter in modules.parameters():
-                    parameter.grad = torch.randn_like(parameter)
-                optimizers[0].step()
-                line.end_step(step)
-                hooks.momentum.end_batch()
+        modules = [nn.ParameterList([row]) for row in rows]
+        optimizers = [[Adam(module.parameters())] for module in modules]
+        with gossiping(modules, optimizers, 0.15, is_corrected=False) as gossip:
+            for _ in range(100):
+                for module, (optimizer,) in zip(modules, optimizers, strict=True):
+                    module[0].grad = torch.randn_like(module[0])
+                    optimizer.step()
+                gossip()
         return rows
 
     ahead, plain = train(True), train(False)

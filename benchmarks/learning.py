@@ -1,0 +1,191 @@
+"""How soon do machines on a slow line learn, beside one machine, DDP and the other baselines?
+
+    python benchmarks/learning.py --cifar FOLDER
+
+Every run is `decgan train experiment=cifar10`, or `decgan compare` of a script in `support/`, on an emulated network.
+A line is given in the bits that it carries for each weight and step. Times are whole: they end with the mean of all
+workers. Every machine has the same batch size, and gossip has its defaults unless a row says otherwise.
+
+speed-up   The GAN with SOAP on 4 and 16 machines. DDP's network is infinitely fast. The target is the worst last score
+           of one machine, DDP and gossip.
+baselines  The same GAN on four machines. Each method keeps the better of its settings, by the first seed's score
+           after `_CHOSEN_AT_SECONDS`. The target is the worse of gossip's last score and that of its best rival.
+adam       Two GANs with Adam, after as many steps as one machine.
+worth      The transformers and a fine-tuning, whose learning rate falls to zero. Machines are worth 2 if one machine
+           needs twice their time for the same loss, in a run that is planned for that length.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import statistics
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+from support.curves import Curve, score_after, seconds_to, smoothed
+from support.harness import Result, group, make_parser, markdown_table, mean_and_range, measure_all, write_report
+from support.learning_runs import DDP, GOSSIP, SINGLE, TASKS, measure
+
+SLOW, FAST, GAN, RATE = 0.15, 5.0, "GAN with SOAP", 1e-3
+_CHOSEN_AT_SECONDS = 600
+
+Run = Callable[[Sequence[Result]], list[Result]]
+"""Returns the results of some cases, and measures those that are missing."""
+
+
+def case(
+    task: str, method: str, workers: int, steps: int, rate: float, seed: int, bits: float = SLOW, options: str = ""
+) -> Result:
+    """Return what tells a run from the others."""
+    return locals()
+
+
+def gan(method: str, seed: int, workers: int = 4, rate: float = RATE, bits: float = SLOW, options: str = "") -> Result:
+    """Return a run of the GAN with SOAP. Methods that the line slows down most need few steps to lose."""
+    if method == SINGLE:
+        return case(GAN, method, 1, 5000, rate, seed, options="validate_every_steps=500")
+    steps = 1000 if workers == 16 else 1500
+    if method in ("ddp_fp16", "gossip_textbook", "ddp_powersgd") and bits == SLOW:
+        steps, options = 100, "validate_every_steps=50"
+    elif method in ("ddp_fp16", "gossip_textbook") or (method, bits) == (DDP, FAST):
+        steps = 750
+    return case(GAN, method, workers, steps, rate, seed, bits, options)
+
+
+def speed_up(run: Run) -> str:
+    """Return the table of gossip's speed-up beside DDP's."""
+    rows = []
+    for workers, seeds in ((4, (1, 2, 3)), (16, (1, 2))):
+        found = []
+        for seed in seeds:
+            single, ddp, gossip = (
+                smoothed(result["curve"])
+                for result in run([gan(each, seed, workers) for each in (SINGLE, DDP, GOSSIP)])
+            )
+            ddp = [[steps, steps * TASKS[GAN].step_ms / 1e3, score] for steps, _, score in ddp]
+            target = max(curve[-1][2] for curve in (single, ddp, gossip))
+            of_gossip, of_ddp = (seconds_to(target, single) / seconds_to(target, curve) for curve in (gossip, ddp))
+            found.append([gossip[-1][2], ddp[-1][2], of_gossip, of_ddp, of_gossip / of_ddp])
+        digits = 1, 1, 2, 2, 2
+        rows.append([str(workers), str(gossip[-1][0]), *map(mean_and_range, zip(*found, strict=True), digits)])
+    heading = ["machines", "steps", "score: gossip", "DDP", "speed-up: gossip", "DDP", "gossip's share of it"]
+    return markdown_table(heading, rows)
+
+
+def settings_of(method: str, bits: float) -> list[Result]:
+    """Return the settings that a method tries: two learning rates, and local SGD also a shorter interval."""
+    if method not in ("local_sgd", "diloco"):
+        return [{"rate": rate} for rate in (RATE, 2 * RATE)]
+    every, shorter = (250, 125) if bits == SLOW else (25, 10)
+    other_rate = 2 * RATE if method == "local_sgd" else RATE / 4  # DiLoCo's momentum lengthens the steps
+    pairs = (RATE, every), (other_rate, every), (RATE, shorter)
+    return [{"rate": rate, "options": f"strategy.every={steps}"} for rate, steps in pairs]
+
+
+def baselines(run: Run) -> str:
+    """Return the table of all methods' times to one score, on both lines."""
+    rows = []
+    for bits in (SLOW, FAST):
+        curves, chosen = {}, {}
+        for method in (GOSSIP, SINGLE, "local_sgd", "diloco", "ddp_powersgd", "ddp_fp16", "gossip_textbook", DDP):
+            # What these methods learn does not depend on the line, so the faster one chooses for both.
+            line = FAST if method.startswith(("ddp", "gossip_")) else bits
+            tried = settings_of(method, line)
+            results = run([gan(method, 1, bits=line, **each) for each in tried])
+            best = int(np.argmin([score_after(_CHOSEN_AT_SECONDS, result["curve"]) for result in results]))
+            results = run([gan(method, seed, bits=bits, **tried[best]) for seed in (1, 2)])
+            curves[method] = smoothed(np.mean([result["curve"] for result in results], axis=0).tolist())
+            chosen[method] = " ".join(map(str, tried[best].values())), results[0]["sent"]
+        rows += _race(bits, curves, chosen)
+    heading = ["bits", "method", "rate", "sent (bits)", "last score", "after (s)", "target", "reached after (s)"]
+    return markdown_table([*heading, "times gossip's time"], rows)
+
+
+def _race(bits: float, curves: dict[str, Curve], chosen: dict[str, tuple[str, float]]) -> list[list[str]]:
+    target = max(curves[GOSSIP][-1][2], min(curve[-1][2] for method, curve in curves.items() if method != GOSSIP))
+    gossip_seconds, rows = seconds_to(target, curves[GOSSIP]), []
+    for method, curve in curves.items():
+        (_, whole_seconds, score), seconds = curve[-1], seconds_to(target, curve)
+        reached = [f"{seconds:,.0f}", f"{seconds / gossip_seconds:.2f}"]
+        if seconds == math.inf:
+            reached = ["not reached", f"over {whole_seconds / gossip_seconds:.1f}"]
+        rate, sent = chosen[method]
+        rows.append([f"{bits:g}", method, rate, f"{sent:.3g}", f"{score:.1f}", f"{whole_seconds:,.0f}"])
+        rows[-1] += [f"{target:.1f}", *reached]
+    return rows
+
+
+def adam(run: Run) -> str:
+    """Return the table of the GANs with Adam. A score is the mean of a run's last third."""
+    rows = []
+    for task, steps, rate in (("GAN with Adam", 1500, 1e-3), ("tutorial's GAN", 3000, 2e-4)):
+        for method, workers in ((SINGLE, 1), (GOSSIP, 2), (GOSSIP, 4), (DDP, 4)):
+            results = run([case(task, method, workers, steps, rate, seed) for seed in (1, 2, 3)])
+            late = [[score for at, _, score in each["curve"] if at > 2 * steps / 3] for each in results]
+            rows.append([task, f"{rate:g}", method, str(workers), mean_and_range([*map(statistics.fmean, late)], 1)])
+    return markdown_table(["task", "rate", "method", "machines", "score"], rows)
+
+
+def worth(run: Run) -> str:
+    """Return the table of what machines are worth."""
+    plain = "--no-slow-momentum"
+    forms = [(GOSSIP, 4, SLOW, ""), (GOSSIP, 16, SLOW, ""), (GOSSIP, 4, 1.0, ""), (GOSSIP, 16, 1.0, "")]
+    forms += [(GOSSIP, 4, SLOW, plain), (GOSSIP, 16, SLOW, plain), (DDP, 4, SLOW, ""), (DDP, 16, SLOW, "")]
+    studies = (  # each with its steps, its rate, its seeds, how many times as long one machine trains, and its forms
+        ("transformer", 3000, 1.5e-3, (1, 2), (1, 2, 4, 10), forms),
+        ("wide transformer", 3000, 1.5e-3, (1,), (1, 2, 4, 10), [each for each in forms if each[1:3] == (16, SLOW)]),
+        ("fine-tuning", 800, 3e-3, (1,), (1, 2), [(GOSSIP, 2, SLOW, ""), (DDP, 2, SLOW, "")]),
+    )
+    rows = []
+    for task, steps, rate, seeds, lengths, its_forms in studies:
+        alone = run([case(task, SINGLE, 1, times * steps, rate, seed) for times in lengths for seed in seeds])
+        losses = [statistics.fmean(each["curve"][-1][2] for each in same) for same in group(alone, "steps").values()]
+        rows += [
+            [task, SINGLE, "1", "", f"{loss:.3f}", *[str(times)] * 2]
+            for times, loss in zip(lengths, losses, strict=True)
+        ]
+        for method, workers, bits, options in its_forms:
+            results = run([case(task, method, workers, steps, rate, seed, bits, options) for seed in seeds])
+            _, seconds, loss = np.mean([each["curve"][-1] for each in results], axis=0)
+            in_steps = math.exp(np.interp(-loss, np.negative(losses), np.log(lengths)))
+            bound = "under " if loss > losses[0] else "over " if loss < losses[-1] else ""
+            in_time = in_steps * steps * TASKS[task].step_ms / 1e3 / seconds
+            score = mean_and_range([each["curve"][-1][2] for each in results], 3)
+            rows.append([task, f"{method} {options}", str(workers), f"{bits:g}", score])
+            rows[-1] += [f"{bound}{in_steps:.2f}", f"{bound}{in_time:.2f}"]
+    return markdown_table(["task", "method", "machines", "bits", "loss", "worth in steps", "in whole time"], rows)
+
+
+STUDIES = {"speed-up": speed_up, "baselines": baselines, "adam": adam, "worth": worth}
+
+
+def runner(options: argparse.Namespace) -> Run:
+    """Return a `Run` that keeps all results in one file, so that studies share their runs."""
+
+    def run(cases: Sequence[Result]) -> list[Result]:
+        results = measure_all(cases, partial(measure, cifar=options.cifar), options, together=options.together)
+        options.resume = True
+        found = [result for each in cases for result in results if each.items() <= result.items()]
+        if len(found) < len(cases):
+            raise SystemExit("a run has failed; --resume tries it again")
+        return found
+
+    return run
+
+
+def main() -> None:
+    """Measure, and write the tables."""
+    parser = make_parser(__doc__, "learning")
+    parser.add_argument("--cifar", type=Path, required=True, help="the folder with CIFAR-10")
+    parser.add_argument("--studies", nargs="+", choices=STUDIES, default=[*STUDIES])
+    parser.add_argument("--together", type=int, default=1, help="runs at a time; their times are emulated")
+    options = parser.parse_args()
+    run = runner(options)
+    write_report("\n\n".join(f"## {name}\n\n{STUDIES[name](run)}" for name in options.studies), options)
+
+
+if __name__ == "__main__":
+    main()
