@@ -584,7 +584,7 @@ class Engine:
         mesh = self.peers.mesh
         is_paused = False
         while True:
-            if mesh.members.own.state is State.ACTIVE and self.group.is_leader:
+            if mesh.members.own.state is State.ACTIVE and self.group.is_leader and not self.joiner.leave_if_stranded():
                 self.joiner.serve()
             own = {"is_evicted": mesh.members.own.state is State.JOINING, "must_pause": self._must_pause()}
             reports = self.group.gather("the end of a batch", own, is_patient=True)

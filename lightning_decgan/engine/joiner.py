@@ -5,7 +5,10 @@
    rounded, or has no weights if the worker's own are recent.
 3. It announces a batch that the run will reach shortly, and is a member from that batch on.
 4. Unless its weights are exact and fresh, they count for nothing until gossip has replaced them
-(`gossip/progress/freshness.py`).
+   (`gossip/progress/freshness.py`).
+
+If all workers with fresh weights are lost before then, it is *stranded*: its weights lack steps that it has counted. So
+it joins again, and if it finds nobody to copy from, it goes back to the step of its weights.
 
 The members of a group go through these steps together. Their leader downloads one copy, and passes it on.
 """
@@ -15,7 +18,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.replicas import Replicas
@@ -27,7 +30,7 @@ from lightning_decgan.gossip.joining.fetching import Copy, Fetcher
 from lightning_decgan.gossip.joining.front_end import Training, device_of
 from lightning_decgan.gossip.joining.server import Age, CopyServer
 from lightning_decgan.gossip.model.inventory import named_tensors
-from lightning_decgan.gossip.progress.clock import Clock
+from lightning_decgan.gossip.progress.clock import BatchRecord, Clock
 from lightning_decgan.gossip.progress.freshness import Freshness, FreshnessWatch
 from lightning_decgan.gossip.progress.pacing import Pacing
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
@@ -38,6 +41,7 @@ from lightning_decgan.malloc import release_freed_memory
 from lightning_decgan.peers import RunEnded
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.membership.members import State
+from lightning_decgan.peers.protocols.transfer import is_over
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.waits import Wait, waiting
@@ -72,8 +76,19 @@ class EngineParts(Protocol):
         """Start anew to look for tensors that change without gossiping."""
 
 
+class _Bookmark(NamedTuple):
+    """The record of the step whose weights a worker has joined with, and what takes its program back there."""
+
+    record: BatchRecord
+    restore: Callable[[BatchRecord], None]
+
+
 class Joiner:
-    """Lets a worker join the run, and lets others join through it."""
+    """Lets a worker join the run, and lets others join through it.
+
+    Attributes:
+        own_record: returns the progress from which the run goes on if this joining worker finds that it is alone.
+    """
 
     def __init__(self, worker: EngineParts, training: Training, watch: FreshnessWatch) -> None:
         self._worker = worker
@@ -82,10 +97,17 @@ class Joiner:
         self._watch = watch
         self._mesh = worker.peers.mesh
         self._server = CopyServer(self._mesh, training, self._origin, worker.sharing)
+        self._bookmark = _Bookmark(BatchRecord(), lambda record: None)
+        self.own_record: Callable[[], BatchRecord] = training.batch_record
 
     @property
     def _steps(self) -> int:
         return self._worker.gossiper.totals.steps
+
+    @property
+    def _is_stranded(self) -> bool:
+        """Whether that is why this worker joins again. Of a group, only the leader knows."""
+        return self._mesh.members.own.reason == entry.STRANDED
 
     def serve(self) -> None:
         """Send the training state to the workers that have asked for it. Call this between two batches."""
@@ -94,6 +116,14 @@ class Joiner:
         # but only the model's own tensors can be rounded or left out.
         with self._worker.peers.world.solo(), self._worker.consensus.set_aside():
             self._server.serve(Age(self._steps, freshness.amount, freshness.is_stale))
+
+    def leave_if_stranded(self) -> bool:
+        """Make this worker join again if it is stranded, and return whether it is. Call this between two batches."""
+        if not self._watch.is_stranded() or is_over(self._mesh):
+            return False
+        with self._mesh.changed:
+            self._mesh.join_again(entry.STRANDED)
+        return True
 
     @waiting(Wait.JOINING)
     def join(self, about: Mapping[str, Any] | None = None) -> None:
@@ -109,7 +139,7 @@ class Joiner:
                 entry.check_consistency(mesh, about)
                 self._check_broadcasts()
             else:
-                if worker.group.is_leader:
+                if worker.group.is_leader and not self._is_stranded:
                     reason = mesh.members.own.reason
                     _log.warning("worker %d was evicted: %s. It joins the others again.", mesh.worker, reason)
                 entry.wait_for_own_side(mesh)
@@ -151,7 +181,8 @@ class Joiner:
         worker = self._worker
         freshness = self._worker.freshness
         clock = self._worker.clock
-        clock.begin_anew(self._training.batch_record)
+        self.own_record = self._training.batch_record
+        clock.begin_anew(self.own_record)
         worker.pacing.let_others_go_ahead()
         worker.publish_status()
         worker.gossiper.forget()
@@ -159,16 +190,26 @@ class Joiner:
         if not is_new:
             steps_apart = freshness.steps - self._mesh.members.shared_steps
         step_before = self._steps
+        was_catching_up, is_stranded = worker.group.decide(
+            "the start of a join", lambda: (freshness.is_catching_up, self._is_stranded)
+        )
+        if not is_new and not was_catching_up:
+            self._bookmark = _Bookmark(self._training.batch_record(), self._training.remember_program())
         age = self._copy(is_new, steps_apart)
         if age is not None:
             freshness.amount = age.amount
+            self._bookmark = _Bookmark(BatchRecord(*age.record), self._training.remember_program())
+        elif is_stranded and not worker.group.decide("a look for sources", lambda: bool(entry.sources(self._mesh))):
+            self._go_back()
         freshness.is_stale = True
         self._watch.publish()
         worker.peers.world.refresh()  # this worker may have another number
         worker.exchanges.renew()
         worker.publish_status()
         self.announce_first_batch()
-        freshness.is_stale = age is None or age.is_stale or clock.furthest.steps > age.step + _FRESH_STEPS
+        lacks_steps = clock.furthest.steps > self._bookmark.record.steps + _FRESH_STEPS
+        freshness.is_stale = age is None or age.is_stale or lacks_steps
+        freshness.is_catching_up = freshness.is_stale and (lacks_steps or bool(entry.sources(self._mesh)))
         self._watch.compare(self._steps)
         worker.replicas.begin_anew()
         worker.replicas.broadcast("the end of a join", None)
@@ -178,6 +219,16 @@ class Joiner:
                 f" others have trained as much or more. It takes their weights of step {clock.furthest.steps}"
             )
             worker.events.add("dropped", step_before, None, detail)
+
+    def _go_back(self) -> None:
+        """Take the program back to the step whose weights this worker has joined with."""
+        record, restore = self._bookmark
+        if self._worker.group.is_leader:
+            text = "worker %d goes back from step %d to step %d, whose weights it has joined with: %s"
+            _log.warning(text, self._mesh.worker, self._steps, record.steps, entry.STRANDED)
+        restore(record)
+        self.own_record = lambda: record
+        self._worker.clock.begin_anew(self.own_record)
 
     def _copy(self, is_new: bool, steps_apart: int) -> Age | None:
         """Load as much of the run's state as this worker needs; returns the age of its new weights, if it has any."""
@@ -212,8 +263,12 @@ class Joiner:
         own_step_seconds = worker.roster.stopwatch.work.seconds
         missed_seconds = abs(worker.clock.furthest.steps - self._steps) * worker.roster.step_seconds
         away_seconds = max(missed_seconds, steps_apart * own_step_seconds)
-        if members.own.run and away_seconds <= members.timeout / 2 + 3 * own_step_seconds:
+        was_away_briefly = away_seconds <= members.timeout / 2 + 3 * own_step_seconds
+        if members.own.run and was_away_briefly and not self._is_stranded:
             return None
         is_recent = bool(members.own.run) and not is_new and away_seconds <= _RECENT_SECONDS
         fetcher = Fetcher(self._mesh, self._training, self._origin, worker.sharing, worker.interrupt)
-        return fetcher.take(is_new, is_recent)
+        copy = fetcher.take(is_new, is_recent)
+        while copy is None and self._is_stranded and entry.wait_for_older_stranded(self._mesh):
+            copy = fetcher.take(is_new, is_recent)
+        return copy

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from typing import Any
 
 import torch
@@ -109,6 +110,18 @@ class PlainLoop:
             weights = self._sharing.between_sites(False).select(weights)
         weights = completed(weights, self._module.state_dict())
         self.load_state_dict(copy | {"state_dict": weights})
+
+    def remember_program(self) -> Callable[[BatchRecord], None]:
+        """Return a function that restores the schedulers' present state, and moves the loop to a record."""
+        kept = {id(each): each for each in (self._module, *self._optimizers, *self.schedulers)}
+        states = deepcopy([scheduler.state_dict() for scheduler in self.schedulers], kept)
+
+        def restore(record: BatchRecord) -> None:
+            for scheduler, state in zip(self.schedulers, states, strict=False):
+                scheduler.load_state_dict(state)
+            self.move_to(record)
+
+        return restore
 
     def refuse_if_lacking(self) -> None:
         """End a worker that has joined, and would train without a buffer that the run has changed."""

@@ -164,19 +164,11 @@ class Crashes:
                 assert torch.equal(one.module.weight, other.module.weight), "workers end with different weights"
 
     def _check_steps(self):
-        """A dead worker takes its last few steps with it, so the weights may fall behind the step, but never leap.
-
-        The exception is a worker that has begun to train on an old copy, and loses all others before it has caught up.
-        """
+        """A dead worker takes its last few steps with it, so the weights may fall behind the step, but never leap."""
         most_missing = 0.0
-        excused = set()
-        for climber in self.climbers:
-            pairs = itertools.pairwise(climber.batches)
-            excused |= {after for before, after in pairs if before.is_stale and after.workers < before.workers}
         for batch in sorted(batch for climber in self.climbers for batch in climber.batches if not batch.is_stale):
             missing = batch.step - batch.height
-            is_whole = missing < most_missing + LAG_STEPS or batch in excused
-            assert is_whole, f"the weights lack {missing:.0f} steps in {batch}"
+            assert missing < most_missing + LAG_STEPS, f"the weights lack {missing:.0f} steps in {batch}"
             most_missing = max(most_missing, missing)
 
     def _check_beginnings(self):

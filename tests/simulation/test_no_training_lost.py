@@ -1,14 +1,19 @@
 """No sleep, split or newcomer sets a run back in silence."""
 
 import re
+import time
 from functools import partial
 
 import pytest
 import torch
+from lightning.pytorch import LightningModule
 from lightning.pytorch.plugins import TorchCheckpointIO
+from torch.utils.data import DataLoader
 
+from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.peers import GivenUp, RunEnded
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
+from tests.distributed.models import make_trainer
 from tests.simulation.climbers import Climber, together
 from tests.simulation.runners import simulated
 
@@ -74,16 +79,80 @@ def test_a_newcomers_old_copy_counts_neither_in_gossip_nor_in_the_last_mean(lab,
     assert friend.batches[-1].is_stale == (line == "the run ends")
 
 
+@pytest.mark.parametrize(
+    ("epoch_samples", "devices", "is_group"), [(0, 1, False), (0, 2, False), (1000, 2, False), (12, 2, True)]
+)
 @simulated
-def test_a_newcomer_that_is_left_alone_with_its_old_copy_says_what_is_missing(lab):
-    first = Climber(lab, 60, 0.5, size=50_000).start(mbit=0.4)
+def test_newcomers_that_are_left_with_an_old_copy_go_back_to_its_step(lab, epoch_samples, devices, is_group):
+    program = {"size": 50_000, "epoch_samples": epoch_samples, "settings": {"group_devices": is_group}}
+    first = Climber(lab, 60, 0.5, **program).start(mbit=0.4)
     lab.wait(3)
-    friend = Climber(lab, 60, 0.5, size=50_000).start(first, mbit=0.4)
-    lab.until(lambda: friend.batches)
+    friends = [Climber(lab, 60, 0.5, **program) for _ in range(devices)]
+    workers = lab.run_several([friend.train for friend in friends], lab.network.add(mbit=0.4), first.machine)
+    lab.until(lambda: all(friend.batches for friend in friends))
     first.worker.kill()
     lab.finish()
-    (line,) = friend.worker.said("set_back")
-    assert int(re.search(r"about (\d+) steps", line)[1]) == pytest.approx(60 - friend.height, abs=4)
+    assert all(worker.has_succeeded for worker in workers)
+    assert sum(len(worker.said("goes back from step")) for worker in workers) == 1
+    missing = friends[0].batches[0].step - friends[0].batches[0].height
+    assert missing > 15
+    (line,) = workers[0].said("set_back")
+    assert int(re.search(r"about (\d+) steps", line)[1]) == pytest.approx(missing, abs=4 * devices)
+    for friend in friends:
+        assert all(batch.is_stale or batch.height > batch.step - 3 for batch in friend.batches)
+        assert friend.height == pytest.approx(62, abs=4)  # they keep the few steps that they had trained themselves
+
+
+class Counting(LightningModule):
+    """Counts its steps in an attribute, and in a schedule."""
+
+    def __init__(self, has_trained):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(50_000, dtype=torch.float64))
+        self.count, self.has_trained = 0, has_trained
+
+    def training_step(self, batch=None, number=None):
+        self.has_trained()
+        self.count += 1
+        time.sleep(0.5)
+        return self.weight.sum()
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), lr=1.0)
+        return [optimizer], [{"scheduler": torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9), "interval": "step"}]
+
+
+def count_with_trainer(module):
+    trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_steps=40)
+    trainer.fit(module, DataLoader(torch.zeros(12)))
+    assert module.count == 40
+    return trainer.lr_scheduler_configs[0].scheduler
+
+
+def count_with_node(module):
+    (optimizer,), (config,) = module.configure_optimizers()
+    with Node(module, [optimizer], schedulers=[config["scheduler"]]) as node:
+        while node.progress < 40:
+            module.training_step().backward()
+            optimizer.step()
+            config["scheduler"].step()
+            node.step()
+    return config["scheduler"]
+
+
+@pytest.mark.parametrize("count", [count_with_trainer, count_with_node])
+@simulated
+def test_the_schedule_and_the_attributes_go_back_with_the_step(lab, count):
+    steps = []
+    first = lab.run(lambda: count(Counting(bool)), lab.network.add(mbit=0.4))
+    lab.wait(3)
+    friend = lab.run(lambda: count(Counting(lambda: steps.append(1))), lab.network.add(mbit=0.4), first.machine)
+    lab.until(lambda: steps)
+    first.kill()
+    lab.finish()
+    assert friend.said("goes back from step")
+    assert friend.result.last_epoch == 40
+    assert friend.result.get_last_lr() == [pytest.approx(0.9**40)]
 
 
 @pytest.mark.parametrize("who", [0, 1])

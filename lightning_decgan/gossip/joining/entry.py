@@ -20,6 +20,9 @@ from lightning_decgan.peers.rendezvous.election import check_run_lives
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.mesh import Mesh
 
+STRANDED = "the workers with fresh weights were lost before it had caught up with them"
+"""The reason in the row of a worker that joins again in order to go back to the step of its weights."""
+
 
 def check_consistency(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
     """Compare what this worker trains with the run; if they differ, report the differences to both and refuse."""
@@ -55,6 +58,17 @@ def wait_for_own_side(mesh: Mesh) -> None:
     """
     with mesh.changed:
         mesh.changed.wait_for(lambda: not mesh.members.is_disputed, mesh.members.timeout)
+
+
+def wait_for_older_stranded(mesh: Mesh) -> bool:
+    """Wait while an older worker is stranded too, as only one may go back; return whether there is a source now."""
+
+    def older() -> list[int]:
+        stranded = (row for row in mesh.members.living if row.state is State.JOINING and row.reason == STRANDED)
+        return [row.number for row in stranded if row.number < mesh.members.own.number]
+
+    mesh.wait(lambda: sources(mesh) or not older(), older, "to go back to the step of its weights")
+    return bool(sources(mesh))
 
 
 def announce_first_batch(

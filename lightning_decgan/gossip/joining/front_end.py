@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 import torch
@@ -32,6 +32,9 @@ class Training(Protocol):
 
     def take_over(self, copy: dict[str, Any], is_new: bool) -> None:
         """Load the result of `copy`; `is_new` is false if this worker has trained in the run before."""
+
+    def remember_program(self) -> Callable[[BatchRecord], None]:
+        """Return a function that takes the program back to now, whose record it is given. The weights stay."""
 
 
 def device_of(training: Training) -> torch.device:

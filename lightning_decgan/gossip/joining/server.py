@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pickle import PicklingError
@@ -41,11 +41,12 @@ _EXACT_SECONDS, _FAST_BYTES_A_SECOND = 5.0, 50e6
 
 
 class Age(NamedTuple):
-    """The step at which a copy was made, and the fields of the same names in its worker's `Freshness`."""
+    """The step at which a copy was made, two fields of its worker's `Freshness`, and those of its batch record."""
 
     step: int = 0
     amount: float = 0.0
     is_stale: bool = False
+    record: Sequence[Any] = ()
 
 
 class Request(NamedTuple):
@@ -105,7 +106,7 @@ class CopyServer:
             is_private = self._sharing.is_private()
             module, copy = training.modules()[0], training.copy()
             copy[UNSAVED_KEY] = find_unsaved(module, copy["state_dict"], self._sharing.kept_buffers(module))
-            state = {"training": copy, "age": [*age]}
+            state = {"training": copy, "age": [*age._replace(record=[*training.batch_record()])]}
             if request.origin_digest != origin.digest():  # before the first step they equal the current weights
                 state["origin"] = origin.tensors if age.step else {}
             devices = {each.device for each in module.parameters()}

@@ -39,11 +39,14 @@ class Freshness:
         gap: by how much it differed from the neighbour's in the last swap. On a slow line that may be much more.
         steps: the steps that this worker has trained itself.
         is_stale: whether gossip has yet to replace this worker's weights.
+        is_catching_up: whether they have been stale since it joined. If all fresh weights are lost meanwhile, its
+            own do not count as fresh until it has gone back to their step (`engine/joiner.py`).
     """
 
     def __init__(self) -> None:
         self.amount, self.per_step, self.tolerance = 0.0, 1.0, math.inf
         self.gap, self.steps, self.is_stale = 0.0, 0, False
+        self.is_catching_up = False
 
     def count_step(self, factor: float) -> None:
         """Count a step that this worker has trained, with this factor on its learning rates for its pace."""
@@ -75,6 +78,7 @@ class FreshnessWatch:
                 " its own, and with them what it has trained since then",
                 self._mesh.worker,
             )
+        self._own.is_catching_up &= self._own.is_stale
         if time.perf_counter() - self._last_time > TICK_SECONDS / 2:
             self.compare(step)
         self.publish()
@@ -92,8 +96,9 @@ class FreshnessWatch:
             self._measure()
             others = [row.trained for row in self._others()]
             lost = {name: self._mesh.members.rows[name] for name in self._mesh.members.lost}
-        if all(own.amount >= other.amount + (0.0 if other.is_stale else own.tolerance) for other in others):
-            own.is_stale = False
+        is_best = all(own.amount >= other.amount + (0.0 if other.is_stale else own.tolerance) for other in others)
+        if is_best and not self.is_stranded():
+            own.is_stale = own.is_catching_up = False
         newly_lost = [row for name, row in lost.items() if name not in self._known_losses and self._is_comparable(row)]
         self._known_losses = set(lost)
         if best := max(newly_lost, key=lambda row: row.trained.amount, default=None):
@@ -104,6 +109,13 @@ class FreshnessWatch:
                     f" {missing / own.per_step:.0f} steps of training more than those with which the run goes on"
                 )
                 self._events.add("set_back", step, best.number, detail)
+
+    def is_stranded(self) -> bool:
+        """Whether this worker has not caught up since it joined, and no worker with fresh weights is left."""
+        if not (self._own.is_catching_up and self._own.is_stale):
+            return False
+        with self._mesh.changed:
+            return all(row.trained.is_stale for row in self._others())
 
     def counts_in_mean(self) -> bool:
         """Whether this worker's weights hold about as much training as the best ones."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -20,6 +20,7 @@ from lightning_decgan.gossip.model.inventory import shadow_weights
 from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.progress.clock import BatchRecord, move_schedules, read_schedules, set_rates
 from lightning_decgan.gossip.sharing.policy import SharingPolicy, without_rest_of_storage
+from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_filter, site_paths
 from lightning_decgan.strategy.checkpoints.format import with_plain_settings
@@ -201,6 +202,11 @@ class TrainerAdapter:
             ],
         }
         return with_plain_settings(program) | {"state": self.state_transfer.describe(room_bytes)}
+
+    def remember_program(self) -> Callable[[BatchRecord], None]:
+        """Return a function that restores the present `describe_program`. The loop then moves the counters."""
+        packed = pack(self.describe_program(COPY_BYTES))
+        return lambda record: self.take_over_program(unpack(packed))
 
     def _logged_values(self, sharing: SharingPolicy) -> dict[str, Any]:
         """Return the last logged values that may be sent. Between sites these are the monitored ones."""

@@ -320,7 +320,7 @@ class AsynchronousSteps(Steps):
         """Wait for this worker's join state. If all others have gone meanwhile, make one from the furthest record."""
         if (join_state := self._join_states.wait()) is not None:
             return join_state
-        own_record = self._adapter.batch_record()
+        own_record = self._engine.joiner.own_record()
         self._engine.clock.drop_lost_progress()
         furthest = BatchRecord._make(self._group.decide("a look at the run", lambda: self._engine.clock.furthest))
         record = furthest if furthest.position > own_record.position else own_record
