@@ -26,7 +26,7 @@ from lightning_decgan.data.folder.left_out import listed
 from lightning_decgan.gan.networks.r3gan import halve_as_in
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.journal import Note
-from lightning_decgan.runs.embedded import CLASSES_KEY, SPLIT_KEY, TABLE_KEY
+from lightning_decgan.runs.embedded import CLASSES_KEY, SITES_KEY, SPLIT_KEY, TABLE_KEY
 from lightning_decgan.runs.image_record import ImageRecord, contents_of, match_classes
 from lightning_decgan.runs.migration import has_other_split, stored_classes, upgrade
 from lightning_decgan.runs.trained import version_advice
@@ -61,6 +61,7 @@ class Changes:
         with open_dict(config):
             self.lines = upgrade(config, self._content)
         self.has_other_images, self.earlier_split = False, ""
+        self.has_sites = SITES_KEY in self._content
 
     def check_length(self) -> None:
         """Refuse a run that would end before it begins."""

@@ -447,8 +447,7 @@ class DecentralizedGANModule(LightningModule, Objective):
             self._has_checked_range = True
         if self.mirror:
             real = mirror_half(real)
-        if labels is not None:
-            real, labels = self.class_replay.mix(self, real, labels)
+        real, labels = self.class_replay.mix(self, real, labels)
 
         optimizers: list[Optimizer] = self.optimizers()  # type: ignore[assignment]
         discriminator_optimizer = self._on_turn(optimizers[0], self.discriminator_every_steps)

@@ -1,4 +1,4 @@
-"""Keeps a conditional GAN from forgetting the classes whose real images are gone."""
+"""Keeps a GAN from forgetting the classes or sites whose real images are gone."""
 
 from __future__ import annotations
 
@@ -15,6 +15,9 @@ _MOST_SHARE = 0.5  # of a batch, so that the remaining images keep being learnt
 
 class Replay:
     """Replaces some images of each batch by those that a frozen copy of the generator draws of the absent classes.
+
+    A GAN without a `class_table` cannot be asked for those. Its copy draws from all that it has learned, with the
+    labels of the replaced images, so only a part of them looks like the absent ones.
 
     Attributes:
         shares: the absent classes, each with its share of all samples.
@@ -33,17 +36,22 @@ class Replay:
         self.shares, self._generators = dict(shares), generators
 
     @torch.no_grad()
-    def mix(self, gan: Sampling, images: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+    def mix(self, gan: Sampling, images: Tensor, labels: Tensor | None) -> tuple[Tensor, Tensor | None]:
         """Return a batch of the same size in which the absent classes have their share, but at most half."""
         if not self.shares:
             return images, labels
         count = int(len(images) * min(sum(self.shares.values()), _MOST_SHARE) + torch.rand((), device="cpu"))
         classes, chances = [*self.shares], torch.tensor([*self.shares.values()], device="cpu")
         drawn = [classes[index] for index in chances.multinomial(count, replacement=True).tolist()] if count else []
-        all_images, all_labels = [images[count:]], [labels[count:]]
+        images, start = images.clone(), 0
+        labels = None if labels is None else labels.clone()
         for generator in dict.fromkeys(self._generators[label] for label in drawn):
-            own = labels.new_tensor([label for label in drawn if self._generators[label] is generator])
-            arguments = gan._arguments_for(generator, gan.sample_latent(len(own)), own)
-            all_images.append(generator(*arguments).to(images.dtype).clamp(-1, 1))
-            all_labels.append(own)
-        return torch.cat(all_images), torch.cat(all_labels)
+            own = [label for label in drawn if self._generators[label] is generator]
+            rows = slice(start, start + len(own))
+            start = rows.stop
+            if labels is not None and gan.class_table is not None:
+                labels[rows] = labels.new_tensor(own)
+            conditions = None if labels is None else labels[rows]
+            arguments = gan._arguments_for(generator, gan.sample_latent(len(own)), conditions)
+            images[rows] = generator(*arguments).clamp(-1, 1)
+        return images, labels

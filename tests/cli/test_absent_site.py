@@ -17,13 +17,40 @@ from tests.pictures import fill
 
 class FirstLeaves(Callback):
     def on_train_batch_end(self, trainer, *_):
-        if training_batches(trainer) >= 40:
+        if training_batches(trainer) >= 40 and not trainer.ckpt_path:
             trainer.strategy.min_workers = 1
             if trainer.strategy.worker == 0:
                 signal.raise_signal(signal.SIGTERM)
 
     def on_train_end(self, trainer, gan):
-        print("replayed:", [gan.class_table.names[slot] for slot in gan.class_replay.shares])
+        if gan.class_table is None:
+            print(f"replayed: {sum(gan.class_replay.shares.values()):.1f}")
+        else:
+            print("replayed:", [gan.class_table.names[slot] for slot in gan.class_replay.shares])
+
+
+def test_networks_without_classes_replay_the_share_of_a_site_that_has_left_also_when_resumed(lab: Lab):  # noqa: F811
+    words = [f"callbacks.leaves._target_={__name__}.FirstLeaves", "logger=none", "hydra.run.dir=run", "steps=60"]
+    words += [
+        "callbacks=no_scores",
+        "validate_every_steps=25",
+        "model.generator.width=2",
+        "model.discriminator.width=2",
+    ]
+    first = "--address", "127.0.0.1", "--port", str(lab.port), "--pace", "equal"
+    places = {"anna": (*first, "--min-workers", "2"), "benedict": ("--join", lab.invitation)}
+    for owner, place in places.items():
+        photos = fill(lab.folder / owner / "photos", {".": 20 * len(owner)})
+        with contextlib.chdir(photos.parent):
+            arguments = ["photos", "class_slots=null", "num_classes=null", *words]
+            lab.start(*place, "--restarts", "0", script="train", arguments=arguments)
+        lab.wait_until(lambda: "decgan run --join" in lab.log(0).read_text())
+    assert [machine.wait(400) for machine in lab.machines] == [143, 0], lab.log(1).read_text()
+    assert "replayed: 0.3" in lab.log(1).read_text()
+    with contextlib.chdir(photos.parent):
+        lab.start(*first, script="train", arguments=["resume=run", "steps=+5"])
+    lab.machines[2].wait(400)
+    assert "replayed: 0.3" in lab.log(2).read_text()
 
 
 def test_the_site_that_stays_keeps_and_names_the_last_common_checkpoint(lab: Lab):  # noqa: F811

@@ -1,5 +1,6 @@
 """A frozen generator stands in for the images of sites that have left."""
 
+import pytest
 import torch
 
 from lightning_decgan.data.class_table import Claim, ClassTable
@@ -13,13 +14,14 @@ class Grey(torch.nn.Module):
         super().__init__()
         self.level = torch.nn.Parameter(torch.tensor(0.25))
 
-    def forward(self, latents, labels):
-        return self.level.expand(len(labels), 1, 2, 2)
+    def forward(self, latents, labels=None):
+        return self.level.expand(len(latents), 1, 2, 2)
 
 
 def test_each_class_comes_from_the_generator_of_when_it_went_missing():
     torch.manual_seed(0)
     gan = DecentralizedGANModule(Grey(), Grey(), ema_decay=None)
+    gan.class_table = ClassTable(3)
     batch = torch.zeros(100, 1, 2, 2), torch.zeros(100, dtype=torch.long)
     gan.class_replay.follow(gan, {1: 0.25})
     assert gan.class_replay.mix(gan, *batch)[1].bincount().tolist() == [75, 25]
@@ -31,6 +33,18 @@ def test_each_class_comes_from_the_generator_of_when_it_went_missing():
     assert torch.equal(images[:, 0, 0, 0], labels / 4)
     gan.class_replay.follow(gan, {})
     assert gan.class_replay.mix(gan, *batch)[0] is batch[0]
+
+
+@pytest.mark.parametrize("labels", [None, torch.arange(100) % 3], ids=["no classes", "no slots"])
+def test_a_gan_without_a_table_replays_the_absent_share_with_the_labels_of_the_batch(labels):
+    gan = DecentralizedGANModule(Grey(), Grey(), ema_decay=None)
+    gan.class_replay.follow(gan, {7: 0.25})
+    gan.generator.level.data.fill_(1.0)
+    real = torch.zeros(100, 1, 2, 2)
+    images, new_labels = gan.class_replay.mix(gan, real, labels)
+    assert sorted(images[:, 0, 0, 0].tolist()) == [0.0] * 75 + [0.25] * 25
+    assert new_labels is None if labels is None else torch.equal(new_labels, labels)
+    assert not real.any()
 
 
 def test_a_class_is_absent_only_if_no_present_site_has_it():

@@ -120,6 +120,7 @@ def check_keys(config: DictConfig) -> None:
         for key in map(str, config.get(player, {})):
             _check_player_key(player, key)
     known = top_level_keys() - _CHANGE_OTHERS - _ONLY_LINKED
+    known |= {"class_slots"} if config.get("class_slots") is None else set()  # null turns the slots off
     for key in map(str, config):
         if key not in known and not is_referred_to(key, config):
             raise _unread(key)
