@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from lightning_decgan.peers.membership.members import Endpoint, Row
-from lightning_decgan.peers.membership.tables import encode
 from lightning_decgan.peers.transport.link import NOTHING, PASSED_ON_BYTES, Lane, Link
 
 
@@ -33,12 +32,11 @@ def _receive(wire, messages):
 
 def test_heartbeats_take_a_tenth_of_their_text():
     def table(heartbeat):
-        return encode(
-            [
-                (Row(2**60 // n, n, heartbeat=heartbeat, endpoint=Endpoint("10.0.0.1", n), step=5 * heartbeat), 0.5)
-                for n in (3, 5, 7)
-            ]
+        rows = (
+            Row(2**60 // n, n, heartbeat=heartbeat, endpoint=Endpoint("10.0.0.1", n), step=5 * heartbeat)
+            for n in (3, 5, 7)
         )
+        return [(vars(row), 0.5) for row in rows]
 
     async def send():
         link = await _link(own)

@@ -1,27 +1,94 @@
 """What a run costs grows no faster than it must, and a slow start of many workers is no failure."""
 
 import asyncio
-import collections
+import json
+import statistics
 
-from lightning_decgan.peers.transport import security
+from lightning_decgan.peers.transport import router, security
 from lightning_decgan.peers.transport.link import Link
 from tests.simulation.climbers import Climber
 from tests.simulation.runners import simulate, simulated
 
 
-def tables_of_the_hub(lab, workers):
-    """Return how many tables the only reachable machine sends or relays until all workers train."""
-    hub, enqueue, tables = lab.network.add(), Link._enqueue, collections.Counter()
+def star(lab, workers):
+    """Begin a run of which only the first machine can be reached, and return when all its workers train."""
+    climbers = [Climber(lab, seconds=0.5) for _ in range(workers)]
+    options = {"DECGAN_OPTIONS": json.dumps({"min_workers": workers})}
+    for number, climber in enumerate(climbers):
+        climber.machine = lab.network.add(is_behind_router=number > 0)
+        climber.worker = lab.run(climber.train, climber.machine, climbers[0].machine, options)
+    lab.until(lambda: all(climber.batches for climber in climbers))
+    return climbers
 
-    def count(link, message, lane):
-        tables[lab.kernel.process.machine] += message.head.startswith(b'{"table"')
+
+def note_heads(lab):
+    """Return a list that gets the head of each message that the first machine sends or relays."""
+    enqueue, heads = Link._enqueue, []
+
+    def note(link, message, lane):
+        if lab.kernel.process is lab.workers[0]:
+            heads.append(json.loads(message.head))
         enqueue(link, message, lane)
 
-    Link._enqueue = count
-    climbers = [Climber(lab).start(machine=hub)]
+    Link._enqueue = note
+    return heads
+
+
+@simulated
+def test_the_only_reachable_machine_sends_each_worker_few_messages_at_the_start(lab):
+    heads = note_heads(lab)
+    hub, *_ = star(lab, 16)
+    assert len(heads) < 16 * 45
+    assert hub.machine.sent_bytes < 64_000
+
+
+@simulated
+def test_heartbeats_through_a_relay_carry_few_rows_and_yet_all_news(lab):
+    router._ROUTINE_ROWS = 1
+    heads = note_heads(lab)
+    _, watcher, teller, frozen, *_ = climbers = star(lab, 9)
+    lab.wait(4)
+    heads.clear()
+    lab.wait(12)  # longer than the timeout
+    heartbeats = [head["table"] for head in heads if "alive" in head]
+    assert len(heartbeats) >= 8 * 11
+    assert statistics.median(len(rows) for _, rows in heartbeats) == 2
+    mesh, its_mesh = (climber.node.engine.peers.mesh for climber in (watcher, teller))
+    assert max(map(mesh.members.silence, mesh.members.rows)) < 2
+    assert all(row.step > 10 for row in mesh.members.living), "each row has had its turn"
+    lab.run(lambda: its_mesh.note(job="news"))
+    frozen.worker.freeze(60)
+    lab.wait(2)
+    assert mesh.members.status(its_mesh.worker)["job"] == "news"
+    lab.wait(11)
+    assert [*mesh.members.view.gone] == [frozen.node.engine.peers.mesh.worker]
+    assert not any(climber.worker.said("was evicted") for climber in climbers)
+
+
+@simulated
+def test_a_changed_row_overtakes_no_earlier_message_to_all(lab):
+    climbers = star(lab, 4)
+    sender, receiver = (climber.node.engine.peers.mesh for climber in climbers[1:3])
+    seen = []
+    receiver._handlers["note"] = lambda message: seen.append(receiver.members.status(message.worker).get("job"))
+
+    def send():
+        for job in "abc":
+            sender.tell(job=job)
+            sender.send_all("note", None)
+
+    lab.run(send)
+    lab.wait(1)
+    assert seen == ["a", "b", "c"]
+
+
+def tables_of_the_hub(lab, workers):
+    """Return how many tables the only reachable machine sends or relays until all workers have joined it."""
+    heads = note_heads(lab)
+    climbers = [Climber(lab).start()]
     climbers += [Climber(lab).start(climbers[0], is_behind_router=True) for _ in range(workers - 1)]
     lab.until(lambda: all(climber.batches for climber in climbers))
-    return tables[hub]
+    return sum("table" in head for head in heads)
 
 
 def test_the_only_reachable_machine_relays_the_rows_of_joining_workers_in_few_tables():

@@ -11,7 +11,8 @@ are lost or return, and the end of a network partition:
 
 If workers are behind routers, random recipients alone would leave some workers without updates. So a worker that
 lacks a link to some member also sends its table to the neighbours that relay for it, and its neighbours reply with
-their own tables.
+their own tables. Such a reply may leave out rows without news, and only name their workers as alive
+(`transport/router.py`).
 
 A worker whose heartbeat does not advance for `timeout` seconds is evicted. Each worker decides
 that for itself, and lists its `evictions` in its own row. A worker that finds its own name there increments its
@@ -29,7 +30,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from lightning_decgan.peers.membership.routes import Route, find_routes
-from lightning_decgan.peers.membership.status import Status
+from lightning_decgan.peers.membership.status import ROUTINE, Status
 
 TICK_SECONDS = 0.5
 """The interval between two heartbeats."""
@@ -149,6 +150,13 @@ class Row:
         """The fields that a `View` depends on. When one of them changes, the view is rebuilt."""
         return self.number, self.state, self.incarnation, self.run, self.since, self.seat, self.apart
 
+    @property
+    def news(self) -> tuple[Any, ...]:
+        """All that does not change with every tick or step."""
+        status = {key: value for key, value in self.status.items() if key not in ROUTINE}
+        others = self.given, self.endpoint, self.lacks_links, self.evictions, self.reason
+        return self.standing, others, self.trained.session, self.trained.is_stale, status
+
 
 class Loss(NamedTuple):
     """The record of a lost worker: why and when it was lost, its `incarnation` then, and whether it was training.
@@ -227,6 +235,7 @@ class Members:
         self.trained, self.shared_steps, self.grace_seconds = own.trained, 0, 0.0
         self.rows: dict[int, Row] = {}  # the rows of all other workers, by name
         self.lost: dict[int, Loss] = {}  # by name, with the most recent loss last
+        self.last_news: dict[int, int] = {}  # the heartbeat with which the `news` of each row have last changed
         self._heard: dict[int, float] = {}  # the `_time` at which each worker was last heard from
         self._sources: dict[int, int] = {}  # the worker that sent the latest version of each row
         self._shared_steps: dict[int, int] = {}  # `trained.steps` when this worker last trained with each other one
@@ -371,6 +380,12 @@ class Members:
             messages.append((sender.name, self._news_for(sender.name, self.table())))
         return messages
 
+    def hear_of(self, names: Iterable[int], age: float) -> None:
+        """Record that a neighbour has heard these workers `age` seconds ago, and that their rows have no news."""
+        for name in self.rows.keys() & names:
+            self._note_heard(name, age)
+            self._note_shared_steps(self.rows[name])
+
     def touch(self, name: int) -> None:
         """Record a sign of life from a worker, such as the arrival of part of a long message."""
         if name in self._heard:
@@ -428,17 +443,16 @@ class Members:
         """Drop the rows of workers that were lost long ago, except for the `_REMEMBERED_LOSSES` most recent ones."""
         for name in [*self.lost][:-_REMEMBERED_LOSSES]:
             if min(self._time - self.lost[name].time, self.silence(name)) > 3 * self.timeout:
-                del self.lost[name], self.rows[name], self._heard[name], self._sources[name]
+                del self.lost[name], self.rows[name], self._heard[name], self._sources[name], self.last_news[name]
                 self._last_sent_tick.pop(name, None)
                 self._shared_steps.pop(name, None)
 
     def _merge(self, row: Row, known: Row | None, age: float) -> None:
         """Store a newer version of the `known` row, and record whether its worker is lost or has come back."""
         self.rows[row.name] = row
-        self._heard[row.name] = max(self._heard.get(row.name, -float("inf")), self._time - age)
-        deadline, _ = self._suspects.get(row.name, (0.0, ""))
-        if deadline - (_SUSPECT_TICKS - 1) * TICK_SECONDS <= self._heard[row.name]:
-            self._suspects.pop(row.name, None)  # the worker was heard from at least a tick after its connection ended
+        self._note_heard(row.name, age)
+        if known is None or known.news != row.news:
+            self.last_news[row.name] = row.heartbeat
         if known is None or known.standing != row.standing:
             self._view = None
         loss = self.lost.get(row.name)
@@ -458,6 +472,15 @@ class Members:
                 self._decide_who_joins(row, loss)
             else:
                 del self.lost[row.name]
+        self._note_shared_steps(row)
+
+    def _note_heard(self, name: int, age: float) -> None:
+        self._heard[name] = max(self._heard.get(name, -float("inf")), self._time - age)
+        deadline, _ = self._suspects.get(name, (0.0, ""))
+        if deadline - (_SUSPECT_TICKS - 1) * TICK_SECONDS <= self._heard[name]:
+            self._suspects.pop(name, None)  # the worker was heard from at least a tick after its connection ended
+
+    def _note_shared_steps(self, row: Row) -> None:
         if not self._has_parted(row):
             self._shared_steps[row.name] = self.trained.steps
 

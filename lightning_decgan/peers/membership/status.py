@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Literal, TypedDict
 
+ROUTINE = frozenset({"speed", "share", "trained", "distance", "figures", "furthest", "rates"})
+"""The entries that change with every step. In a large run with relays, some of them arrive seconds late."""
+
 
 class Status(TypedDict, total=False):
     """A worker's status. Heartbeats repeat it, so the others learn of an entry even if a message is lost.

@@ -23,6 +23,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -36,6 +37,7 @@ from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import Lane
 from lightning_decgan.peers.transport.mesh import ConnectionState, Mesh
 from lightning_decgan.utils.casting import convert, flattened
+from lightning_decgan.utils.masks import from_mask, to_mask
 from lightning_decgan.utils.temporary import changed
 
 _EMPTY = torch.empty(0, dtype=torch.uint8)
@@ -357,7 +359,7 @@ class Collectives:
 
     def _send_posted(self, worker: int, key: Key, workers: Sequence[int]) -> None:
         posted = self._posted[key]
-        head = {"key": key, "what": posted.what, "workers": workers, "phase": _RESULT_PHASE, "round": 0}
+        head = {"key": key, "what": posted.what, "workers": to_mask(workers), "phase": _RESULT_PHASE, "round": 0}
         self.mesh.send(worker, "share", head | {"value": None, "is_posted": True}, posted.share.body.numpy())
 
     def _check_same_call(self, own: str, call: _Call) -> None:
@@ -400,7 +402,7 @@ class Collectives:
 
     def _hear_share(self, message: Message) -> None:
         head = message.head
-        key = _key(head["key"])
+        key, workers = _key(head["key"]), from_mask(head["workers"])
         series, _ = key
         for earlier, each in [*self._posted.items()]:
             if each.root == message.worker and earlier[0] == series and earlier < key:
@@ -408,9 +410,9 @@ class Collectives:
         if head.get("is_posted") and self._is_past(key):
             return  # the sender waits for no answer
         if (posted := self._posted.get(key)) is not None:
-            found = message.worker, tuple(head["workers"]), self.mesh.connection_to(message.worker)
+            found = message.worker, workers, self.mesh.connection_to(message.worker)
             if found != (posted.root, posted.unconfirmed, posted.connection):
-                self._send_posted(message.worker, key, head["workers"])
+                self._send_posted(message.worker, key, workers)
             posted.unconfirmed = ()
         elif series in self._finished and self._finished[series].key == key:
             self._send_result(message.worker, series)
@@ -421,7 +423,7 @@ class Collectives:
             call.what[message.worker] = head["what"]
             call.round = max(call.round, head["round"])
             share = Share(head["value"], as_tensor(message.body))
-            call.shares[tuple(head["workers"]), head["phase"]][message.worker] = share
+            call.shares[workers, head["phase"]][message.worker] = share
 
     def _hear_absent(self, key: Key, worker: int) -> None:
         if key in self._calls:
@@ -467,6 +469,10 @@ class Attempt:
         self._connections = {
             worker: self._mesh.connection_to(worker) for worker in workers if worker != self._mesh.worker
         }
+
+    @cached_property
+    def _mask(self) -> str:
+        return to_mask(self.workers)
 
     def scatter(self, flat: Tensor) -> Shares:
         """Send each worker its shard of a flat tensor, and return this worker's shard of every worker's tensor."""
@@ -516,7 +522,7 @@ class Attempt:
             if worker not in shares:
                 continue
             share = shares[worker]
-            head = {"key": self._key, "what": self._what, "workers": self.workers, "phase": phase, "round": call.round}
+            head = {"key": self._key, "what": self._what, "workers": self._mask, "phase": phase, "round": call.round}
             self._mesh.send(worker, "share", head | {"value": share.value}, share.body.numpy(), _lane(share))
 
     def _check_shares(self, call: _Call, missing: set[int]) -> bool:

@@ -28,7 +28,7 @@ from lightning_decgan.peers.transport.tcp import Flow
 
 _log = logging.getLogger("lightning_decgan")
 
-VERSION = 20
+VERSION = 21
 """The version of the protocol."""
 
 CALL_SECONDS = 4.0

@@ -26,7 +26,6 @@ from lightning_decgan.peers.transport.tunnel import PIECE_BYTES
 _log = logging.getLogger("lightning_decgan")
 
 _KEPT_MESSAGES = 4096  # in the inbox, per topic without a body; older messages are dropped
-_COLLECT_SECONDS = 0.002  # a relay collects rows for this long times its links, so it sends about 500 tables a second
 
 
 class Message(NamedTuple):
@@ -60,7 +59,7 @@ class Dispatcher(ABC):
         self.members = members
         self.changed = threading.Condition(threading.RLock())
         self.links: dict[int, Link] = {}
-        self.router = Router(members, self.links, self.admit)
+        self.router = Router(members, self.links, self.admit, lambda seconds, function: self.later(seconds, function))
         self.limits = Limits(members)
         self.on_refusal: dict[str, Callable[[Message], None]] = {"ping": lambda message: None}
         self._refusals = 0
@@ -163,9 +162,9 @@ class Dispatcher(ABC):
                 if link.name != name and len(table) == 1:
                     onward[link].append(name)
                 else:
-                    self._soon(self.router.post_table, link, name, table)
+                    self._soon(self.router.post_heartbeat, link, name, table)
         for link, names in onward.items():
-            self._soon(self.router.post_table, link, link.name, [(self.members.own, 0.0)], names)
+            self._soon(self.router.post_table, link, [(self.members.own, 0.0)], {"onward": names})
         # When two parts of a run meet, one may count the other in a moment earlier, and then waits for answers.
         for name in self._ignored - self.members.lost.keys():
             self._ignored.remove(name)
@@ -257,21 +256,32 @@ class Dispatcher(ABC):
             if envelope["to"] != self.members.own.name:
                 self.router.pass_on(envelope, body)
                 return
-            if "table" in envelope:
+            if "pieces" in envelope:
+                for piece in envelope["pieces"]:
+                    if piece["to"] == self.members.own.name:
+                        self._deliver(piece, NOTHING)
+                    else:
+                        self.router.pass_on(piece, NOTHING, may_wait=True)
+            elif "table" in envelope:
                 is_direct = envelope["hops"] == 1
                 table = link.tables.decode(envelope["table"]) if is_direct else decode(envelope["table"])
+                if "alive" in envelope:
+                    mask, age = envelope["alive"]
+                    self.members.hear_of(link.tables.decode_names(mask), age)
                 self._hear_table(table)
-                if "onward" in envelope:
-                    if not self.router.news:
-                        self.later(_COLLECT_SECONDS * len(self.links), self.router.send_news)
-                    self.router.relay_row(link.name, envelope["onward"])
-            elif message := self.router.receive(envelope, body):
-                envelope, body = message
-                if envelope["topic"] == "failed" or envelope["from"] not in self.members.lost:
-                    self._handle(Message(envelope["worker"], envelope["head"], body, envelope))
-                else:
-                    self._ignored.add(envelope["from"])
+                self.router.relay_row(link.name, envelope.get("onward", ()))
+            else:
+                self._deliver(envelope, body)
             self.changed.notify_all()
+
+    def _deliver(self, envelope: Head, body: np.ndarray) -> None:
+        """Handle a message for this worker, or a piece of one."""
+        if message := self.router.receive(envelope, body):
+            envelope, body = message
+            if envelope["topic"] == "failed" or envelope["from"] not in self.members.lost:
+                self._handle(Message(envelope["worker"], envelope["head"], body, envelope))
+            else:
+                self._ignored.add(envelope["from"])
 
     def _handle(self, message: Message) -> None:
         topic = message.envelope["topic"]

@@ -48,7 +48,7 @@ _LANE_VALUES = 4  # the lane's byte also holds the number of the stripe that has
 _POLL_SECONDS = 0.005  # the pause while no stripe has room
 _PIECE_BYTES, _LOCAL_PIECE_BYTES = 1 << 16, 1 << 20  # a remote piece takes 50 ms at 10 Mbit/s
 _MOST_GREETING_BYTES = 1 << 24  # a greeting holds the whole membership table
-_WINDOW_BITS = 14  # the compressor remembers 16 kB of earlier heads
+_WINDOW_BITS = 15  # the compressor remembers 32 kB of earlier heads
 
 
 class Lane(enum.IntEnum):
@@ -118,7 +118,7 @@ class Link:
         if flow:  # TLS has a buffer of its own, in which no urgent message could overtake half a megabyte
             writer.transport.set_write_buffer_limits(_PIECE_BYTES)
         self._passed_on_bytes = [0 for _ in Lane]
-        self._deflater = zlib.compressobj(level=1, wbits=-_WINDOW_BITS)
+        self._deflater = zlib.compressobj(level=6, wbits=-_WINDOW_BITS)
         self._inflater = zlib.decompressobj(-_WINDOW_BITS)
         self._outgoing = [deque[_Transit]() for _ in Lane]
         self._incoming: dict[int, Arriving] = {}  # the partly received message of each lane

@@ -3,20 +3,25 @@
 So the higher layers need not know which workers can connect to each other. A worker relays pieces on the mesh's thread,
 however slowly it trains, and keeps no copy of them.
 
-A worker that changes its row of the membership table sends it once to each relay, with the names of the recipients.
-The relay collects such rows for a moment, and sends them in one table. They still arrive before any later message.
+If all workers tell each other something through one relay, it would send a message for each pair. So a worker sends its
+changed row once, with the names of the recipients, and its small pieces for several recipients in one bundle. The relay
+collects both for a moment in an outbox for each neighbour. Any other message on that link empties the outbox first.
+
+Heartbeats would also carry a row for each pair. So a worker that has a link to all others sends a neighbour that lacks
+links only the rows with news, and a few of the others in turn. Of the rest it says that their workers are alive.
 """
 
 from __future__ import annotations
 
+import json
 import threading
-from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 
 import numpy as np
 
-from lightning_decgan.peers.membership.members import Members, Table, View
+from lightning_decgan.peers.membership.members import TICK_SECONDS, Members, Row, Table, View
 from lightning_decgan.peers.membership.routes import Route, find_routes
 from lightning_decgan.peers.membership.tables import encode
 from lightning_decgan.peers.transport.link import NOTHING, Admit, Head, Lane, Link
@@ -25,6 +30,19 @@ from lightning_decgan.peers.transport.tunnel import Tunnel
 
 _WINDOW_PIECES = 32  # pieces in flight per lane, over all of a worker's tunnels: 2 MB, or 160 Mbit/s at 100 ms
 _MOST_BACKLOG = 64  # a link with this many queued control messages, plus one per member, gets no more tables
+_COLLECT_SECONDS, _MOST_COLLECT_SECONDS = 0.002, 0.1  # how long a relay collects for each of its links, and at most
+_BUNDLE_BYTES = 1 << 16  # an outbox with more than this is sent at once
+_ROUTINE_ROWS = 8  # how many rows without news a relay sends with a heartbeat
+
+
+@dataclass
+class _Outbox:
+    """What waits to be sent to one neighbour: other workers' rows by name, and after them pieces without a body."""
+
+    rows: dict[int, Row] = field(default_factory=dict)
+    pieces: list[Head] = field(default_factory=list)
+    senders: set[int] = field(default_factory=set)  # of the pieces
+    size_bytes: int = 0
 
 
 class Router:
@@ -34,15 +52,19 @@ class Router:
         members: the membership table, which also says which workers cannot connect to each other.
         links: the direct links, by the name of the worker at the other end. The switchboard keeps them up to date.
         admit: returns the memory for a message that arrives through a tunnel, or None to skip that message.
-
-    Attributes:
-        news: for each neighbour, the names of the workers whose rows have yet to be relayed to it.
+        later: calls a function on the mesh's thread after some seconds.
     """
 
-    def __init__(self, members: Members, links: Mapping[int, Link], admit: Admit) -> None:
-        self._members, self._links, self._admit = members, links, admit
+    def __init__(
+        self,
+        members: Members,
+        links: Mapping[int, Link],
+        admit: Admit,
+        later: Callable[[float, Callable[[], None]], None],
+    ) -> None:
+        self._members, self._links, self._admit, self._later = members, links, admit, later
         self._tunnels: dict[int, Tunnel] = {}
-        self.news = defaultdict[int, set[int]](set)
+        self._outboxes: dict[int, _Outbox] = {}  # by the name of the neighbour
         self._routes: dict[int, Route] = {}
         # The membership and the links for which `_routes` was computed.
         self._routes_for: tuple[View | None, set[int]] = None, set()
@@ -51,7 +73,7 @@ class Router:
         """Send a message to the worker that `envelope["to"]` names; `sent` is set when the body may change again."""
         name = envelope["to"]
         if name in self._links:
-            self._send_news_to(name)
+            self._flush(name)
             self._links[name].post(envelope, body, lane, sent)
         elif name in self._members.rows and name not in self._members.lost:
             self._tunnel(name).post(envelope, body, lane, sent)
@@ -62,48 +84,100 @@ class Router:
         """Add routing fields to the envelope of a heartbeat or a tunnel's piece, which others may relay or drop."""
         return envelope | {"from": self._members.own.name, "to": name, "lane": lane, "hops": 1}
 
-    def pass_on(self, envelope: Head, body: np.ndarray) -> None:
-        """Relay a message towards its recipient.
+    def pass_on(self, envelope: Head, body: np.ndarray, may_wait: bool = False) -> None:
+        """Relay a message towards its recipient. A piece that has come in a bundle `may_wait` for others.
 
         The number of hops is limited, because a route can loop while workers disagree about the links.
         """
         if envelope["hops"] < len(self._members.rows) and (link := self.first_hop(envelope["to"])):
-            self._send_news_to(link.name)
-            link.pass_on(envelope | {"hops": envelope["hops"] + 1}, body, Lane(envelope["lane"]))
+            envelope = envelope | {"hops": envelope["hops"] + 1}
+            if may_wait:
+                self._collect(link.name, envelope, self._collect_seconds)
+            else:
+                self._flush(link.name)
+                link.pass_on(envelope, body, Lane(envelope["lane"]))
 
     def takes_tables(self, link: Link) -> bool:
         """Whether a link's queue is short enough for another table. Later heartbeats make up for a lost one."""
         return link.backlog < _MOST_BACKLOG + len(self._members.rows)
 
-    def post_table(self, link: Link, name: int, table: Table, onward: Sequence[int] = ()) -> None:
-        """Send a table over a link to a worker, which relays this worker's row to the workers in `onward`."""
-        self._send_news_to(link.name)
-        # Only the other end of a link can decode the changes, so a table for anybody else is sent whole.
-        envelope: Head = {"table": link.tables.encode(table) if link.name == name else encode(table)}
-        if onward:
-            envelope["onward"] = onward
-        link.post(self.address(name, envelope, Lane.CONTROL))
+    def post_heartbeat(self, link: Link, name: int, table: Table) -> None:
+        """Send a table that `Members` has returned for a worker, over the first link of the route to it."""
+        self._flush(link.name)
+        if link.name != name:  # only the other end of a link can decode the changes
+            link.post(self.address(name, {"table": encode(table)}, Lane.CONTROL))
+        elif alive := self._without_news(link, table):
+            rest = [(row, age) for row, age in table if row.name not in alive]
+            self.post_table(link, rest, {"alive": [link.tables.encode_names(alive), round(max(alive.values()), 2)]})
+        else:
+            self.post_table(link, table, {})
+
+    def _without_news(self, link: Link, table: Table) -> dict[int, float]:
+        """Return the ages of the rows that a heartbeat to a neighbour may leave out, by name.
+
+        The neighbour cannot pass on that their workers are alive. So all others must be able to hear that here too.
+        """
+        members, sent = self._members, link.tables.sent
+        is_dependent = link.name not in members.lost and members.rows[link.name].lacks_links
+        if not is_dependent or members.own.lacks_links or link.tables.is_full:
+            return {}
+        ages = {row.name: age for row, age in table[1:] if age < 1.5 * TICK_SECONDS}
+        in_turn = [name for name, row in sent.items() if name in ages and row.heartbeat >= members.last_news[name]]
+        return {name: ages[name] for name in in_turn[_ROUTINE_ROWS:]}
+
+    def post_table(self, link: Link, table: Table, more: Head) -> None:
+        """Send a neighbour a table, with `more` fields in the envelope."""
+        self._flush(link.name)
+        link.post(self.address(link.name, {"table": link.tables.encode(table), **more}, Lane.CONTROL))
 
     def relay_row(self, sender: int, recipients: Iterable[int]) -> None:
-        """Relay a neighbour's row. For recipients that are neighbours too, it waits in `news`."""
+        """Relay a neighbour's row. For recipients that are neighbours too, it waits in their outboxes."""
         for name in recipients:
-            if name in self._links:
-                self.news[name].add(sender)
-            else:
-                envelope = {"table": encode([(self._members.rows[sender], 0.0)])}
-                self.pass_on(self.address(name, envelope, Lane.CONTROL), NOTHING)
+            row = self._members.rows[sender]
+            if name not in self._links:
+                self.pass_on(self.address(name, {"table": encode([(row, 0.0)])}, Lane.CONTROL), NOTHING)
+                continue
+            if name in self._outboxes and sender in self._outboxes[name].senders:
+                self._flush(name)  # or the row would overtake its worker's earlier messages
+            self._outbox(name, self._collect_seconds).rows[sender] = row
 
-    def send_news(self) -> None:
-        """Send all rows that are waiting in `news`."""
-        for name in [*self.news]:
-            self._send_news_to(name)
+    @property
+    def _collect_seconds(self) -> float:
+        return min(_COLLECT_SECONDS * len(self._links), _MOST_COLLECT_SECONDS)
 
-    def _send_news_to(self, name: int) -> None:
-        members, link = self._members, self._links.get(name)
-        senders = self.news.pop(name, None)
-        if senders and link and self.takes_tables(link):
-            rows = [(members.rows[sender], members.silence(sender)) for sender in senders & members.rows.keys()]
-            self.post_table(link, name, [(members.own, 0.0), *rows])
+    def _outbox(self, name: int, seconds: float) -> _Outbox:
+        """Return a neighbour's outbox. If it is new, it is sent after `seconds` at the latest."""
+        if name not in self._outboxes:
+            new = self._outboxes[name] = _Outbox()
+
+            def flush() -> None:
+                if self._outboxes.get(name) is new:
+                    self._flush(name)
+
+            self._later(seconds, flush)
+        return self._outboxes[name]
+
+    def _collect(self, name: int, piece: Head, seconds: float) -> None:
+        """Put a piece into a neighbour's outbox."""
+        outbox = self._outbox(name, seconds)
+        outbox.pieces.append(piece)
+        outbox.senders.add(piece["from"])
+        outbox.size_bytes += len(json.dumps(piece))
+        if outbox.size_bytes > _BUNDLE_BYTES:
+            self._flush(name)
+
+    def _flush(self, name: int) -> None:
+        """Send what waits in a neighbour's outbox."""
+        members, link, outbox = self._members, self._links.get(name), self._outboxes.pop(name, None)
+        if outbox is None or link is None:
+            return
+        if outbox.rows and self.takes_tables(link):
+            rows = [(row, members.silence(sender)) for sender, row in outbox.rows.items() if sender in members.rows]
+            self.post_table(link, [(members.own, 0.0), *rows], {})
+        if len(outbox.pieces) == 1:
+            link.pass_on(outbox.pieces[0], NOTHING, Lane.CONTROL)
+        elif outbox.pieces:
+            link.pass_on({"pieces": outbox.pieces, "to": name}, NOTHING, Lane.CONTROL)
 
     def receive(self, envelope: Head, body: np.ndarray) -> tuple[Head, np.ndarray] | None:
         """Accept a message, or a piece of one, for this worker. Returns the envelope and body once it is complete."""
@@ -158,8 +232,14 @@ class Router:
         if name not in self._tunnels:
 
             def send(piece: Head, body: np.ndarray, lane: Lane) -> None:
-                if link := self.first_hop(name):
-                    link.post(self.address(name, {"piece": piece}, lane), body, lane)
+                if (link := self.first_hop(name)) is None:
+                    return
+                envelope = self.address(name, {"piece": piece}, lane)
+                if lane == Lane.CONTROL and not len(body) and link.name != name:
+                    self._collect(link.name, envelope, 0.0)  # the pieces for other recipients follow at once
+                else:
+                    self._flush(link.name)
+                    link.post(envelope, body, lane)
 
             self._tunnels[name] = Tunnel(send, partial(self._has_room, name), self._admit)
         return self._tunnels[name]

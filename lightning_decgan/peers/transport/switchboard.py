@@ -12,7 +12,7 @@ import ipaddress
 import logging
 import math
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from lightning_decgan.launch.description import Launch
@@ -236,7 +236,7 @@ class Switchboard:
                 self.door.refusals.note(f"a worker on {caller.endpoint.host}", f'it was told "{reason}"')
                 dial.refuse(link, reason, is_final)
             else:
-                link.post(self._greeting() | {"seen_at": dial.address_of_caller(link.writer)})
+                link.post(self._greeting(link.tables.encode) | {"seen_at": dial.address_of_caller(link.writer)})
                 self._adopt(link, greeting)
 
     def _refusal(self, caller: Row, workers: int) -> tuple[str, bool] | None:
@@ -270,7 +270,7 @@ class Switchboard:
 
     # ---- links ----
 
-    def _greeting(self) -> Head:
+    def _greeting(self, encode: Callable[[Table], Any] = encode) -> Head:
         with self._mesh.changed:
             table = self._members.table(is_first=self._members.is_open)
         return {"table": encode(table), "workers": self._place.workers}
@@ -278,7 +278,8 @@ class Switchboard:
     def _adopt(self, link: Link, greeting: Head) -> None:
         """Put a link into service after its greeting, unless an existing link to the same worker is preferred."""
         members = self._members
-        table = decode(greeting.get("table"))
+        # The answer to a call begins the link's stream of tables, so that its rows are not sent again.
+        table = (link.tables.decode if link.is_caller else decode)(greeting.get("table"))
         other, _ = table[0]
         link.name = other.name
         link.is_local = other.endpoint.machine == members.own.endpoint.machine
