@@ -4,12 +4,15 @@ import asyncio
 import socket
 import struct
 import zlib
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
 
 from lightning_decgan.peers.membership.members import Endpoint, Row
+from lightning_decgan.peers.transport import dial
 from lightning_decgan.peers.transport.link import NOTHING, PASSED_ON_BYTES, Lane, Link
+from lightning_decgan.peers.transport.security import Key
 
 
 async def _link(sock):
@@ -93,3 +96,10 @@ def test_the_backlog_can_be_counted_while_the_event_loop_changes_the_queue():
     own, other = socket.socketpair()
     with other:
         assert asyncio.run(count()) == 2
+
+
+def test_a_call_that_is_reset_as_soon_as_it_is_accepted_fails_as_any_other(monkeypatch):
+    writer = Mock(get_extra_info={"sockname": ("127.0.0.1", 1)}.get)  # asyncio then knows no "peername"
+    monkeypatch.setattr(asyncio, "open_connection", AsyncMock(return_value=(Mock(), writer)))
+    with pytest.raises(ConnectionResetError):
+        asyncio.run(dial.call("127.0.0.1", 1, Key.SECRET, "key", {}))

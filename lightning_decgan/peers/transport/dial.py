@@ -89,8 +89,10 @@ async def _connect(address: str, port: int, kind: Key, key: str, is_patient: boo
 
 
 def _greeting_seconds(writer: asyncio.StreamWriter, is_patient: bool) -> float:
-    own_end, other_end = (writer.get_extra_info(end)[0] for end in ("sockname", "peername"))
-    return _LOCAL_GREETING_SECONDS if is_patient and own_end == other_end else _GREETING_SECONDS
+    own_end, other_end = map(writer.get_extra_info, ("sockname", "peername"))
+    if other_end is None:  # a dying process has accepted the connection, and reset it at once
+        raise ConnectionResetError("the connection was reset before the greeting")
+    return _LOCAL_GREETING_SECONDS if is_patient and own_end[0] == other_end[0] else _GREETING_SECONDS
 
 
 async def _open_stripes(address: str, port: int, kind: Key, key: str, token: str, link: Link) -> None:
