@@ -8,7 +8,7 @@
    (`gossip/progress/freshness.py`).
 
 If all workers with fresh weights are lost before then, it is *stranded*: its weights lack steps that it has counted. So
-it joins again, and if it finds nobody to copy from, it goes back to the step of its weights.
+it joins again, and if it finds nobody to copy from, it goes back to the state with which it had joined.
 
 The members of a group go through these steps together. Their leader downloads one copy, and passes it on.
 """
@@ -18,8 +18,9 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
+from lightning_decgan.engine.bookmark import Bookmark
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.replicas import Replicas
 from lightning_decgan.gossip.averaging.consensus import Consensus
@@ -76,13 +77,6 @@ class EngineParts(Protocol):
         """Start anew to look for tensors that change without gossiping."""
 
 
-class _Bookmark(NamedTuple):
-    """The record of the step whose weights a worker has joined with, and what takes its program back there."""
-
-    record: BatchRecord
-    restore: Callable[[BatchRecord], None]
-
-
 class Joiner:
     """Lets a worker join the run, and lets others join through it.
 
@@ -97,7 +91,7 @@ class Joiner:
         self._watch = watch
         self._mesh = worker.peers.mesh
         self._server = CopyServer(self._mesh, training, self._origin, worker.sharing)
-        self._bookmark = _Bookmark(BatchRecord(), lambda record: None)
+        self._bookmark: Bookmark | None = None
         self.own_record: Callable[[], BatchRecord] = training.batch_record
 
     @property
@@ -119,6 +113,8 @@ class Joiner:
 
     def leave_if_stranded(self) -> bool:
         """Make this worker join again if it is stranded, and return whether it is. Call this between two batches."""
+        if not self._worker.freshness.is_catching_up:
+            self._bookmark = None
         if not self._watch.is_stranded() or is_over(self._mesh):
             return False
         with self._mesh.changed:
@@ -194,11 +190,11 @@ class Joiner:
             "the start of a join", lambda: (freshness.is_catching_up, self._is_stranded)
         )
         if not is_new and not was_catching_up:
-            self._bookmark = _Bookmark(self._training.batch_record(), self._training.remember_program())
+            self._set_bookmark(self._training.batch_record())
         age = self._copy(is_new, steps_apart)
         if age is not None:
             freshness.amount = age.amount
-            self._bookmark = _Bookmark(BatchRecord(*age.record), self._training.remember_program())
+            self._set_bookmark(BatchRecord(*age.record))
         elif is_stranded and not worker.group.decide("a look for sources", lambda: bool(entry.sources(self._mesh))):
             self._go_back()
         freshness.is_stale = True
@@ -207,6 +203,7 @@ class Joiner:
         worker.exchanges.renew()
         worker.publish_status()
         self.announce_first_batch()
+        assert self._bookmark is not None
         lacks_steps = clock.furthest.steps > self._bookmark.record.steps + _FRESH_STEPS
         freshness.is_stale = age is None or age.is_stale or lacks_steps
         freshness.is_catching_up = freshness.is_stale and (lacks_steps or bool(entry.sources(self._mesh)))
@@ -220,13 +217,21 @@ class Joiner:
             )
             worker.events.add("dropped", step_before, None, detail)
 
+    def _set_bookmark(self, record: BatchRecord) -> None:
+        worker = self._worker
+        self._bookmark = None  # this deletes the earlier file
+        gossiper = worker.gossiper if worker.group.is_leader else None
+        self._bookmark = Bookmark(self._training, gossiper, record, worker.freshness.amount)
+
     def _go_back(self) -> None:
-        """Take the program back to the step whose weights this worker has joined with."""
-        record, restore = self._bookmark
+        """Go back to the state with which this worker has joined."""
+        assert self._bookmark is not None
+        record = self._bookmark.record
         if self._worker.group.is_leader:
-            text = "worker %d goes back from step %d to step %d, whose weights it has joined with: %s"
+            text = "worker %d goes back from step %d to step %d, and to the weights with which it has joined: %s"
             _log.warning(text, self._mesh.worker, self._steps, record.steps, entry.STRANDED)
-        restore(record)
+        self._bookmark.restore()
+        self._worker.freshness.amount = self._bookmark.amount
         self.own_record = lambda: record
         self._worker.clock.begin_anew(self.own_record)
 

@@ -11,6 +11,7 @@ Rank 0 saves to its own machine's disk. Then:
 import dataclasses
 import itertools
 import math
+import re
 from datetime import timedelta
 from pathlib import Path
 
@@ -172,8 +173,13 @@ class Crashes:
             most_missing = max(most_missing, missing)
 
     def _check_beginnings(self):
-        """The run never goes back behind a checkpoint that it has saved. After its end, nobody is left to say so."""
+        """The run never goes back behind a checkpoint that it has saved. After its end, nobody is left to say so.
+
+        A newcomer that is left alone goes on from its copy: it cannot know whether a dead machine will come back.
+        """
         batches = sorted(batch for climber in self.climbers for batch in climber.batches)
+        lines = (line for climber in self.climbers for line in climber.worker.said("goes back from step"))
+        copies = [int(re.search(r"to step (\d+)", line)[1]) for line in lines]
         for saved_at, step in (saved for climber in self.climbers for saved in climber.saves if saved[1] < STEPS):
-            later = [batch.step for batch in batches if batch.time > saved_at + 3]
-            assert min(later, default=step) >= step - LAG_STEPS, f"the run has gone back behind its step {step}"
+            later = min((batch.step for batch in batches if batch.time > saved_at + 3), default=step)
+            assert later >= min([step, *copies]) - LAG_STEPS, f"the run has gone back behind its step {step}"

@@ -90,6 +90,8 @@ def test_newcomers_that_are_left_with_an_old_copy_go_back_to_its_step(lab, epoch
     friends = [Climber(lab, 60, 0.5, **program) for _ in range(devices)]
     workers = lab.run_several([friend.train for friend in friends], lab.network.add(mbit=0.4), first.machine)
     lab.until(lambda: all(friend.batches for friend in friends))
+    for friend in friends:
+        friend.module.weight.data -= 20  # as the first, coarse message of gossip may do
     first.worker.kill()
     lab.finish()
     assert all(worker.has_succeeded for worker in workers)
@@ -100,7 +102,22 @@ def test_newcomers_that_are_left_with_an_old_copy_go_back_to_its_step(lab, epoch
     assert int(re.search(r"about (\d+) steps", line)[1]) == pytest.approx(missing, abs=4 * devices)
     for friend in friends:
         assert all(batch.is_stale or batch.height > batch.step - 3 for batch in friend.batches)
-        assert friend.height == pytest.approx(62, abs=4)  # they keep the few steps that they had trained themselves
+        assert friend.height == pytest.approx(60, abs=1.5)
+
+
+@pytest.mark.parametrize("epoch_samples", [0, 1000], ids=["plain loop", "Trainer"])
+@simulated
+def test_a_newcomer_that_has_gone_back_joins_again_if_it_was_only_cut_off(lab, epoch_samples):
+    program = {"size": 50_000, "epoch_samples": epoch_samples, "settings": {"pace": "equal"}}
+    first = Climber(lab, 130, 0.5, **program).start(mbit=0.4)
+    lab.wait(3)
+    friend = Climber(lab, 130, 0.5, **program).start(first, mbit=0.4)
+    lab.until(lambda: friend.batches)
+    lab.network.cut([friend.machine], 14)
+    lab.finish()
+    assert friend.worker.said("goes back from step")
+    assert friend.worker.said("was evicted")
+    assert friend.height == first.height == pytest.approx(130, abs=8)
 
 
 class Counting(LightningModule):

@@ -21,7 +21,7 @@ from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.mesh import Mesh
 
 STRANDED = "the workers with fresh weights were lost before it had caught up with them"
-"""The reason in the row of a worker that joins again in order to go back to the step of its weights."""
+"""The reason in the row of a worker that joins again in order to go back to its last copy."""
 
 
 def check_consistency(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
@@ -67,7 +67,7 @@ def wait_for_older_stranded(mesh: Mesh) -> bool:
         stranded = (row for row in mesh.members.living if row.state is State.JOINING and row.reason == STRANDED)
         return [row.number for row in stranded if row.number < mesh.members.own.number]
 
-    mesh.wait(lambda: sources(mesh) or not older(), older, "to go back to the step of its weights")
+    mesh.wait(lambda: sources(mesh) or not older(), older, "to go back to its last copy")
     return bool(sources(mesh))
 
 

@@ -34,7 +34,7 @@ class Training(Protocol):
         """Load the result of `copy`; `is_new` is false if this worker has trained in the run before."""
 
     def remember_program(self) -> Callable[[BatchRecord], None]:
-        """Return a function that takes the program back to now, whose record it is given. The weights stay."""
+        """Return a function that takes the program back to now, whose record it is given."""
 
 
 def device_of(training: Training) -> torch.device:

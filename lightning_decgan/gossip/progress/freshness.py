@@ -39,8 +39,8 @@ class Freshness:
         gap: by how much it differed from the neighbour's in the last swap. On a slow line that may be much more.
         steps: the steps that this worker has trained itself.
         is_stale: whether gossip has yet to replace this worker's weights.
-        is_catching_up: whether they have been stale since it joined. If all fresh weights are lost meanwhile, its
-            own do not count as fresh until it has gone back to their step (`engine/joiner.py`).
+        is_catching_up: whether they have been stale since it joined. If all fresh weights are lost meanwhile, it
+            goes back to the state with which it has joined (`engine/joiner.py`).
     """
 
     def __init__(self) -> None:

@@ -315,8 +315,12 @@ class Members:
         if "state" in fields:
             fields["trained"] = self.trained
         self.own = replace(before, heartbeat=before.heartbeat + 1, **fields)
-        if self.own.since and not before.since and not before.incarnation:
-            # A newcomer takes the side of the partition that it joins, against the workers that are lost there.
+        is_newcomer = not before.since and not before.incarnation
+        if self.own.since != before.since and (
+            is_newcomer or all(row.state is not State.ACTIVE for row in self.living)
+        ):
+            # A newcomer takes the side of the partition that it joins, against the workers that are lost there. A
+            # worker that has found nobody to join is a side of its own.
             self.lost = {name: loss._replace(own_since=self.own.since) for name, loss in self.lost.items()}
         if before.standing != self.own.standing:
             self._view = None
