@@ -195,6 +195,8 @@ class Joiner:
         if age is not None:
             freshness.amount = age.amount
             self._set_bookmark(BatchRecord(*age.record))
+        elif self._bookmark is None:
+            self._set_bookmark(self._training.batch_record())
         elif is_stranded and not worker.group.decide("a look for sources", lambda: bool(entry.sources(self._mesh))):
             self._go_back()
         freshness.is_stale = True
