@@ -92,6 +92,7 @@ class Joiner:
         self._mesh = worker.peers.mesh
         self._server = CopyServer(self._mesh, training, self._origin, worker.sharing)
         self._bookmark: Bookmark | None = None
+        self._abandoned_step = -1  # from which this worker has gone back, until the front end has moved its counters
         self.own_record: Callable[[], BatchRecord] = training.batch_record
 
     @property
@@ -106,10 +107,12 @@ class Joiner:
     def serve(self) -> None:
         """Send the training state to the workers that have asked for it. Call this between two batches."""
         freshness = self._worker.freshness
+        if self._steps != self._abandoned_step:
+            self._abandoned_step, self.own_record = -1, self._training.batch_record
         # Hooks that save a checkpoint may have collectives. Right after a validation a checkpoint would hold the mean,
         # but only the model's own tensors can be rounded or left out.
         with self._worker.peers.world.solo(), self._worker.consensus.set_aside():
-            self._server.serve(Age(self._steps, freshness.amount, freshness.is_stale))
+            self._server.serve(Age(self._steps, freshness.amount, freshness.is_stale), self.own_record)
 
     def leave_if_stranded(self) -> bool:
         """Make this worker join again if it is stranded, and return whether it is. Call this between two batches."""
@@ -234,7 +237,7 @@ class Joiner:
             _log.warning(text, self._mesh.worker, self._steps, record.steps, entry.STRANDED)
         self._bookmark.restore()
         self._worker.freshness.amount = self._bookmark.amount
-        self.own_record = lambda: record
+        self._abandoned_step, self.own_record = self._steps, lambda: record
         self._worker.clock.begin_anew(self.own_record)
 
     def _copy(self, is_new: bool, steps_apart: int) -> Age | None:

@@ -93,3 +93,20 @@ def test_without_any_checkpoint_all_commands_end_and_say_why(lab):
     for worker in (command.current[0].worker for command in run.commands):
         assert worker.error.code == BAD_INPUT
         assert worker.said("no checkpoint") or worker.said("no machine has a checkpoint")
+
+
+@simulated
+def test_a_trainer_that_has_just_gone_back_sends_its_copy_under_the_step_of_its_weights(lab):
+    run = Crashes(lab, has_trainer=True, devices=(1,), has_groups=False)
+    run._program["size"], run._mbit = 50_000, 0.7
+    run.join(seconds=0.5)
+    wait_for_step(run, 3)
+    run.join(seconds=0.5)
+    (source,), (newcomer,) = (command.all for command in run.commands)
+    run.wait(lambda: newcomer.batches)
+    server, steps = newcomer.node.engine.joiner._server, []
+    server.serve = lambda age, record: steps.append((age.is_stale, record().steps, newcomer.height))
+    source.worker.kill()
+    lab.wait(2)
+    assert newcomer.worker.said("goes back from step")
+    assert {round(step - height) for is_stale, step, height in steps if not is_stale} == {0}

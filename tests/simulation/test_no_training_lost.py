@@ -84,7 +84,8 @@ def test_a_newcomers_old_copy_counts_neither_in_gossip_nor_in_the_last_mean(lab,
 )
 @simulated
 def test_newcomers_that_are_left_with_an_old_copy_go_back_to_its_step(lab, epoch_samples, devices, is_group):
-    program = {"size": 50_000, "epoch_samples": epoch_samples, "settings": {"group_devices": is_group}}
+    settings = {"group_devices": is_group, "pace": "equal" if epoch_samples else "own"}
+    program = {"size": 50_000, "epoch_samples": epoch_samples, "settings": settings}
     first = Climber(lab, 60, 0.5, **program).start(mbit=0.4)
     lab.wait(3)
     friends = [Climber(lab, 60, 0.5, **program) for _ in range(devices)]

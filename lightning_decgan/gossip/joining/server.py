@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pickle import PicklingError
@@ -23,6 +23,7 @@ from lightning_decgan.gossip.joining.roles import Roles, parameters_of
 from lightning_decgan.gossip.joining.unsaved import UNSAVED_KEY, find_unsaved
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.model.origin import Origin
+from lightning_decgan.gossip.progress.clock import BatchRecord
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
 from lightning_decgan.gossip.tensors.device import ReadingStreams, needs_training_thread
 from lightning_decgan.gossip.tensors.vector import describe_tensors
@@ -90,8 +91,8 @@ class CopyServer:
         self._roles, self._streams = Roles(training), ReadingStreams()
         self._chains: dict[Hashable, _Chain] = {}  # by all that decides what a copy holds
 
-    def serve(self, age: Age) -> None:
-        """Answer the pending requests. Call this between two batches.
+    def serve(self, age: Age, record: Callable[[], BatchRecord]) -> None:
+        """Answer the pending requests. Call this between two batches. `record` returns the progress of the weights.
 
         Another thread reads the tensors, so they may come from adjacent batches. Workers differ by more than that.
         """
@@ -106,7 +107,7 @@ class CopyServer:
             is_private = self._sharing.is_private()
             module, copy = training.modules()[0], training.copy()
             copy[UNSAVED_KEY] = find_unsaved(module, copy["state_dict"], self._sharing.kept_buffers(module))
-            state = {"training": copy, "age": [*age._replace(record=[*training.batch_record()])]}
+            state = {"training": copy, "age": [*age._replace(record=[*record()])]}
             if request.origin_digest != origin.digest():  # before the first step they equal the current weights
                 state["origin"] = origin.tensors if age.step else {}
             devices = {each.device for each in module.parameters()}
