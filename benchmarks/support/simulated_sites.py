@@ -145,6 +145,6 @@ def gossiping(
         for site, hooks in zip(sites, all_hooks, strict=True):
             stack.callback(hooks.close)
             hooks.is_training, hooks.scale.workers, hooks.before_update = True, count, site.correction.apply
-            hooks.scale.steps = 0
+            hooks.scale.steps, hooks.scale.has_sites = 0, is_corrected
             hooks.scale.damping = site.correction.damping
         yield gossip if count > 1 else lambda: 1.0

@@ -280,7 +280,7 @@ class Engine:
         gossiper.has_jumped = self.freshness.is_stale  # gossip goes on replacing stale weights
         decided = self.replicas.broadcast(NEXT_BATCH, own)
         optimizers.pace_factor, optimizers.scale.workers, swap_steps, has_jumped, optimizers.backward_code = decided
-        optimizers.is_training = True
+        optimizers.is_training, optimizers.scale.has_sites = True, bool(self.correction.share)
         optimizers.steps = optimizers.scale.steps = self.steps
         if has_jumped:
             optimizers.slow_momentum.forget()

@@ -10,6 +10,7 @@ Between sites whose weights stay far apart it falls again (`damping.py`).
 The factor also enlarges the noise that carries the workers apart. A program with one optimizer may get it as slow
 momentum instead, which does not (`slow_momentum.py`). A program with several may be a GAN, whose discriminator suffers
 from that noise. So its optimizers get a lower power of N, unless the module or the user says which of them is whose.
+Between sites they get none: the correction for different data lags behind a GAN that moves faster, and it declines.
 
 SGD needs no factor. But clipping cuts a worker's noisy gradients more than DDP's, so there the limit gets the factor.
 """
@@ -94,6 +95,7 @@ class LearningRateScale:
         optimizers: returns the program's optimizers that are known so far, in their order.
         workers: N, the samples that all workers train on in one step of the run, divided by the fastest worker's.
         steps: the steps that the run has done. Until it is set, the factor counts as risen.
+        has_sites: whether the gradients are corrected for the workers' different data.
         damping: lowers every factor that is not a number of the user's.
     """
 
@@ -106,6 +108,7 @@ class LearningRateScale:
         self._setting, self._should_log, self._declared_power = check_setting(setting), should_log, declared_power
         self.optimizers: Callable[[], Sequence[Optimizer]] = list
         self.workers, self.steps = 1.0, RISING_STEPS
+        self.has_sites = False
         self.damping = Damping()
         self._logged_factors: dict[str, float] = {}  # the factor that was last logged for each optimizer
         self._logged_lines: set[str] = set()
@@ -209,9 +212,12 @@ class LearningRateScale:
         """Return the power of N that is the factor on an optimizer's normalized steps."""
         if self._setting is not None or not optimizer.param_groups[0].get(DEFAULT_KEY):
             return FULL_POWER
-        if (declared := self._declared_power(optimizer)) is not None:
-            return declared
-        return FULL_POWER if len(self.optimizers()) <= 1 else SHARED_POWER
+        if len(self.optimizers()) <= 1:
+            return FULL_POWER
+        if self.has_sites:
+            return 0.0
+        declared = self._declared_power(optimizer)
+        return SHARED_POWER if declared is None else declared
 
     def _explain(self, optimizer: Optimizer) -> str:
         factor = self.counted_workers ** self._power(optimizer)
