@@ -27,33 +27,37 @@ theme:
     - toc.follow
 
 nav:
-  - Install and first run: index.md
+  - Quick start: index.md
+  - When to choose gossip: choosing.md
   - Your code:
       - Lightning Trainer: trainer.md
-      - Plain loops and Fabric: loops.md
-      - Scripts for torchrun: torchrun.md
+      - torchrun, Fabric and plain loops: loops.md
       - Optimizers and learning rates: optimizers.md
-      - State in your program: state.md
-  - Machines:
-      - Connecting: machines.md
-      - Clusters: clusters.md
-      - Speed and bandwidth: speed.md
-      - Joining and failures: joining.md
       - Checkpoints and resuming: checkpoints.md
-      - GPUs and platforms: gpu.md
-  - Data:
+  - Machines:
+      - Connecting, joining and leaving: machines.md
+      - Messages in the terminal: messages.md
+      - Clusters: clusters.md
+      - Bandwidth and memory: speed.md
+      - GPUs: gpu.md
       - Different data on each machine: own-data.md
       - Security and privacy: security.md
   - GANs:
+      - The GAN module: gan.md
       - Your images: own-images.md
-      - Other data: beyond-images.md
       - Evaluating: evaluating.md
       - Sweeps: sweeps.md
   - Background:
       - The algorithm: how-it-works.md
       - Results: results.md
-      - Architecture and extending: architecture.md
+      - Architecture: architecture.md
   - Reference:
+      - Installation: reference/installation.md
+      - Programs in detail: reference/programs.md
+      - Runs in detail: reference/runs.md
+      - decgan train in detail: reference/train.md
+      - Comparing methods: reference/comparing.md
+      - Commands: reference/commands.md
       - Strategy: reference/strategy.md
       - Node: reference/node.md
       - GANs: reference/gan.md
@@ -62,7 +66,7 @@ nav:
       - Callbacks: reference/callbacks.md
       - Metrics: reference/metrics.md
       - Topologies: reference/topology.md
-      - Commands: reference/commands.md
+      - Extending: reference/extending.md
 
 plugins:
   - search

@@ -16,10 +16,10 @@ def python_code(page):
 TRAINS_TWO_BATCHES = """
 import lightning.pytorch as pl
 
-def fit_briefly(trainer, module, fit=pl.Trainer.fit, **data):
+def fit_briefly(trainer, module, *loaders, fit=pl.Trainer.fit, **data):
     before = [weight.detach().clone() for weight in module.parameters()]
     trainer.fit_loop.max_epochs, trainer.limit_train_batches, trainer.limit_val_batches = 1, 2, 1
-    fit(trainer, module, **data)
+    fit(trainer, module, *loaders, **data)
     if not all(now.equal(then) for now, then in zip(module.parameters(), before)):
         print("the weights have changed")
 

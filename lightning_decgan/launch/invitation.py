@@ -22,7 +22,7 @@ MOST_WORKERS = 256
 ONE_MACHINE = (
     "A script that counts its workers with torch.cuda.device_count(), or spawns them, sees only one machine. decgan run"
     " starts the workers itself: take their number from WORLD_SIZE, call the training function directly with RANK, and"
-    " choose the GPU by LOCAL_RANK, all from the environment. docs/torchrun.md shows the lines"
+    " choose the GPU by LOCAL_RANK, all from the environment. docs/reference/programs.md shows the lines"
 )
 """What to tell of a script that assumes one machine."""
 

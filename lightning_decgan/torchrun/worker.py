@@ -152,7 +152,7 @@ class Worker:
                 "the script trains without calling a DistributedDataParallel, so nothing gossips. If it averages its"
                 " gradients by hand, every step waits until all of them have crossed the network; if not, each worker"
                 " trains a model of its own. To gossip, wrap the networks and remove the all_reduce of gradients, as"
-                " docs/torchrun.md shows"
+                " docs/reference/programs.md shows"
             )
 
     def end(self) -> None:

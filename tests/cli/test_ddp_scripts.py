@@ -89,7 +89,7 @@ def test_the_workers_of_a_compiled_script_train_one_model(tmp_path):
     [("spawns its workers", "", ""), ("averages gradients by hand", "dist.init_process_group()", "check(G, D)")],
 )
 def test_the_manuals_changes_make_a_script_gossip(tmp_path, heading, before, after):
-    page = (Path(__file__).parents[2] / "docs/torchrun.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/programs.md").read_text()
     diff = page.split(f"### A script that {heading}")[1].split("```")[1].removeprefix("diff")
     lines = [line[1:] for line in diff.splitlines() if not line.startswith("-")]
     done = run(tmp_path, "\n".join([AROUND_SNIPPET, before, *lines, after]), 2)

@@ -17,6 +17,7 @@ from tests.distributed.workers import free_port
 from tests.pages import python_code, run_page
 
 ROOT = Path(__file__).parents[2]
+PAGES = [*sorted(ROOT.glob("docs/*.md")), *(ROOT / f"docs/reference/{name}.md" for name in ("programs", "extending"))]
 EXAMPLES = ROOT / "examples"
 
 
@@ -113,6 +114,6 @@ def test_two_machines_train_one_gan_and_draw_a_grid_of_samples():
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("page", [*filter(python_code, sorted(ROOT.glob("docs/*.md")))], ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [*filter(python_code, PAGES)], ids=lambda page: page.stem)
 def test_the_python_code_of_a_page_runs_as_a_script_and_trains(page):
     run_page(page)
