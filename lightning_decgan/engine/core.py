@@ -115,7 +115,7 @@ class Engine:
         module = training.modules()[0]
 
         # What is reported to the user.
-        self.events = EventLog(mesh.worker, is_follower=lambda: not self.group.is_leader)
+        self.events = EventLog(mesh.worker, is_follower=lambda: not self.group.is_leader, label=mesh.label)
         self.recorder = Recorder(mesh, self.events)
         self.drift = Drift(self.events, has_sites=lambda: bool(self.correction.share))
         self._isolation = Isolation(peers, self.events, settings.gossip_every)

@@ -167,7 +167,7 @@ class SlowMachine:
             if not is_clearly_slower(longest, shortest, False):
                 advice = "Even with --pace own, a machine skips steps only below 80 % of the top speed"
             detail = (
-                f"{rows[slowest].endpoint.host} (worker {slowest}) is slow: its step takes {longest:.2g} s, and the"
+                f"{rows[slowest].label} is slow: its step takes {longest:.2g} s, and the"
                 f" fastest machine's {shortest:.2g} s, which therefore waits {1 - shortest / longest:.0%} of its time."
                 f" {advice}"
             )

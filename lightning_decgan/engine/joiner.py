@@ -140,7 +140,7 @@ class Joiner:
             else:
                 if worker.group.is_leader and not self._is_stranded:
                     reason = mesh.members.own.reason
-                    _log.warning("worker %d was evicted: %s. It joins the others again.", mesh.worker, reason)
+                    _log.warning("%s was evicted: %s. It joins the others again.", mesh.label(), reason)
                 entry.wait_for_own_side(mesh)
             with Activity("joining the run"):
                 self._enter(is_new=about is not None)

@@ -132,7 +132,7 @@ class SameStart:
         return {*world.present()} <= {mesh.worker, *self._heard, *collectives.awaited}
 
     def _compare(self, own: _Start) -> None:
-        here = self._peers.mesh.worker
+        here, label = self._peers.mesh.worker, self._peers.mesh.label
         for there, other in sorted(self._heard.items()):
             counts = [("the progress is", own.progress, other.progress, _NEAR if self._may_skip else 1.0)]
             counts += [
@@ -141,18 +141,16 @@ class SameStart:
             ]
             for what, mine, theirs, least_ratio in counts:
                 if bool(mine) != bool(theirs) or min(mine, theirs) < least_ratio * max(mine, theirs):
-                    finding = f"{what} at step {mine} on worker {here}, and at step {theirs} on worker {there}"
+                    finding = f"{what} at step {mine} on {label(here)}, and at step {theirs} on {label(there)}"
                     refuse_start(self._peers, finding)
             if not (own.weights and other.weights) or own.weights == other.weights or own.progress:
                 continue  # workers that resume their progress may each have weights of their own
             if own.is_changed != other.is_changed:
                 loader, rest = (here, there) if own.is_changed else (there, here)
-                refuse_start(self._peers, f"worker {loader} has loaded other weights, and worker {rest} has not")
+                refuse_start(self._peers, f"{label(loader)} has loaded other weights, and {label(rest)} has not")
             if not self._has_warned:  # a layer may initialize itself from its first batch, which gossip evens out
                 self._has_warned = True
-                _log.warning(
-                    "workers %d and %d begin with different weights, which get mixed. %s", here, there, _ADVICE
-                )
+                _log.warning("%s begin with different weights, which get mixed. %s", label(here, there), _ADVICE)
 
 
 def refuse_start(peers: Peers, finding: str) -> NoReturn:

@@ -75,6 +75,7 @@ class EventLog:
     Args:
         worker: this worker's number.
         is_follower: returns whether another worker speaks for this one's group.
+        label: returns the words by which the terminal names a worker (`Mesh.label`).
 
     Example:
         >>> log = EventLog(worker=2)
@@ -85,8 +86,11 @@ class EventLog:
 
     LIMIT = 100
 
-    def __init__(self, worker: int, is_follower: Callable[[], bool] = bool) -> None:
+    def __init__(
+        self, worker: int, is_follower: Callable[[], bool] = bool, label: Callable[[int], str] = "worker {}".format
+    ) -> None:
         self.worker = worker
+        self.label = label
         self._is_follower = is_follower
         self.events: list[GossipEvent] = []
         self._counts: collections.Counter[tuple[str, float]] = collections.Counter()  # by kind and day
@@ -116,8 +120,8 @@ class EventLog:
         if is_last:
             detail += f" (no more {kind!r} are logged today)"
         if kind in _FREQUENT and neighbor is not None:
-            detail = f"with worker {neighbor}: {detail}"
-        _log.log(_level(kind), "worker %d, step %d: %s [%s]", self.worker, step, detail, kind)
+            detail = f"with {self.label(neighbor)}: {detail}"
+        _log.log(_level(kind), "%s, step %d: %s [%s]", self.label(self.worker), step, detail, kind)
 
 
 def show_summary(kind: str, step: int, text: str) -> None:

@@ -133,7 +133,7 @@ class _Store(dist.Store):
                     " others are past that point. Do that work in every worker, or before the run"
                 )
             if lost and not has_keys:
-                raise WorkerLost(f"worker {min(lost)} was lost before it joined a process group")
+                raise WorkerLost(f"{self.peers.mesh.label(min(lost))} was lost before it joined a process group")
             return has_keys
 
         mesh.wait(ready, lambda: workers, "to join a process group", timeout.total_seconds() if timeout else None)
@@ -231,9 +231,10 @@ class _Group(ProcessGroup):
         what = f"{what} of {str(flat.dtype).removeprefix('torch.')}"
         shares = self._collectives.gather(what, Share(body=flat.view(torch.uint8)), self._subgroup or "all")
         for worker in {*workers} - shares.keys():
+            other = self._mesh.label(worker)
             if worker in self._mesh.view.workers:
-                raise RuntimeError(f"worker {self._mesh.worker} called {what}, worker {worker} went on without it")
-            raise WorkerLost(f"worker {worker} was lost in a collective that needs everybody's values")
+                raise RuntimeError(f"{self._mesh.label()} called {what}, {other} went on without it")
+            raise WorkerLost(f"{other} was lost in a collective that needs everybody's values")
         return [shares[worker].body.view(flat.dtype) for worker in workers]
 
     @property
@@ -432,7 +433,7 @@ class _Group(ProcessGroup):
 
         def has_arrived() -> bool:
             if not messages and worker not in self._mesh.view.workers:
-                raise WorkerLost(f"worker {worker} was lost before it sent the message that this worker waits for")
+                raise WorkerLost(f"{self._mesh.label(worker)} was lost before it sent the message that is awaited")
             return bool(messages)
 
         def take() -> None:

@@ -217,7 +217,8 @@ class Worker:
         for number, worker in itertools.product(numbers, digests):
             if digests[worker][number] != digests[first][number]:
                 name = type(wrappers[number].module).__name__
-                refuse_start(self._peers, f"{name} has other weights on worker {worker} than on worker {first}")
+                label = self._peers.mesh.label
+                refuse_start(self._peers, f"{name} has other weights on {label(worker)} than on {label(first)}")
         start = SameStart(self._peers, may_skip=False, counts_steps=self._last_trained < 0)
         start.add(parameter for number in numbers for parameter in new.get(number, ()))
         self._last_trained = max([self._last_trained, *numbers])

@@ -49,10 +49,12 @@ class Isolation:
         awaited = self._peers.swaps.unanswered()
         others = awaited or [worker for worker in mesh.view.workers if worker != mesh.worker]
         if cut_off := [worker for worker in others if not mesh.can_reach(worker)]:
-            return f"there is no connection to workers {cut_off}, neither directly nor through another worker"
+            return f"there is no connection to {mesh.label(*cut_off)}, neither directly nor through another worker"
         if busy := [worker for worker in awaited if mesh.is_busy(worker)]:
-            return f"a message to or from workers {busy} is still on its way; compression='auto' sends smaller ones"
+            return (
+                f"a message to or from {mesh.label(*busy)} is still on its way; compression='auto' sends smaller ones"
+            )
         return (
-            f"workers {others} answer only between their batches, and have not done so. They may be very slow,"
-            " validating, or waiting for data"
+            f"no answer has come from {mesh.members.label(*others)}. Workers answer only between their batches, and"
+            " may be very slow, validating, or waiting for data"
         )

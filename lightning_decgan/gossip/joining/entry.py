@@ -33,9 +33,7 @@ def check_consistency(mesh: Mesh, own_about: Mapping[str, Any]) -> None:
         of_the_run = [name for name, row in mesh.members.rows.items() if row.run]  # others wait as this worker does
         seconds = min(map(mesh.members.silence, of_the_run), default=0.0)
         if {*of_the_run} <= mesh.members.lost.keys() and seconds > BREAK_TIMEOUTS * mesh.members.timeout:
-            raise TimeoutError(
-                f"worker {mesh.worker} cannot join: no machine of the run has answered for {seconds:.0f} s"
-            )
+            raise TimeoutError(f"{mesh.label()} cannot join: no machine of the run has answered for {seconds:.0f} s")
         answers = (mesh.ask(worker, "about", mesh.session, 4 * TICK_SECONDS) for worker in sources(mesh))
         return next(filter(None, answers), None)
 

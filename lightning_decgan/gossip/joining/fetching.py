@@ -107,7 +107,7 @@ class Fetcher:
         mesh = self._mesh
         while True:
             if is_new and not self._wait(lambda: sources(mesh), seconds := BREAK_TIMEOUTS * mesh.members.timeout):
-                raise TimeoutError(f"worker {mesh.worker} has waited {seconds:.0f} s for the others to come back")
+                raise TimeoutError(f"{mesh.label()} has waited {seconds:.0f} s for the others to come back")
             with mesh.changed:
                 if not (workers := sources(mesh)):
                     return None
@@ -157,7 +157,7 @@ class Fetcher:
         mesh, worker, inbox = self._mesh, source.number, self._mesh.inbox["ticket"]
         # A source that has not yet heard of this worker's return from an eviction would drop the request.
         if not any(mesh.ask(worker, "ping", None, part * mesh.members.timeout) for part in (0.1, 0.2, 1.0)):
-            raise WorkerLost(f"worker {worker} does not answer")
+            raise WorkerLost(f"{source.label} does not answer")
         connection = mesh.connection_to(worker)
         layout = digest_layout(self._training) if is_recent else ""
         request = Request([*self._fingerprints.values()], self._origin.digest(), self._measure(source), layout)
@@ -173,12 +173,12 @@ class Fetcher:
         if not self._wait(is_decided, mesh.world_timeout):
             mesh.evict(worker, "the others have waited too long for it")
         if not inbox:
-            raise WorkerLost(f"the connection to worker {worker} has changed or ended before it sent {COPY}")
+            raise WorkerLost(f"the connection to {source.label} has changed or ended before it sent {COPY}")
         answer: dict[str, Any] = inbox.popleft().head
         if "unpicklable" in answer:
-            self._refuse_objects(f"it holds an object that worker {worker} cannot pickle ({answer['unpicklable']})")
+            self._refuse_objects(f"it holds an object that {source.label} cannot pickle ({answer['unpicklable']})")
         if "error" in answer:
-            raise PeerError(f"worker {worker} cannot send {COPY}: {answer['error']}")
+            raise PeerError(f"{source.label} cannot send {COPY}: {answer['error']}")
         return answer
 
     def _download(self, source: Row, answer: dict[str, Any]) -> Content:
@@ -192,7 +192,7 @@ class Fetcher:
             if number_of(mesh, source.name) in mesh.view.workers or not sources(mesh):
                 last_seen = time.perf_counter()
             if time.perf_counter() - last_seen > _RETURN_SECONDS or mesh.members.rows[source.name].run != source.run:
-                raise WorkerLost(f"worker {source.number} was lost while it sent {COPY}")
+                raise WorkerLost(f"{source.label} was lost while it sent {COPY}")
 
         forwarded = FileSender(mesh, content, COPY, [mesh.members.own.name], forwards=ticket)
         try:

@@ -57,11 +57,12 @@ def compare_workers(
 ) -> None:
     """Raise an error that lists the differences on every worker, unless all have the same `description` and `code`."""
     reports = collectives.gather_values("a comparison of settings", [digest_lines(description), code or {}])
+    label = collectives.mesh.label
     if len({digest for digest, _ in reports.values()}) > 1:
         descriptions = collectives.gather_values("a comparison of settings", description)
-        raise RuntimeError(explain_differences({f"worker {worker}": lines for worker, lines in descriptions.items()}))
+        raise RuntimeError(explain_differences({label(worker): lines for worker, lines in descriptions.items()}))
     for worker, (_, its_code) in reports.items():
-        if differences := explain_other_code(reports[min(reports)][1], its_code, f"worker {worker}"):
+        if differences := explain_other_code(reports[min(reports)][1], its_code, label(worker)):
             raise RuntimeError(differences)
 
 

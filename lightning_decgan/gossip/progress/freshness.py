@@ -74,9 +74,9 @@ class FreshnessWatch:
         """Publish this worker's training, and now and then compare it with the others'. Call this after each batch."""
         if self._own.is_stale and not self._mesh.members.trained.is_stale:
             _log.warning(
-                "worker %d has missed steps of the others, as after a sleep or a network failure. Their weights replace"
+                "%s has missed steps of the others, as after a sleep or a network failure. Their weights replace"
                 " its own, and with them what it has trained since then",
-                self._mesh.worker,
+                self._mesh.label(),
             )
         self._own.is_catching_up &= self._own.is_stale
         if time.perf_counter() - self._last_time > TICK_SECONDS / 2:
@@ -105,7 +105,7 @@ class FreshnessWatch:
             missing = best.trained.amount - max([own.amount, *(other.amount for other in others)])
             if missing > max(own.tolerance, best.trained.tolerance):
                 detail = (
-                    f"worker {best.number} on {best.endpoint.host} is gone, and its weights held about"
+                    f"{best.label} is gone, and its weights held about"
                     f" {missing / own.per_step:.0f} steps of training more than those with which the run goes on"
                 )
                 self._events.add("set_back", step, best.number, detail)

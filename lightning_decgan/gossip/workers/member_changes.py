@@ -6,6 +6,7 @@ import logging
 from collections import defaultdict
 
 from lightning_decgan.gossip.events import EventLog, show_summary
+from lightning_decgan.peers.membership.labels import label
 from lightning_decgan.peers.membership.members import FAILED, FINISHED, GROUP_BROKEN, Row, View
 
 _log = logging.getLogger("lightning_decgan")
@@ -18,7 +19,7 @@ def report_changes(events: EventLog, own: Row, before: View, after: View, step: 
     if own.number in before.workers:
         for worker in sorted({*after.workers} - {*before.workers}):
             row = after.rows[worker]
-            detail = f"worker {worker} has joined the run from the machine {row.endpoint.host}"
+            detail = f"{row.label} has joined the run"
             events.add("worker_joined", step, worker, detail, is_shown=False)
             if _is_group_whole(row, after):  # a group has joined when its last member has
                 news["worker_joined", _terminal(row)].append(row)
@@ -65,10 +66,9 @@ def _describe(kind: str, rows: list[Row], before: View, after: View) -> str:
     view = after if kind == "worker_joined" else before
     present = [view.rows[worker] for worker in view.workers]
     on_machine = [row for row in present if row.endpoint.machine == rows[0].endpoint.machine]
-    numbers = [str(row.number) for row in on_machine if row.name in names]
-    workers = f"worker{'s' * (len(numbers) > 1)} {', '.join(numbers)}"
-    who = f"the machine {rows[0].endpoint.host} ({workers})"
-    if len(numbers) < len(on_machine):
+    hosts = {row.number: row.endpoint.host for row in on_machine if row.name in names}
+    who = f"the machine {label(hosts, hosts)}"
+    if len(hosts) < len(on_machine):
         who = f"a part of {who}"
     if kind == "worker_joined":
         return f"{who} has joined the run"

@@ -261,9 +261,9 @@ class Roster:
                 if fastest == me:
                     self.most_lag = lag
                 detail = (
-                    f"all workers wait for worker {fastest}, which is slower: its data has {site.share:.0%} of the"
-                    f" weight in the training, so it must train at least one of every {lag} steps. To wait less, start"
-                    " its machine with a --site-weight below 1"
+                    f"all workers wait for {self._mesh.label(fastest)}, which is slower: its data has {site.share:.0%}"
+                    f" of the weight in the training, so it must train at least one of every {lag} steps. To wait"
+                    " less, start its machine with a --site-weight below 1"
                 )
                 self._events.add_once("waits_for_site", step, fastest, detail)
             if self._leader_of(me) in site.workers:

@@ -357,8 +357,7 @@ class Sites:
                 facts.append(f" has {site.samples:,} samples")
             if not self._settings.mode.has_rounds:
                 facts.append(f" counts {site.share:.0%}")
-            first = site.workers[0]
-            return f"worker {first} on {rows[first].endpoint.host}" + " and".join(facts)
+            return rows[site.workers[0]].label + " and".join(facts)
 
         listing = ", ".join(map(describe, sites))
         if self._settings.mode.has_rounds:

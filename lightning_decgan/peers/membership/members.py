@@ -29,6 +29,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from lightning_decgan.peers.membership.labels import label
 from lightning_decgan.peers.membership.routes import Route, find_routes
 from lightning_decgan.peers.membership.status import ROUTINE, Status
 
@@ -144,6 +145,11 @@ class Row:
     def has_evicted(self, other: Row) -> bool:
         """Whether this worker has evicted any incarnation of the `other` one."""
         return any(name == other.name for name, _, _ in self.evictions)
+
+    @property
+    def label(self) -> str:
+        """The worker's machine and number, for a message."""
+        return label([self.number], {self.number: self.endpoint.host})
 
     @property
     def standing(self) -> tuple[Any, ...]:
@@ -291,6 +297,14 @@ class Members:
             name = self.view.rows[worker].name
             return self.own.status if name == self.own.name else self.rows[name].status
         return self.own.status if worker < 0 else {}
+
+    def label(self, *workers: int) -> str:
+        """Name present or lost workers for a message, with their machines if the run has several. It needs no lock."""
+        known = [*self.rows.values(), self.own]
+        if len({row.endpoint.machine for row in known}) == 1:
+            return label(workers, {})
+        known.sort(key=lambda row: row.name not in self.lost)  # a present worker may have a lost one's number
+        return label(workers, {row.number: row.endpoint.host for row in known})
 
     def silence(self, name: int) -> float:
         """Return the seconds since a worker was last heard from."""
@@ -471,7 +485,7 @@ class Members:
             self._record_loss(replace(row, state=State.JOINING), SILENT)
         elif loss is not None and row.incarnation > loss.incarnation:
             if not self.is_open:  # the evicted worker could only come back because its partition goes on
-                self._give_way(f"it could not hear worker {row.number}")
+                self._give_way(f"it could not hear {self.label(row.number)}")
             elif known is not None and self._have_trained_apart(row, known, loss):
                 self._decide_who_joins(row, loss)
             else:
@@ -516,7 +530,7 @@ class Members:
         its_side = row.side - (0 if is_mutual else own_side)
         loses_tie = its_side > own_side or (its_side == own_side and is_mutual and row.number < self._oldest(row))
         if not self._goes_on_against(row, wins_tie=not loses_tie):
-            self._give_way(f"it could not hear worker {row.number}")
+            self._give_way(f"it could not hear {self.label(row.number)}")
             self.lost.pop(row.name, None)
         else:
             self._record_loss(row, loss.reason, loss)
@@ -547,7 +561,7 @@ class Members:
         if overrules:
             self.update(incarnation=own.incarnation + 1)
         else:
-            self._give_way(f"{reason} (noticed by worker {evictor.number})", is_other_run=evictor.run != own.run)
+            self._give_way(f"{reason}, says {self.label(evictor.number)}", is_other_run=evictor.run != own.run)
 
     def _give_way(self, reason: str, is_other_run: bool = False) -> None:
         """Accept an eviction: join the run again if it is open, and leave it otherwise."""

@@ -305,7 +305,7 @@ class Collectives:
             worker = min(reasons.keys() - self._known_losses, key=lambda worker: (reasons[worker] == FINISHED, worker))
             self.mesh.check()
             advice = f". {self.advice}" if self.advice and reasons[worker] == FINISHED and self.count % 2 else ""
-            raise WorkerLost(f"worker {worker} was lost: {reasons[worker]}{advice}")
+            raise WorkerLost(f"{self.mesh.label(worker)} was lost: {reasons[worker]}{advice}")
         self._known_losses = set(view.gone)
 
     # ---- one call ----
@@ -366,7 +366,7 @@ class Collectives:
         for worker, what in sorted(call.what.items()):
             if what != own:
                 raise RuntimeError(
-                    f"worker {self.mesh.worker} called {own}, worker {worker} called {what}. All workers must"
+                    f"{self.mesh.label()} called {own}, {self.mesh.label(worker)} called {what}. All workers must"
                     f" make the same calls in the same order. {self.advice}".rstrip()
                 )
 

@@ -141,7 +141,7 @@ class FileSender:
             self._mesh.send(message, f"piece:{self.ticket.number}", None)
             return
         if name not in self._receivers:
-            what = f"sending {self._what} to worker {message.worker}"
+            what = f"sending {self._what} to {self._mesh.label(message.worker)}"
             self._receivers[name] = _Receiver(Activity(what, self.ticket.size_bytes, has_bytes), deque())
             self.takers.add(name)
         receiver = self._receivers[name]
@@ -207,7 +207,7 @@ def download(
         WorkerLost: the sender is gone, has ended its offer, or has sent nothing for too long.
         TooLarge: the file is larger than this worker expects.
     """
-    sender = f"worker {mesh.members.rows[ticket.sender].number}"
+    sender = mesh.label(mesh.members.rows[ticket.sender].number)
     activity = Activity(f"receiving {what} from {sender}", ticket.size_bytes, content.size_bytes)
     pieces = deque[Message]()
     attempt = secrets.randbits(32)

@@ -89,7 +89,7 @@ def _find_reachable(active: Sequence[Row], known: Sequence[Row]) -> Row | None:
 def _explain_loss(row: Row) -> str:
     host = row.endpoint.host
     return (
-        f"worker {row.number} on {host} is gone or cut off, and it was the only one that other machines could reach."
+        f"{row.label} is gone or cut off, and it was the only one that other machines could reach."
         " This machine trains on without those that it reached through it, and nobody can join. All join again by"
         f" themselves when {host} is back: restore its connection or tunnel, or start the same command there again with"
         f" the old key (DECGAN_KEY=KEY decgan run ...). If the address of {host} has changed,"

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from lightning_decgan.launch.invitation import WrongKey, explain_failed_call
 from lightning_decgan.peers.errors import PeerError, WorkerLost
+from lightning_decgan.peers.membership.labels import label
 from lightning_decgan.peers.membership.members import TICK_SECONDS, Row, State
 from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.peers.protocols.swaps import Swaps
@@ -112,8 +113,7 @@ def meet(
             if missing and place.has_home_key and mesh.board.door.refusals.seconds_since_wrong_key > _WRONG_KEY_SECONDS:
                 raise PeerError(NO_COMMON_KEY)
             where = f" at {place.address}, port {place.port}" if place.address else ""
-            who = f"worker{'s' * (len(missing) > 1)} {', '.join(map(str, missing))}"
-            return f"worker 0 waits for {who} to start and connect{where}" if missing else ""
+            return f"worker 0 waits for {label(missing, {})} to start and connect{where}" if missing else ""
         if find_founders(mesh):
             return ""
         for contact, problem in mesh.board.problems.items():
@@ -162,13 +162,18 @@ def begin(mesh: Mesh) -> Peers:
         mesh.update(run=first.run, number=number, seat=number, given=len(founders))
         mesh.tell(began_with=len(founders))  # a worker that joins needs this as soon as a founder is active
 
+    def label_of(names: Sequence[int]) -> str:
+        """Name founders by their places, as their rows may have no numbers yet."""
+        hosts = {founders.index(name): members.rows[name].endpoint.host for name in names if name in members.rows}
+        return label(map(founders.index, names), hosts)
+
     def describe_missing(purpose: str, is_done: Callable[[int], bool]) -> str:
         names = [name for name in founders if name != members.own.name and not is_done(name)]
         if not members.is_open:  # an elastic run begins without the founders that were lost
             for name in members.lost.keys() & names:
-                raise WorkerLost(f"worker {founders.index(name)} was lost at the start: {members.lost[name].reason}")
-        missing = [founders.index(name) for name in names if name not in members.lost]
-        return f"worker {number} waits for workers {missing} {purpose}" if missing else ""
+                raise WorkerLost(f"{label_of([name])} was lost at the start: {members.lost[name].reason}")
+        missing = [name for name in names if name not in members.lost]
+        return f"worker {number} waits for {label_of(missing)} {purpose}" if missing else ""
 
     def has_begun(name: int) -> bool:
         if name not in members.rows:

@@ -122,7 +122,7 @@ class Limits:
             advice = f". If your program needs more, set {VARIABLE} on this machine"
         if not 0 <= size_bytes <= most_bytes:
             row = self._members.rows.get(envelope.get("from", 0))
-            sender = f"worker {row.number} on {row.endpoint.host}" if row else "an unknown worker"
+            sender = row.label if row else "an unknown worker"
             raise TooLarge(
                 f"{sender} has sent {what} of {size_bytes:,} bytes, and worker {self._members.own.number} expects at"
                 f" most {most_bytes:,.0f}{advice}"

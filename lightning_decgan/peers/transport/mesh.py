@@ -116,6 +116,10 @@ class Mesh(Dispatcher):
             self._thread = threading.Thread(target=self._run, args=(self._loop, listener), name="peers", daemon=True)
             self._thread.start()
 
+    def label(self, *workers: int) -> str:
+        """Name workers for a message, as in "anna (worker 1)". Without arguments, name this one."""
+        return self.members.label(*workers or [self.worker])
+
     def evict(self, worker: int, reason: str) -> None:
         """Evict a worker. If `worker` is this worker, it leaves and the others go on without it."""
         with self.changed:
@@ -215,7 +219,7 @@ class Mesh(Dispatcher):
             ready: checks whether the awaited messages have arrived.
             missing: returns the workers that this worker still waits for. In a run that others can join, they are
                 evicted if they take too long.
-            purpose: the words that complete "waiting for workers [1, 2] ..." in the log and in errors.
+            purpose: the words that complete "has waited for workers 1, 2 ..." in the log and in errors.
             timeout: in seconds; by default the mesh's `world_timeout`.
             is_in_background: whether the program goes on meanwhile. Such a wait is logged ever more rarely.
 
@@ -245,8 +249,8 @@ class Mesh(Dispatcher):
                 if seconds > timeout and not any(map(self.is_busy, waited_for)):
                     if not self.members.is_open or not waited_for:
                         raise TimeoutError(
-                            f"worker {self.worker} has waited {seconds:.0f} s for workers {waited_for} {purpose}; they"
-                            " are alive, but have not come so far"
+                            f"{self.label()} has waited {seconds:.0f} s for {self.members.label(*waited_for)}"
+                            f" {purpose}; they are alive, but have not come so far"
                         )
                     for worker in waited_for:
                         self.evict(worker, "the others have waited too long for it")
@@ -268,14 +272,10 @@ class Mesh(Dispatcher):
         leader, *_ = own.status.get("group") or [own.name]
         if leader != own.name and all(rows[worker].name != leader for worker in workers if worker in rows):
             return  # the group's leader waits for them too, and says so
-        names = ", ".join(
-            f"{worker} on {rows[worker].endpoint.host}" if worker in rows else str(worker) for worker in workers
-        )
-        line = "worker %d has waited %.0f s for worker %s %s"
         level = logging.INFO if seconds < NEWS_SECONDS else logging.WARNING
         self.changed.release()  # logging may block
         try:
-            _log.log(level, line, self.worker, seconds, names, purpose)
+            _log.log(level, "%s has waited %.0f s for %s %s", self.label(), seconds, self.label(*workers), purpose)
         finally:
             self.changed.acquire()
 
@@ -288,14 +288,14 @@ class Mesh(Dispatcher):
         if isinstance(self._error, PeerError):
             raise self._error
         if self._error is not None:
-            raise RuntimeError(f"worker {own.number} could not handle a message: {self._error!r}") from self._error
+            raise RuntimeError(f"{self.label()} could not handle a message: {self._error!r}") from self._error
         if own.state is State.LEFT:
-            raise GivenUp(f"worker {own.number} was evicted: {own.reason}. The others go on without it.")
+            raise GivenUp(f"{self.label()} was evicted: {own.reason}. The others go on without it.")
         if self._has_failed:
             raise PeerError("this worker has failed")
         for (session, worker), traceback in [*self._failed.items()]:
             if session == self.session and (needed is None or worker in needed):
-                raise WorkerFailed(f"worker {worker} has failed:\n\n{traceback}")
+                raise WorkerFailed(f"{self.label(worker)} has failed:\n\n{traceback}")
 
     # ---- beginning and end ----
 

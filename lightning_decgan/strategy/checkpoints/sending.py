@@ -149,7 +149,7 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
     elif run.worker in takers:
         try:
             if ticket is None:
-                raise NotSent(f"{_name(path)} stays on the machine of worker {source.worker}: {refusal}")
+                raise NotSent(f"{_name(path)} stays with {mesh.label(source.worker)}: {refusal}")
             with open(copy, "wb") as written:
                 download(mesh, Ticket(*ticket), of_other_site or Content(written), _name(path))
         except _FAILURES as error:

@@ -178,7 +178,7 @@ class Loaders:
         own_digest = digests.pop(mesh.worker, None)
         if duplicates := [worker for worker, theirs in digests.items() if theirs and theirs == own_digest]:
             self._say(
-                f"this worker and worker {duplicates[0]} have begun with the same batch. Split the data by"
+                f"this worker and {mesh.label(duplicates[0])} have begun with the same batch. Split the data by"
                 " torch.distributed.get_rank() and get_world_size(), read in train_dataloader() or in __iter__"
             )
 

@@ -140,8 +140,8 @@ class RoundSteps(Steps):
                 waited_seconds = time.perf_counter() - waiting_since.setdefault(worker, time.perf_counter())
                 if waited_seconds > self._mesh.members.timeout:
                     raise RuntimeError(
-                        f"worker {worker} called {what} in batch {batch}, but worker {self._mesh.worker} has no more"
-                        " data in this epoch. With collectives in its batches, each worker needs equally many."
+                        f"{self._mesh.label(worker)} called {what} in batch {batch}, but {self._mesh.label()} has no"
+                        " more data in this epoch. With collectives in its batches, each worker needs equally many."
                     )
             return not self._workers_with_data()
 

@@ -67,8 +67,8 @@ class Waiting:
             if cost > _NOTICEABLE and not self._said.issuperset(reasons):
                 self._said.update(reasons)
                 cause = (
-                    f"this worker waits about {cost:.0%} of its time for worker {worker}, which is slower and may not"
-                    f" skip {len(forced)} of the last {len(self._steps)} steps: "
+                    f"this worker waits about {cost:.0%} of its time for {engine.peers.mesh.label(worker)}, which is"
+                    f" slower and may not skip {len(forced)} of the last {len(self._steps)} steps: "
                     + "; ".join(reason.text for reason in reasons)
                 )
                 advice = dict.fromkeys(reason.advice for reason in reasons if reason.advice)
