@@ -1,7 +1,7 @@
 # Workers average with their neighbours while they compute the next gradients.
 # Messages follow the network by themselves. To fix them: strategy.compression=exact, sparse, bfloat16, int8, power_gossip.
 # strategy.pace=own: a slower worker skips batches. `decgan run train` declares that itself.
-# Times are objects: 'strategy.timeout={_target_: datetime.timedelta, seconds: 60}'.
+# Options take plain values: strategy.timeout=60 (seconds), 'strategy.shared_attributes=[queue]', 'lr_scale=[1,auto]'.
 defaults:
   - outer: null         # nesterov
   - _self_

@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from datetime import timedelta
+from numbers import Real
 from typing import Any, Literal
 
 from lightning_decgan.gossip.compression import Auto, BFloat16, Exact, build_compression
@@ -36,7 +38,8 @@ _CHOICES: dict[str, tuple[Any, ...]] = {
 class Settings:
     """The gossip settings, which `DecentralizedGossipStrategy` documents.
 
-    A setting that is `None` and whose default depends on the launcher is filled in.
+    A setting that is `None` and whose default depends on the launcher is filled in. Timeouts in seconds become
+    timedeltas, and a mapping as `outer` becomes an `OuterNesterov`.
     """
 
     topology: Any = DEFAULT_TOPOLOGY
@@ -45,13 +48,13 @@ class Settings:
     max_delay: int | None = 0
     compression: Any = None
     gossip_every: int = 1
-    outer: OuterNesterov | None = None
+    outer: Any = None
     buffers: Literal["broadcast", "local", "average"] = "broadcast"
     seed: int = 0
-    timeout: timedelta | None = None
+    timeout: Any = None
     on_failure: Literal["continue", "raise"] = "continue"
     min_workers: int = 1
-    world_timeout: timedelta = timedelta(minutes=30)
+    world_timeout: Any = timedelta(minutes=30)
     pace: Literal["own", "equal"] | None = None
     max_mbit: float | None = None
     lr_scale: Setting = None
@@ -65,6 +68,7 @@ class Settings:
     group_devices: bool | None = None
 
     def __post_init__(self) -> None:
+        self._read_plain_values()
         self._given = dict(vars(self))
         self.machines = int(os.environ.get("GROUP_WORLD_SIZE", "0"))  # as torchrun or a front end knows; else 0
         options = Launch.read().options
@@ -127,11 +131,13 @@ class Settings:
         if self.max_delay is not None:
             self.max_delay = check_integer("max_delay", self.max_delay, 0)
         self.lr_scale = check_setting(self.lr_scale)
+
+    def _read_plain_values(self) -> None:
+        """Replace the numbers and mappings of a configuration file by the objects that they stand for."""
         if self.timeout is not None:
-            _check_duration("timeout", self.timeout)
-        _check_duration("world_timeout", self.world_timeout)
-        if self.outer is not None and not isinstance(self.outer, OuterNesterov):
-            raise TypeError(f"outer must be None or OuterNesterov(lr, momentum), found {self.outer!r}")
+            self.timeout = _duration("timeout", self.timeout)
+        self.world_timeout = _duration("world_timeout", self.world_timeout)
+        self.outer = _outer(self.outer)
 
     def _build_compression(self) -> None:
         """Replace a compression's name by the object, which follows `max_mbit`."""
@@ -247,6 +253,19 @@ class Settings:
         return [re.sub(r" at 0x\w+", "", f"{name}: {values[name]}") for name in names]
 
 
-def _check_duration(name: str, value: Any) -> None:
-    if not isinstance(value, timedelta) or value <= timedelta(0):
-        raise ValueError(f"{name} must be a positive datetime.timedelta such as timedelta(seconds=30), found {value!r}")
+def _duration(name: str, value: Any) -> timedelta:
+    duration = value
+    if isinstance(value, Real) and not isinstance(value, bool):
+        with suppress(OverflowError, ValueError):  # infinite, or NaN
+            duration = timedelta(seconds=float(value))
+    if not isinstance(duration, timedelta) or duration <= timedelta(0):
+        raise ValueError(f"{name} must be a positive number of seconds or a datetime.timedelta, found {value!r}")
+    return duration
+
+
+def _outer(value: Any) -> OuterNesterov | None:
+    if isinstance(value, Mapping) and {*value} <= {field.name for field in fields(OuterNesterov)}:
+        return OuterNesterov(**value)
+    if value is not None and not isinstance(value, OuterNesterov):
+        raise TypeError(f"outer must be None, OuterNesterov(lr, momentum) or a mapping of these two, found {value!r}")
+    return value

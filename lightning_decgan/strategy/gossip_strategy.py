@@ -117,7 +117,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             single machine, with `outer`, or with `overlap=False`; (4) `"auto"` with `pace="own"` or `data="own"`; (5)
             `"exact"` until sending a message takes longer than a step, and `"auto"` from then on.
         gossip_every: exchange after every n-th batch; with `accumulate_grad_batches`, after every n-th step.
-        outer: `OuterNesterov(lr, momentum)` adds momentum to what changed between two exchanges.
+        outer: `OuterNesterov(lr, momentum)` adds momentum to what changed between two exchanges. A mapping such as
+            `{"lr": 0.7, "momentum": 0.5}` stands for that object.
         buffers: `"broadcast"` gives all workers rank 0's values of the buffers that training changes, every few steps;
             normalization statistics stay local. `"local"` keeps all buffers on each worker. `"average"` gossips the
             floating-point ones, which `"auto"` sends exactly; it cannot be combined with `outer`, or with other
@@ -127,8 +128,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             gives slower workers less to validate; you promise that no code of yours chooses a model by a score.
             `"local"` validates each worker's own model.
         seed: the seed for random topologies and for compression.
-        timeout: how long a worker may stay silent before the others go on without it; `None`: 30 seconds, 10 with
-            `decgan run`.
+        timeout: how long a worker may stay silent before the others go on without it, in seconds or as a `timedelta`;
+            `None`: 30 seconds, 10 with `decgan run`.
         workers_per_device: how many workers share each device of the Trainer. With 4 and `Trainer(accelerator="gpu",
             devices=1)` four workers train on one GPU.
         on_failure: `"continue"` without a worker that is lost, or `"raise"` an error that names it.
@@ -172,7 +173,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         accelerator, parallel_devices, cluster_environment, checkpoint_io, precision_plugin: as for `DDPStrategy`.
         world_timeout: how long to wait for a worker that still sends heartbeats, but has not reached the start of the
             run, an evaluation or a checkpoint. Then an error is raised, or with `decgan run` the others go on without
-            that worker.
+            that worker. It is given like `timeout`.
         start_method: how workers are started: `"popen"`, `"spawn"`, `"fork"` or `"forkserver"`; in a notebook it is
             always `"fork"`.
         broadcast_buffers: as for DDP, `False` means `buffers="local"`.
@@ -208,11 +209,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         max_delay: int | None = 0,
         compression: str | Compression | None = None,
         gossip_every: int = 1,
-        outer: OuterNesterov | None = None,
+        outer: OuterNesterov | dict[str, float] | None = None,
         buffers: Literal["broadcast", "local", "average"] = "broadcast",
         evaluate: Literal["consensus", "local", "fast"] = "consensus",
         seed: int = 0,
-        timeout: timedelta | None = None,
+        timeout: float | timedelta | None = None,
         on_failure: Literal["continue", "raise"] = "continue",
         workers_per_device: int = 1,
         min_workers: int = 1,
@@ -233,7 +234,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         cluster_environment: ClusterEnvironment | None = None,
         checkpoint_io: CheckpointIO | None = None,
         precision_plugin: Precision | None = None,
-        world_timeout: timedelta = default_pg_timeout,
+        world_timeout: float | timedelta = default_pg_timeout,
         start_method: Literal["popen", "spawn", "fork", "forkserver"] = "popen",
         find_unused_parameters: bool | None = None,
         static_graph: bool | None = None,

@@ -101,6 +101,16 @@ def test_a_classifier_learns_digits(monkeypatch, capsys):
 
 
 @pytest.mark.processes
+def test_lightning_cli_takes_the_strategy_from_yaml():
+    pytest.importorskip("jsonargparse")
+    process = run("lightning_cli.py", "fit", f"--config={EXAMPLES / 'lightning_cli.yaml'}", "--trainer.max_epochs=2")
+    output, _ = process.communicate(timeout=600)
+    assert process.returncode == 0, output
+    assert "the steps of Adam are scaled by 1.4" in output
+    assert float(re.search(r"all workers: (\S+)", output)[1]) > 0.8
+
+
+@pytest.mark.processes
 def test_two_machines_train_one_gan_and_draw_a_grid_of_samples():
     address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "DECGAN_KEY": "secret"}
     machines = [
