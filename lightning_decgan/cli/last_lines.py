@@ -150,7 +150,7 @@ def _with_lower_rate(config: DictConfig, typed: Mapping[str, str], checkpoint: s
     if checkpoint is None or (stored := stored_options(checkpoint)) is None:
         return Advice.of(typed, config.ckpt_path, config.data).new_run(_half_rates(config))
     # The checkpoint's run brings back the settings that worked. Those of this machine stay as they are now.
-    own = {key: value for key, value in typed.items() if key.partition(".")[0] in _OF_THE_MACHINE}
+    own = {key: value for key, value in typed.items() if key.lstrip("+").partition(".")[0] in _OF_THE_MACHINE}
     options: dict[str, Any] = {} if run_folder(Path(checkpoint)) == Path(config.run_dir).absolute() else own
     if (root := config.data.get("root")) != stored.data.get("root"):
         options["data.root"] = root

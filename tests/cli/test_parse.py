@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 
+from lightning_decgan.cli.commands.run import words_for_others
 from lightning_decgan.cli.options.advice import Advice
 from lightning_decgan.cli.options.parse import parse
 from lightning_decgan.utils.errors import UsageError
@@ -56,6 +57,10 @@ def test_a_tilde_that_the_shell_has_left_is_the_home_folder(monkeypatch, tmp_pat
 def test_a_recommended_command_means_what_was_typed(line):
     command = Advice(parse(shlex.split(line)).typed).again()
     assert words_for_hydra(command.removeprefix("decgan train")) == words_for_hydra(line)
+
+
+def test_the_command_for_other_machines_keeps_an_option_with_a_plus():
+    assert words_for_others(["--config-dir", "mine", "+data=cats", "ckpt_path=a.ckpt"]) == ["+data=cats"]
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ from lightning_decgan.launch.invitation import (
 from lightning_decgan.launch.journal import Journal
 from lightning_decgan.utils.errors import UsageError
 
-_TYPED_EVERYWHERE = re.compile(r"data(\..+)?|experiment|num_classes|(model|optim|strategy)\b.*\._target_")
+_TYPED_EVERYWHERE = re.compile(r"\+*(data(\..+)?|experiment|num_classes|(model|optim|strategy)\b.*\._target_)")
 _TORCH_SECONDS = 120  # to import torch and count the GPUs
 _GPU_DRIVERS = "/proc/driver/nvidia", "/dev/nvidiactl", "/dev/dxg", "/dev/kfd"  # NVIDIA's twice, WSL2's, ROCm's
 
