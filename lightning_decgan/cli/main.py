@@ -15,7 +15,7 @@ from lightning_decgan.version import __version__
 
 COMMANDS = {
     "run": "run a script for Lightning or torchrun on this machine, together with other machines",
-    "status": "show who takes part in such a run, and how far they are",
+    "status": "show who takes part in a run, and how far they are",
     "compare": "find out on one machine whether gossip would help a Lightning script, beside DDP",
     "check": "try gossip on this machine's GPU or CPU, and print what to paste into a bug report",
     "train": "train a GAN on several workers that average with their neighbours (a Hydra application)",

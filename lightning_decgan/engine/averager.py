@@ -92,7 +92,7 @@ class Averager:
         self._consensus.inventory.gossiped = {*map(id, self._layout.tensors().values())}
         world = self._peers.world
         bytes_a_second = self._roster.bandwidth_for(self._gossiper.vector.size_bytes)
-        with Activity("averaging the models of all workers"):
+        with Activity("averaging the models of all workers", is_shown=self._peers.mesh.is_speaker):
             is_new = self._consensus.take(
                 self._peers.collectives, mass, lag, bytes_a_second, self._exchanges.references(), self._group
             )

@@ -133,6 +133,7 @@ class Engine:
         self.freshness = Freshness()
         self._freshness_watch = FreshnessWatch(self.freshness, mesh, self.roster, self.events, settings.gossip_every)
         self._batches_with_collectives = 0  # counts consecutive batches only
+        self._has_corrected = False
         self._steps_before_batch = 0
         self._waited_seconds_before_batch = 0.0
         self._steps_at_failure: dict[int, int] = {}  # how far the run was when the script of each worker failed
@@ -337,6 +338,12 @@ class Engine:
             start_together(self._layout.codebooks.values(), self.peers.collectives)
         # The correction for different data learns from the next exchange, so it must have this batch's share first.
         self.correction.end_batch(share, self.peers.mesh.view.workers)
+        if share and not self._has_corrected:
+            self._has_corrected = True
+            if self.peers.mesh.is_speaker:
+                _log.info(
+                    "gradients are corrected for the workers' different data; site_correction=False turns that off"
+                )
 
     def _exchange(self) -> None:
         """Count the step. The leader also adds the last increments, and hands a new snapshot to the gossip thread."""
@@ -471,16 +478,15 @@ class Engine:
             self.slow_machine.look(self.steps)
         elif self.steps.bit_count() == 1 and not self.settings.mode.has_rounds:  # a short run ends before that is due
             self.sites.warn_if_not_compared()
-        self.launcher.follow(mesh)
+        self.launcher.follow(mesh, self.steps)
 
     def publish_status(self) -> None:
-        """Publish this worker's speed and distance from its neighbours, and recompute the averaging weights."""
+        """Publish this worker's step, speed and distance from its neighbours, and recompute the averaging weights."""
+        if (distance := self.drift.distance) is not None:
+            self.peers.mesh.note(distance=distance)
         if self.settings.mode.has_rounds:
-            self.roster.publish_speed()
+            self.roster.publish_speed(self.steps)
             return
-        report = self.gossiper.last_report
-        if report is not None and report.neighbor_distance is not None:
-            self.peers.mesh.note(distance=report.neighbor_distance)
         self.roster.report(self.steps)
         self.sites.log_changes()
 

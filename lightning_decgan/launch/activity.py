@@ -40,10 +40,12 @@ class Activity:
         total_bytes: the size of a transfer. Other work has none, and is reported only under `decgan run`, where a
             machine may have no progress bar.
         done_bytes: the bytes that have been moved. Keep this attribute up to date, or call `count_bytes`.
+        is_shown: false if another worker reports the same work on this terminal.
     """
 
-    def __init__(self, what: str, total_bytes: int = 0, done_bytes: int = 0) -> None:
+    def __init__(self, what: str, total_bytes: int = 0, done_bytes: int = 0, is_shown: bool = True) -> None:
         self.what, self.total_bytes, self.done_bytes = what, total_bytes, done_bytes
+        self._is_shown = is_shown
         self.began = time.perf_counter()
         self._lines = deque([(self.began, done_bytes)], maxlen=_RATE_LINES)
 
@@ -64,6 +66,8 @@ class Activity:
 
     def show(self) -> None:
         """Log a line if one is due. Logging may block, so do not hold the mesh's lock."""
+        if not self._is_shown:
+            return
         now, (last_time, _) = time.perf_counter(), self._lines[-1]
         if self.total_bytes and now - last_time >= _TRANSFER_SECONDS:
             done_bytes, (then, bytes_then) = min(self.done_bytes, self.total_bytes), self._lines[0]

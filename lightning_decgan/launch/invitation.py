@@ -136,12 +136,17 @@ def listen_to_all(port: int) -> socket.socket:
     return socket.create_server(("", port), family=family, backlog=256, dualstack_ipv6=both)
 
 
-def explain_failed_call(error: Exception, address: str, port: int, meets: bool = False) -> str:
-    """Why a run cannot be reached, and what to do; `meets`: by a worker that is started together with the others."""
+def explain_failed_call(error: Exception, address: str, port: int, meets: bool = False, is_final: bool = True) -> str:
+    """Return why a run cannot be reached, and what to do.
+
+    A caller that `meets` is a worker that is started together with the others. Unless the failure `is_final`, the first
+    machine may only be late, so there is no advice on tunnels.
+    """
     text = _explain_error(error, address, port, meets)
-    if meets or not is_private(address) or not isinstance(error, OSError) or isinstance(error, WrongKey):
+    is_unreachable = is_final and isinstance(error, OSError) and not isinstance(error, WrongKey)
+    if meets or not is_private(address) or not is_unreachable:
         return text
-    if isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH:
+    if isinstance(error, TimeoutError) or getattr(error, "errno", 0) == errno.EHOSTUNREACH:
         text = f"{address}, port {port} does not answer; if it is in your network, open that TCP port in its firewall"
     # A refusal too may come from a machine of the caller's own network that has the same address.
     return f"{text}. {explain_private_address(address, port)}"

@@ -36,6 +36,7 @@ def test_a_friend_who_calls_a_private_address_in_vain_is_told_what_to_do(error):
     text = explain_failed_call(error, "192.168.1.2", 7200)
     assert "192.168.1.2 is a private address" in text
     assert "ssh -N -R 7200:localhost:7200 SERVER" in text
+    assert "ssh" not in explain_failed_call(error, "192.168.1.2", 7200, is_final=False), "the first may only be late"
     assert "private" not in explain_failed_call(error, "203.0.113.5", 7200)
     assert "private" not in explain_failed_call(error, "192.168.1.2", 7200, meets=True), "a cluster has such addresses"
 

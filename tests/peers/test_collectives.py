@@ -185,7 +185,7 @@ def _lose_somebody_needed(peers):
     if peers.mesh.worker == 1:
         time.sleep(0.2)
         die()
-    with pytest.raises(WorkerLost, match="worker 1 was lost: its process has ended"):
+    with pytest.raises(WorkerLost, match=r"worker 1\)? was lost: its process has ended"):
         peers.collectives.gather_values("a test", None)
     time.sleep(0.2)
     return True

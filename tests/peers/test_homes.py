@@ -1,25 +1,31 @@
 """What the workers of `decgan run` log: where to join, who was refused, other scripts, and their progress."""
 
 import asyncio
+import socket
 import sys
+import threading
 import time
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.demos.boring_classes import BoringModel
 
 from lightning_decgan.peers.membership.members import CLOSED, Endpoint, Row, State, View
+from lightning_decgan.peers.membership.tables import encode
 from lightning_decgan.peers.rendezvous import progress
 from lightning_decgan.peers.rendezvous.entrance import Entrance
 from lightning_decgan.peers.rendezvous.script import digest_script, warn_of_other_script
 from lightning_decgan.peers.transport import dial, refusals
+from lightning_decgan.peers.transport.link import Lane
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.peers.transport.security import Key
 from lightning_decgan.strategy.outputs.progress import TrainerDetails
 from tests.peers.processes import KEY
+from tests.peers.stranger import guess
 
 
 def worker(number, host, address="192.168.1.2", **fields):
@@ -45,7 +51,7 @@ def logged_by(own, views, caplog):
 def test_when_the_only_reachable_machine_dies_no_address_is_printed(ben, clara, caplog):
     again = replace(ANNA, name=9, number=3)
     gone, back = logged_by(ben, [[ANNA, ben, clara], [ben, clara], [ben], [ben, again]], caplog)
-    assert "worker 0 on anna is gone or cut off" in gone
+    assert "anna (worker 0) is gone or cut off" in gone
     assert "with the old key" in gone
     assert "192.168" not in gone
     assert back == "the run can be reached again, on anna"
@@ -113,6 +119,43 @@ def test_a_friend_who_mistypes_the_key_again_and_again_costs_one_line(first, cap
     assert caplog.messages == [
         "a caller on this machine or through a tunnel was refused: it has not shown this run's key"
     ]
+
+
+def test_a_caller_that_has_waited_in_vain_is_not_said_to_lack_the_key(first, caplog):
+    with first.changed:  # this stops the mesh's thread, as if its process slept
+        first.later(0.0, lambda: None)
+        with socket.create_connection(first.members.own.endpoint[:2]) as caller:
+            caller.sendall(guess(KEY))
+    wait_until(lambda: first.board.door._guesses_expire and not first.board.door._strangers)
+    first.board.door.refusals.log()
+    assert caplog.messages == []
+
+
+def test_asyncio_says_nothing_when_a_worker_dies_before_a_large_message(first, caplog, monkeypatch):
+    # In older Pythons, such as 3.11, TLS does not notice at once that the connection below it has ended.
+    monkeypatch.setattr(asyncio.sslproto._SSLProtocolTransport, "is_closing", lambda transport: transport._closed)
+
+    async def call_and_wait():
+        link, _ = await dial.call(*first.members.own.endpoint[:2], Key.SECRET, KEY, greeting)
+        while BEN.name not in first.links:
+            await asyncio.sleep(0.01)
+        has_begun, has_died, sent = threading.Event(), threading.Event(), threading.Event()
+
+        def send():  # the worker dies while the mesh's thread is busy, so that it writes before it reads
+            has_begun.set()
+            has_died.wait(60)
+            first.links[BEN.name].post({}, np.zeros(1 << 24, np.uint8), Lane.BULK, sent)
+
+        first.later(0.0, send)
+        has_begun.wait(60)
+        link.writer.transport.abort()
+        await asyncio.sleep(0.05)
+        has_died.set()
+        assert sent.wait(60)
+
+    greeting = {"table": encode([(BEN, 0.0)]), "workers": 0, "to": 0}
+    asyncio.run(call_and_wait())
+    assert [record.message for record in caplog.records if record.name == "asyncio"] == []
 
 
 def test_many_strangers_neither_fill_the_log_nor_hide_a_friend(caplog, monkeypatch):

@@ -58,7 +58,7 @@ def test_a_body_that_nobody_expects_is_skipped_and_named(pair, caplog):
     deliver(sender, "copy", 200_000)
     assert not receiver.mesh.inbox["copy"]
     words = "has sent a message 'copy' of 200,000 bytes, and worker 1 expects at most 0"
-    assert f"worker 0 on {socket.gethostname()} {words}" in caplog.text
+    assert f"{socket.gethostname()} (worker 0) {words}" in caplog.text
     receiver.mesh.check()
 
 
@@ -101,7 +101,9 @@ def test_between_sites_the_model_limits_a_share_and_the_call_that_needs_it_raise
     sender, receiver = pair
     receiver.mesh.limits.model_bytes, receiver.collectives.is_between_sites = 1000, lambda: True
     deliver(sender, "share", 16_001)
-    with pytest.raises(TooLarge, match=r"worker 0 on .* 'share' of 16,001 bytes, .* 16,000\. .* DECGAN_MAX_MESSAGE_MB"):
+    with pytest.raises(
+        TooLarge, match=r"\(worker 0\) .* 'share' of 16,001 bytes, .* 16,000\. .* DECGAN_MAX_MESSAGE_MB"
+    ):
         broadcast(receiver, None, 0)
 
 
@@ -133,7 +135,7 @@ def test_heads_cannot_fill_the_inboxes_and_no_tensor_is_pushed_out_of_one(pair, 
 def test_a_file_that_is_too_large_is_refused_before_its_first_byte(pair):
     sender, receiver = pair
     offer = FileSender(sender.mesh, Content(io.BytesIO(bytes(1_080_000))), "a file", [receiver.mesh.members.own.name])
-    with pytest.raises(TooLarge, match=r"worker 0 on .* a file of 1,080,000 .* at most 1,000,000"):
+    with pytest.raises(TooLarge, match=r"\(worker 0\) .* a file of 1,080,000 .* at most 1,000,000"):
         download(receiver.mesh, offer.ticket, content := Content(), "a file")
     offer.wait()
     assert content.size_bytes == 0

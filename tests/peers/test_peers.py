@@ -190,7 +190,7 @@ def _freeze_one(peers, seconds, then):
 def test_a_worker_frozen_for_long_is_given_up_and_learns_it(then):
     answers = run_peers(3, _freeze_one, 6.0, then, timeout=3.0)
     assert answers[1] == answers[2] == [1, 2]
-    assert "worker 0 was evicted: it has not answered for 3 s" in answers[0]
+    assert "192.0.2.1 (worker 0) was evicted: it has not answered for 3 s" in answers[0]
 
 
 def test_a_worker_frozen_for_less_than_the_deadline_stays():
@@ -230,7 +230,7 @@ def _come_too_late(peers, is_open):
 
 def test_who_answers_but_does_not_come_is_an_error_and_is_given_up_where_others_can_join():
     answers = run_peers(3, _come_too_late, False)
-    assert all("for workers [0] in a test; they are alive" in answers[worker] for worker in (1, 2))
+    assert all("for 192.0.2.1 (worker 0) in a test; they are alive" in answers[worker] for worker in (1, 2))
     answers = run_peers(3, _come_too_late, True)
     assert "the others have waited too long for it" in answers.pop(0)
     assert answers == {1: [1, 2], 2: [1, 2]}
@@ -298,7 +298,7 @@ def _fail(peers):
 
 
 def test_an_error_in_one_workers_code_reaches_all():
-    expected = "worker 1 has failed:\n\nTraceback ...\nZeroDivisionError: division by zero"
+    expected = "192.0.2.2 (worker 1) has failed:\n\nTraceback ...\nZeroDivisionError: division by zero"
     assert run_peers(3, _fail) == {0: expected, 1: "told", 2: expected}
 
 
@@ -357,7 +357,7 @@ def _handle_badly(peers):
     if mesh.worker == 1:
         mesh.send(0, "broken", None)
         return mesh.ask(0, "ping", None, 10.0), mesh.connection_to(0).breaks
-    with pytest.raises(RuntimeError, match="worker 0 could not handle a message: TypeError") as caught:
+    with pytest.raises(RuntimeError, match=r"\(worker 0\) could not handle a message: TypeError") as caught:
         mesh.wait(bool, list, "")
     time.sleep(0.5)
     return type(caught.value.__cause__)

@@ -246,6 +246,7 @@ class Lab:
             id(invitation.is_here): lambda host: host in ("127.0.0.1", address()),
             id(elastic.digest_script): str,
             id(consistency.digest_code): lambda module: {},  # its order, and so its compressed size, varies
+            id(meeting.register): lambda worker: None,
             id(elastic.end_after): lambda *_: None,
             id(mesh._read_cpu_seconds): lambda row: 0.0,
         }

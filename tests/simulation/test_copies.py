@@ -318,4 +318,4 @@ def test_a_checkpoint_that_its_machine_cannot_read_is_a_warning_and_leaves_nobod
     first, second = lab.torchrun(fetch, [lab.network.add(), lab.network.add()])
     lab.finish(10)
     assert (first.result, second.result) == (0, 0)
-    assert second.said("1.ckpt stays on the machine of worker 0: that machine could not read or copy it")
+    assert second.said(f"1.ckpt stays with {first.machine.address} (worker 0): that machine could not read or copy it")

@@ -157,7 +157,7 @@ def test_a_lost_worker_ends_the_run(lab, fault):
     else:
         lab.network.cut([first.machine], 999) if fault == "cut off" else lab.suspend(first.machine, 80)
     lab.finish(160)
-    assert "worker 0 was lost" in str(second.error)
+    assert "(worker 0) was lost" in str(second.error)
     assert fault == "killed" or isinstance(first.error, PeerError)
 
 
@@ -181,7 +181,7 @@ def test_a_run_outlives_an_outage_and_a_latecomer(lab):
 def test_nobody_waits_in_a_collective_for_a_script_that_has_ended(lab):
     first, _ = start(lab, lambda rank: (pull(*wrapped(), rank, 3), rank or dist.barrier()))
     lab.finish(20)
-    assert "worker 1 was lost" in str(first.error)
+    assert "(worker 1) was lost" in str(first.error)
 
 
 @simulated

@@ -84,7 +84,7 @@ def test_the_status_names_each_group_and_its_leader():
     rows = server("anna", 0, 2, is_group=True) + server("ben", 2, 2, is_group=False)
     lines = status.describe([(row, 0.0) for row in rows])
     assert [line for line in lines if "one group, " in line] == [
-        "anna (workers 1 0): one group, for which worker 1 gossips"
+        "anna (workers 1, 0): one group, for which worker 1 gossips"
     ]
 
 

@@ -43,7 +43,9 @@ def test_the_log_names_the_neighbour_that_does_not_answer(lab):
     waiting, pausing = together(lab, 0.5, 2.0)
     pausing.seconds = 60
     lab.wait(40)
-    assert waiting.worker.said("with any other worker: workers [1] answer only between their batches, and have not")
+    assert waiting.worker.said(
+        f"with any other worker: no answer has come from {lab.workers[1].machine.address} (worker 1)"
+    )
     assert not pausing.worker.said("no_swaps")
 
 

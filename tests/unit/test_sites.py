@@ -149,8 +149,8 @@ def test_status_shows_each_sites_samples_and_weight():
         for n, (host, its) in enumerate(said)
     ]
     assert status.describe([(row, 0.0) for row in rows])[-2:] == [
-        "lab (workers 0 1): 30,000 samples of its own, weight 86 %",
-        "laptop (workers 2): 5,000 samples of its own, weight 14 %",
+        "lab (workers 0, 1): 30,000 samples of its own, weight 86 %",
+        "laptop (worker 2): 5,000 samples of its own, weight 14 %",
     ]
 
 

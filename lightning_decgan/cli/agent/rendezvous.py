@@ -159,7 +159,8 @@ def ask_for_ranks(
                 raise NotFound(text) from error
             if now - told > _NEWS_SECONDS and left > 0:
                 told = now
-                say(f"{advice} (looking for {left:.0f} s more)")
+                why = explain_failed_call(error, run.address, run.port, is_final=False)
+                say(f"{why} (looking for {left:.0f} s more)")
         else:
             if "refusal" in answer:
                 raise NotFound(f"the run does not take this machine: {answer['refusal']}")
@@ -184,11 +185,11 @@ def _ranks_beside(table: Any, workers: int) -> Ranks:
     return Ranks.of_latecomer(workers, wanted)
 
 
-def call(run: Invitation, greeting: Head) -> Head:
+def call(run: Invitation, greeting: Head, kind: Key = Key.SECRET) -> Head:
     """Return the answer of the command or worker at a run's port. Raises one of `dial.FAILURES` if there is none."""
 
     async def ask() -> Head:
-        link, answer = await dial.call(run.address, run.port, Key.SECRET, run.key, greeting)
+        link, answer = await dial.call(run.address, run.port, kind, run.key, greeting)
         link.writer.transport.abort()
         return answer
 

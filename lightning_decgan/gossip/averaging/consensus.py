@@ -177,14 +177,16 @@ class Consensus(StoredMean):
         total_bytes = sum(live[name].nbytes for name in rest) + quantized.size_bytes
         what = "averaging the models of all workers"
         is_long = is_slow and total_bytes > _LONG_SECONDS * bytes_a_second
-        if is_long:
+        is_speaker = collectives.mesh.is_speaker
+        if is_long and is_speaker:
             _log.info("%s: %.1f MB, about %.0f s", what, total_bytes / 1e6, total_bytes / bytes_a_second)
-        with Activity(what, total_bytes):
+        with Activity(what, total_bytes, is_shown=is_speaker):
             quantized.send(bytes_a_second)
             tensors, their_weights = [live[name] for name in rest], [weights[name] for name in rest]
             exact = average(collectives, tensors, len(counted), their_weights, bytes_a_second)
         if is_long:
             collectives.gather_values("the end of a mean", None)  # the last piece may still be on its way to some
+        if is_long and is_speaker:
             _log.info("%s: done", what)
         rounded_norms = (math.sqrt(squared_norm(mean)) for name, mean in quantized.means.items() if name in gossiped)
         distance, norm = math.hypot(quantized.distance, exact.distance), math.hypot(*rounded_norms, exact.norm)

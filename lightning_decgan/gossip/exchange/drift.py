@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import statistics
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from lightning_decgan.gossip.events import EventLog
@@ -35,11 +36,26 @@ class Drift:
         self.events, self._has_sites = events, has_sites
         self._in_a_row = Counter[int]()  # per neighbour, the consecutive swaps that were far apart or failed
         self._finding = ""  # what was wrong with the last average, if anything, and its cure
+        self._recent = deque[float](maxlen=_IN_A_ROW)  # the relative distances of the last swaps
+        self._step = 0  # that of the last swap
+
+    @property
+    def distance(self) -> tuple[float, str] | None:
+        """The median relative distance of the last swaps and the verdict on it, as `Status` has them."""
+        if not (recent := [*self._recent]):  # a copy, as the gossip thread appends
+            return None
+        median = round(statistics.median(recent), 4)
+        if median <= FAR:
+            return median, "small"
+        return median, "early" if self._step < _FIRST_STEPS else "large"
 
     def see_swap(
         self, step: int, neighbor: int, distance: float, norm: float, names: Sequence[str], difference: Buffer
     ) -> None:
         """Record the distance of a swap that was applied, and warn if it stays large."""
+        self._step = step
+        if norm:
+            self._recent.append(distance / norm)
         if distance <= FAR * norm or step < _FIRST_STEPS:
             self._in_a_row[neighbor] = 0
         elif self._count_bad_swap(neighbor):

@@ -22,7 +22,7 @@ def report_changes(events: EventLog, own: Row, before: View, after: View, step: 
             detail = f"{row.label} has joined the run"
             events.add("worker_joined", step, worker, detail, is_shown=False)
             if _is_group_whole(row, after):  # a group has joined when its last member has
-                news["worker_joined", _terminal(row)].append(row)
+                news["worker_joined", row.terminal].append(row)
     for worker in sorted({*before.workers} - {*after.workers, own.number}):
         row = before.rows[worker]
         kind = "worker_left"
@@ -31,21 +31,15 @@ def report_changes(events: EventLog, own: Row, before: View, after: View, step: 
             lost.append(worker)
         events.add(kind, step, worker, _reason(row, after), is_shown=False)
         if _is_group_whole(row, before):  # and it is gone when its first member is
-            news[kind, _terminal(row)].append(row)
+            news[kind, row.terminal].append(row)
 
-    siblings = [worker for worker in after.workers if _terminal(after.rows[worker]) == _terminal(own)]
+    siblings = [worker for worker in after.workers if after.rows[worker].terminal == own.terminal]
     if own.number == min(siblings, default=own.number):
         for (kind, _), rows in news.items():
             if own.name not in _group(rows[0]):  # a group reports its own joining and breaking
                 show_summary(kind, step, _describe(kind, rows, before, after))
     _warn_if_cut_off(own, before, after)
     return lost
-
-
-def _terminal(row: Row) -> str:
-    """Return a name that the workers of one command share."""
-    command, _ = row.status.get("sibling") or (row.endpoint.machine, None)
-    return str(command)
 
 
 def _group(row: Row) -> set[int]:
@@ -81,8 +75,8 @@ def _warn_if_cut_off(own: Row, before: View, after: View) -> None:
     """Warn if all other machines have vanished. This one cannot tell whether they or it has been away."""
     here = own.endpoint.machine
     gone = [before.rows[worker] for worker in before.workers if worker in after.gone]
-    has_said_why = {_terminal(row) for row in gone if _reason(row, after).startswith((FINISHED, FAILED, GROUP_BROKEN))}
-    vanished = [row for row in gone if _terminal(row) not in has_said_why]
+    has_said_why = {row.terminal for row in gone if _reason(row, after).startswith((FINISHED, FAILED, GROUP_BROKEN))}
+    vanished = [row for row in gone if row.terminal not in has_said_why]
     is_only_machine = all(after.rows[worker].endpoint.machine == here for worker in after.workers)
     has_lost_rest = any(row.endpoint.machine != here or len(after.workers) == 1 for row in vanished)
     if is_only_machine and has_lost_rest and after.workers[:1] == (own.number,):

@@ -198,10 +198,12 @@ class Roster:
         self.lost = tuple(sorted({*self.lost, *lost} - {*view.workers}))
         return True
 
-    def publish_speed(self) -> None:
-        """Publish this worker's speed in a run with rounds, where it changes no weight."""
+    def publish_speed(self, step: int) -> None:
+        """Publish this worker's step and speed in a run with rounds, where they change no weight."""
         self._last_report_time = time.perf_counter()
-        self._mesh.note(speed=self.stopwatch.work)
+        with self._mesh.changed:
+            self._mesh.members.update(step=step)
+            self._mesh.note(speed=self.stopwatch.work)
 
     def report(self, step: int) -> None:
         """Publish this worker's speed, and recompute the averaging weights of all workers."""

@@ -142,6 +142,12 @@ class Row:
         }
         return cls(**{**fields, **converted})
 
+    @property
+    def terminal(self) -> str:
+        """A name that the workers of one command share."""
+        command, _ = self.status.get("sibling") or (self.endpoint.machine, None)
+        return str(command)
+
     def has_evicted(self, other: Row) -> bool:
         """Whether this worker has evicted any incarnation of the `other` one."""
         return any(name == other.name for name, _, _ in self.evictions)

@@ -69,8 +69,9 @@ class Status(TypedDict, total=False):
     skips: Literal["", "slower", "new"]
     #: For `decgan status`: the first worker, the samples and the weight of its site. None if all have the same data.
     site: Sequence[Any] | None
-    #: For `decgan status`: how far its parameters are from those of its neighbours.
-    distance: float
+    #: For `decgan status`: how far its parameters are from its neighbours', relative to their norm, and whether that is
+    #: "small", "large", or large but too "early" to judge.
+    distance: Sequence[Any]
 
     # ---- for the user: engine/costs.py ----
     #: The fields of `Figures`: what it has trained and sent, and how long it has waited.

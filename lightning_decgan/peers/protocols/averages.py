@@ -83,7 +83,7 @@ def copy_from_first(collectives: Collectives, tensors: Sequence[Tensor]) -> None
 
     def take_copy(attempt: Attempt) -> Share:  # the first worker may change during the transfer
         joined = _join(differing)
-        with Activity("copying the first worker's weights to all", len(joined)):
+        with Activity("copying the first worker's weights to all", len(joined), is_shown=collectives.mesh.is_speaker):
             for size_bytes in _spread(attempt, worker, joined):
                 count_bytes(size_bytes)
         for tensor, value in zip(differing, joined.split([tensor.nbytes for tensor in differing]), strict=True):

@@ -10,6 +10,7 @@ import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.exits import end_after, refuse
@@ -17,7 +18,6 @@ from lightning_decgan.launch.invitation import (
     Invitation,
     WrongKey,
     explain_failed_call,
-    explain_private_address,
     is_here,
     is_open_run,
 )
@@ -176,11 +176,14 @@ class ElasticLauncher(Launcher):
                 began = time.perf_counter()
                 return "the run has not begun yet"
             failed = {contact: problems[contact] for contact in others if problems.get(contact)}
-            explanations = (explain_failed_call(error, *contact) for contact, error in failed.items() if error)
+            is_late = time.perf_counter() - began > self._launch.wait
+            explanations = (
+                explain_failed_call(error, *contact, is_final=is_late) for contact, error in failed.items() if error
+            )
             advice = next(explanations, "no answer")
             if failed and all(isinstance(problems.get(contact), WrongKey | PeerError) for contact in others):
                 raise PeerError(advice)
-            if time.perf_counter() - began > self._launch.wait and (len(failed) == len(others) or not may_begin):
+            if is_late and (len(failed) == len(others) or not may_begin):
                 raise TimeoutError(f"no worker of the run could be reached within {self._launch.wait:g} s: {advice}")
             return f"no worker of the run can be reached yet: {advice}"
 
@@ -209,12 +212,7 @@ class ElasticLauncher(Launcher):
         begins_again = not self._is_new and has_company(mesh)
         was_told_to_join = self._first_invitation.address != self._launch.address
         if was_told_to_join and not begins_again:
-            address = self._invitations[0].address
-            # Two private networks may use the same address.
-            advice = explain_private_address(address, self._first_invitation.port)
-            if advice:
-                advice = f", as this machine has that address. If you meant a machine elsewhere: {advice}"
-            _log.warning("nobody answers at %s: a run begins here%s", address, advice)
+            _log.info("%s is this machine's address, so a run begins here", self._invitations[0].address)
         own_address = mesh.place.address or self._invitations[0].address
         if begins_again:  # the first invitation may be another machine's
             own_address = mesh.members.own.endpoint.address or own_address
@@ -229,10 +227,10 @@ class ElasticLauncher(Launcher):
         with suppress(OSError), socket.create_connection(address, _PORT_SECONDS) as call:
             call.recv(1)  # nothing is sent here; the connection is reset when the port is closed
 
-    def follow(self, mesh: Mesh) -> None:
+    def follow(self, mesh: Mesh, step: int) -> None:
         """Save the workers' addresses for restarts on this machine, and log progress, refusals and where to join."""
         view, own = mesh.view, mesh.members.own
-        self.progress.follow(own, view)
+        self.progress.follow(replace(own, step=step), view)  # after a join the row has an old step
         mesh.board.door.refusals.log()
         if view is self._view or own.number not in view.workers:
             return

@@ -30,7 +30,7 @@ class Launcher:
         self.progress = Progress()
         self.results = Results(self.journal.folder)
 
-    def follow(self, mesh: Mesh) -> None:
+    def follow(self, mesh: Mesh, step: int) -> None:
         """Look at the run between two batches. A launcher of fixed workers has nothing to save or to log."""
 
     def preparing(self, peers: Peers) -> AbstractContextManager[bool | None]:

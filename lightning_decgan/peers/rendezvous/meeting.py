@@ -22,6 +22,7 @@ from lightning_decgan.peers.membership.members import TICK_SECONDS, Row, State
 from lightning_decgan.peers.protocols.collectives import Collectives
 from lightning_decgan.peers.protocols.swaps import Swaps
 from lightning_decgan.peers.protocols.world import World
+from lightning_decgan.peers.transport.local_workers import LocalWorker, register
 from lightning_decgan.peers.transport.mesh import NEWS_SECONDS, Mesh
 from lightning_decgan.peers.transport.place import NO_COMMON_KEY, Place
 
@@ -66,6 +67,9 @@ def stay_connected(connect: Callable[[], Peers]) -> Peers:
         _of_this_process = connect()
         # Unlike an atexit handler, this also runs in a child process.
         Finalize(None, _of_this_process.mesh.close, exitpriority=0)
+        own = _of_this_process.mesh.members.own
+        for kind, key in _of_this_process.mesh.place.keys.items():
+            register(LocalWorker(own.run, own.endpoint.port, kind, key))
     return _of_this_process
 
 

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 
+from lightning_decgan.launch.invitation import WrongKey
 from lightning_decgan.peers.transport import security, stripes
 from lightning_decgan.peers.transport.link import Head, Link
 from lightning_decgan.peers.transport.refusals import Refusals
@@ -203,8 +204,8 @@ class Door:
 
         try:
             return await security.check(reader, writer, self._keys, may_try)
-        except FAILURES:
-            if has_guessed:  # a caller with another key notices that first, and hangs up
+        except WrongKey:
+            if has_guessed:
                 self.refusals.note(who, "it has not shown this run's key", has_key=False)
             raise
 

@@ -41,10 +41,12 @@ NEWS_SECONDS = 10.0
 """How long a worker waits before it logs what it is waiting for."""
 
 _OPEN_NEWS_SECONDS = 4.0  # the same in an elastic run, where each machine has a terminal and somebody who watches it
+_MOST_LOOK_SECONDS = 4 * TICK_SECONDS  # a wait looks every tick, so beyond this its own process has slept
 _MEASURE_SECONDS = 10.0  # interval between two measurements of a fast link
 _PROBE_SECONDS, _MOST_PROBE_BYTES = 0.02, 1 << 22  # limit how much a measurement delays other messages
 _FILLER = np.zeros(_MOST_PROBE_BYTES, np.uint8)  # all probes send a part of it, whatever size is asked for
 _MOST_TRACEBACK_CHARACTERS = 60_000
+_THREAD = "peers"
 _POLLS_A_TICK = 20  # how often the mesh's thread looks for changes while a run starts or ends
 _BUSY_CPU_SHARE = 0.1  # a silent worker on this machine counts as alive if it uses more than this share of a core
 
@@ -113,12 +115,21 @@ class Mesh(Dispatcher):
         if listener:
             # The default loop of Windows closes a listener when one caller resets its connection (cpython#93821).
             self._loop, self._is_closed = asyncio.SelectorEventLoop(), asyncio.Event()
-            self._thread = threading.Thread(target=self._run, args=(self._loop, listener), name="peers", daemon=True)
+            self._thread = threading.Thread(target=self._run, args=(self._loop, listener), name=_THREAD, daemon=True)
             self._thread.start()
 
     def label(self, *workers: int) -> str:
         """Name workers for a message, as in "anna (worker 1)". Without arguments, name this one."""
         return self.members.label(*workers or [self.worker])
+
+    @property
+    def is_speaker(self) -> bool:
+        """Whether this worker logs what all workers on its terminal would say alike. The oldest that gossips does."""
+        with self.changed:
+            view, own = self.members.view, self.members.own
+            rows = [self.members.rows.get(view.rows[worker].name, own) for worker in view.workers]
+        leaders = [row for row in (own, *rows) if (row.status.get("group") or [row.name])[0] == row.name]
+        return own.number == min((row.number for row in leaders if row.terminal == own.terminal), default=None)
 
     def evict(self, worker: int, reason: str) -> None:
         """Evict a worker. If `worker` is this worker, it leaves and the others go on without it."""
@@ -220,14 +231,15 @@ class Mesh(Dispatcher):
             missing: returns the workers that this worker still waits for. In a run that others can join, they are
                 evicted if they take too long.
             purpose: the words that complete "has waited for workers 1, 2 ..." in the log and in errors.
-            timeout: in seconds; by default the mesh's `world_timeout`.
+            timeout: in seconds; by default the mesh's `world_timeout`. The time that this process sleeps is left out.
             is_in_background: whether the program goes on meanwhile. Such a wait is logged ever more rarely.
 
         Raises:
             TimeoutError: a worker is alive but did not do its part in time.
             GivenUp, WorkerFailed: this worker was evicted, or a worker that it waits for has failed.
         """
-        began = shown = time.perf_counter()
+        looked = time.perf_counter()
+        seconds = shown_seconds = 0.0
         is_watched = self.members.is_open and not is_in_background
         timeout = self.world_timeout if timeout is None else timeout
         with waiting(Wait.WORKERS), self.changed:
@@ -242,7 +254,8 @@ class Mesh(Dispatcher):
                     continue
                 waited_for = [worker for worker in missing() if worker != self.worker]
                 self.check(waited_for)
-                seconds = time.perf_counter() - began
+                now = time.perf_counter()
+                seconds, looked = seconds + min(now - looked, _MOST_LOOK_SECONDS), now
                 if seconds > NEWS_SECONDS and not any(map(self.is_busy, waited_for)):
                     self.interrupt()
                 is_logged = bool(waited_for) and current_transfer() is None  # the lines of a transfer say more
@@ -254,9 +267,9 @@ class Mesh(Dispatcher):
                         )
                     for worker in waited_for:
                         self.evict(worker, "the others have waited too long for it")
-                    began = time.perf_counter()
-                elif is_logged and is_watched and time.perf_counter() - shown >= _OPEN_NEWS_SECONDS:
-                    shown = time.perf_counter()
+                    seconds = shown_seconds = 0.0
+                elif is_logged and is_watched and seconds - shown_seconds >= _OPEN_NEWS_SECONDS:
+                    shown_seconds = seconds
                     self._warn_of_wait(waited_for, seconds, purpose)
                 elif is_logged and not is_watched and seconds > self._warn_after_seconds:
                     self._warn_after_seconds = min(2 * self._warn_after_seconds, self.world_timeout)
@@ -367,6 +380,7 @@ class Mesh(Dispatcher):
 
     def _run(self, loop: asyncio.AbstractEventLoop, listener: socket.socket) -> None:
         loop.set_exception_handler(lambda _, context: _log.debug("%s", context, exc_info=context.get("exception")))
+        logging.getLogger("asyncio").addFilter(_is_of_other_thread)
         with asyncio.Runner(loop_factory=lambda: loop) as runner:
             runner.run(self._serve(listener))
 
@@ -440,6 +454,11 @@ class Mesh(Dispatcher):
         else:
             latency_seconds = (time.perf_counter() - message.head["sent"]) / 2
             self.router.speedometer(message.envelope["from"]).latencies.append(latency_seconds)
+
+
+def _is_of_other_thread(record: logging.LogRecord) -> bool:
+    """A filter for asyncio's logger, which warns of each write to a broken connection. The mesh reports the loss."""
+    return record.threadName != _THREAD
 
 
 def _read_cpu_seconds(row: Row) -> float:

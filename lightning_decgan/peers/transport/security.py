@@ -70,6 +70,7 @@ async def check(
     """Run the listener's half of the handshake, and return the kind of the caller's key.
 
     `may_try` is called before any CPU time is spent on a SPAKE2 guess. If it returns false, the caller is refused.
+    Raises `WrongKey` only if the caller has tried its key, and another OSError or EOFError if it has hung up before.
     """
     opening = await reader.readexactly(len(_MAGIC) + 1)
     magic, kind_byte = opening[:-1], opening[-1]
@@ -146,10 +147,22 @@ def _finish(finish: Callable[[bytes], bytes], message: bytes) -> bytes:
 
 
 async def _encrypt(writer: asyncio.StreamWriter, secret: bytes, protocol: ssl._SSLMethod) -> None:
+    context = _tls_context(secret, protocol)
+    has_asked_for_certificate = False
+
+    def note_hello(*_: object) -> None:
+        nonlocal has_asked_for_certificate
+        has_asked_for_certificate = True
+
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
+        context.sni_callback = note_hello
     try:
-        await writer.start_tls(_tls_context(secret, protocol), ssl_handshake_timeout=_DAY_SECONDS)
-    except ssl.SSLError as error:
-        raise WrongKey from error
+        await writer.start_tls(context, ssl_handshake_timeout=_DAY_SECONDS)
+    except OSError as error:
+        # A caller with another key hangs up at the certificate. One that has waited in vain is gone before it asks.
+        if isinstance(error, ssl.SSLError) or has_asked_for_certificate:
+            raise WrongKey from error
+        raise
 
 
 def _tls_context(secret: bytes, protocol: ssl._SSLMethod) -> ssl.SSLContext:
@@ -185,12 +198,18 @@ def private_folder(folder: Path) -> Path:
     return folder
 
 
+def home_key_file() -> Path:
+    """Return the file of `home_key`, which may not exist."""
+    return Path.home() / ".lightning_decgan" / "key"
+
+
 def home_key() -> str:
     """Return the key in the user's home folder, and create it if it is missing.
 
     Machines that share the home folder therefore share the key. Raises an OSError if there is no home folder.
     """
-    file = private_folder(Path.home() / ".lightning_decgan") / "key"
+    file = home_key_file()
+    private_folder(file.parent)
     if not file.exists():
         with tempfile.TemporaryDirectory(dir=file.parent) as folder:
             Path(folder, "key").write_text(secrets.token_hex(32))

@@ -289,7 +289,8 @@ class Checkpoints:
         except Exception as error:  # the others wait for this worker and must learn of the error
             problem = f"{type(error).__name__}: {error}"
         problems = self.wait_for_all(problem)
-        if failed := [f"{self._run.peers.mesh.label(other)}: {text}" for other, text in problems.items() if text]:
+        label = self._run.connection.mesh.label if self._run.connection else "worker {}".format
+        if failed := [f"{label(other)}: {text}" for other, text in problems.items() if text]:
             with suppress(Exception):  # what has stopped the writing may stop this too
                 stored.remove_shards(file, [entry["file"]], self._plugin)
             self._warn_of_missing_shards(file, failed)
