@@ -122,7 +122,7 @@ def adam(run: Run) -> str:
     """Return the table of the GANs with Adam. A score is the mean of a run's last third."""
     rows = []
     for task, steps, rate in (("GAN with Adam", 1500, 1e-3), ("tutorial's GAN", 3000, 2e-4)):
-        for method, workers in ((SINGLE, 1), (GOSSIP, 2), (GOSSIP, 4), (DDP, 4)):
+        for method, workers in ((SINGLE, 1), (GOSSIP, 2), (GOSSIP, 4)):
             results = run([case(task, method, workers, steps, rate, seed) for seed in (1, 2, 3)])
             late = [[score for at, _, score in each["curve"] if at > 2 * steps / 3] for each in results]
             rows.append([task, f"{rate:g}", method, str(workers), mean_and_range([*map(statistics.fmean, late)], 1)])

@@ -64,8 +64,10 @@ def _train(task: Task, case: Result, cifar: Path) -> list[str]:
         f"train experiment=cifar10 strategy={case['method']} lr={case['rate']} steps={case['steps']}"
         f" seed={case['seed']} network=home network.mbit={_mbit(task, case)} network.latency_ms={task.latency_ms}"
         f" network.step_ms={task.step_ms} network.all_means=false logger=none hydra.run.dir=run {task.options}"
-        f" {case['options']} {'' if case['method'] == SINGLE else 'workers=' + str(case['workers'])}"
+        f" {case['options']} "
     )
+    if case["method"] != SINGLE:  # forked workers share the images
+        words += f" workers={case['workers']} strategy.start_method=fork"
     return [*words.split(), f"data.root={cifar.resolve()}"]
 
 

@@ -7,4 +7,5 @@ fidelity:
   features:
     _target_: lightning_decgan.gan.networks.pretrained.ResNetFeatures
   samples: 2000
+  batch_size: 50
   reset_real_features: false   # the validation images stay the same

@@ -233,8 +233,8 @@ class Joiner:
         assert self._bookmark is not None
         record = self._bookmark.record
         if self._worker.group.is_leader:
-            text = "worker %d goes back from step %d to step %d, and to the weights with which it has joined: %s"
-            _log.warning(text, self._mesh.worker, self._steps, record.steps, entry.STRANDED)
+            text = "%s goes back from step %d to step %d, and to the weights with which it has joined: %s"
+            _log.warning(text, self._mesh.label(), self._steps, record.steps, entry.STRANDED)
         self._bookmark.restore()
         self._worker.freshness.amount = self._bookmark.amount
         self._abandoned_step, self.own_record = self._steps, lambda: record
