@@ -23,7 +23,7 @@ batch_size: 32              # images a worker takes in a step
 partition: iid              # what a worker trains on: iid (all images), by_label (a part of the classes), dirichlet
 alpha: null                 # of partition=dirichlet (0.5): small: workers see different classes; large: all alike
 lr: 2e-4                    # learning rate of both players; generator.lr and discriminator.lr are those of one
-lr_scale: null              # on the steps of gossiping workers; null: by their number, so that lr is DDP's; 1: none
+lr_scale: null              # on the steps of gossiping workers; null: chosen so that lr is DDP's; 1: none
 generator:
   lr: ${lr}
 discriminator:

@@ -146,8 +146,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             for others. N counts groups, so it is 2 for two machines of eight GPUs. A number applies to all optimizers,
             and 1 turns scaling off. A list such as `[1, "auto"]` has a factor for each optimizer. `None` means `"auto"`
             for a program's only optimizer, and its square root for each of several. It means 1 with `overlap=False`,
-            and a resumed run keeps its factors. All but numbers fall if machines have their own data and their weights
-            stay far apart.
+            and for several optimizers on machines with their own data. A resumed run keeps its factors. All but
+            numbers fall if machines have their own data and their weights stay far apart.
         slow_momentum: whether that factor multiplies only what lasts after the workers' averaging, and not each
             worker's own noisy step. It takes one more copy of the weights, and harms any adversarial training. `None`
             turns it on for a program with one optimizer like Adam, unless its gradients pass through an autograd

@@ -265,8 +265,8 @@ def test_the_log_says_once_that_workers_stay_apart_and_again_at_the_end(found, c
     assert all(tensor in text and cure in text for text in (first, last))
 
 
-def test_sites_that_drift_apart_are_told_early_which_setting_helps(found):
-    assert "lr_scale=0.5" in found["HasOtherData"][0]["warnings"][0]
+def test_sites_that_drift_apart_are_told_early_that_their_rates_will_fall(found):
+    assert "rates fall if it gets worse" in found["HasOtherData"][0]["warnings"][0]
 
 
 @pytest.mark.parametrize("case", ["TriesTwoSteps", "KeepsAnAverage"])

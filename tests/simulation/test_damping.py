@@ -15,8 +15,8 @@ from tests.simulation.groups import on_machines
 from tests.simulation.runners import simulated
 
 
-def factor_after(distances, closest=0.0):
-    damping = Damping(closest=closest)
+def factor_after(distances, closest=0.0, is_unscaled=False):
+    damping = Damping(closest=closest, is_unscaled=is_unscaled)
     for distance in distances:
         damping.see_swap(distance, 1.0, their_factor=1.0)
         damping.settle()
@@ -28,6 +28,11 @@ def test_the_factor_follows_its_closed_form_and_never_rises():
     assert factor_after([0.6] * 250) == pytest.approx(LIMIT / 0.6, rel=1e-12)
     assert factor_after([0.6] * 250 + [0.0] * 100) == factor_after([0.6] * 250 + [0.0] * 1000) < LIMIT / 0.6
     assert factor_after([2.0] * 1000) == LEAST
+
+
+def test_steps_without_a_factor_are_damped_at_a_smaller_distance():
+    assert factor_after([0.3] * 1000, is_unscaled=True) == 1
+    assert factor_after([0.5] * 250, is_unscaled=True) == pytest.approx(0.25 / 0.5, rel=1e-12)
 
 
 def test_sites_that_begin_far_apart_keep_their_rates_until_they_part():

@@ -136,14 +136,14 @@ def test_sgd_keeps_its_rate(worker):
     assert worker(sgd).step() == 1
 
 
-def players(setting, module=None, stored=None):
+def players(setting, module=None, stored=None, has_sites=False):
     """Return the factors on the steps of a program with two Adams, among sixteen workers."""
     module = module or torch.nn.ParameterList([torch.ones(1, dtype=torch.float64) for _ in range(2)])
     optimizers = [adam([weight]) for weight in module] if isinstance(module, torch.nn.ParameterList) else None
     optimizers = optimizers or module.configure_optimizers()
     scale = LearningRateScale(setting, declared_power=getattr(module, "gossip_lr_power", lambda optimizer: None))
     with closing(Optimizers(module, optimizers.copy, scale)):
-        scale.workers = 16
+        scale.workers, scale.has_sites = 16, has_sites
         for optimizer in optimizers:
             optimizer.param_groups[0].update(stored or {})
         return [scale.factors(optimizer)[0] for optimizer in optimizers]
@@ -156,6 +156,11 @@ def test_several_optimizers_get_a_lower_power_unless_the_user_declares_more(sett
 
 def test_several_optimizers_that_have_trained_with_the_full_factor_keep_it():
     assert players(None, stored={"gossip_lr_scale": "auto"}) == [4, 4]
+
+
+@pytest.mark.parametrize(("setting", "factors"), [(None, [1, 1]), ("auto", [4, 4])])
+def test_several_optimizers_get_no_factor_between_sites_unless_the_user_declares_it(setting, factors):
+    assert players(setting, has_sites=True) == factors
 
 
 def test_a_list_of_factors_must_have_one_for_each_optimizer():

@@ -20,7 +20,7 @@ _ADVICE_FOR_WEIGHTS = (
 _ADVICE_FOR_UNTRAINED = "No optimizer trains the first of these: make it a buffer"
 _ADVICE_FOR_SITES = (
     "With different data at each site, most models recover from this, and unless lr_scale is a number the learning"
-    " rates fall if it gets worse. If a GAN declines all the same, start again with lr_scale=0.5 (--lr-scale 0.5)"
+    " rates fall if it gets worse"
 )
 
 

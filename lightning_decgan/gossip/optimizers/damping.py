@@ -22,6 +22,9 @@ ALARM, LIMIT = 0.55, 0.3
 
 For sites that have never been as close as the second, the first is higher in proportion."""
 
+UNSCALED_ALARM, UNSCALED_LIMIT = 0.35, 0.25
+"""The same for a GAN's optimizers, whose steps are not enlarged. Healthy sites are closer then, and so are ill ones."""
+
 LEAST = 0.125
 """The factor falls no further. Weights that stay near zero are far apart, relative to their norm, at any rate."""
 
@@ -42,6 +45,7 @@ class Damping:
         swaps: how many have been seen.
         squared_distance, squared_norm: their decaying sums. A fragment with small weights counts little in them.
         closest: the lowest d so far.
+        is_unscaled: whether the steps get no factor for the number of workers.
     """
 
     factor: float = 1.0
@@ -50,6 +54,7 @@ class Damping:
     squared_distance: float = 0.0
     squared_norm: float = 0.0
     closest: float = math.inf
+    is_unscaled: bool = False
 
     def see_swap(self, distance: float, norm: float, their_factor: float) -> None:
         """Count a swap of weights with this distance and norm."""
@@ -61,9 +66,10 @@ class Damping:
         if self.squared_norm > 0:
             apart = math.sqrt(self.squared_distance / self.squared_norm)
             self.closest = min(self.closest, apart)
-            allowed = ALARM * max(self.closest / LIMIT, 1) if factor == 1 else LIMIT
+            alarm, limit = (UNSCALED_ALARM, UNSCALED_LIMIT) if self.is_unscaled else (ALARM, LIMIT)
+            allowed = alarm * max(self.closest / limit, 1) if factor == 1 else limit
             if self.swaps > _SMOOTHED_SWAPS and apart > allowed:
-                factor *= (LIMIT / apart) ** _RATE
+                factor *= (limit / apart) ** _RATE
         self.next_factor = max(factor, LEAST)
 
     def settle(self) -> None:

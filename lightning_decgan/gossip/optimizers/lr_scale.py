@@ -203,6 +203,7 @@ class LearningRateScale:
             self._log_if_changed(optimizer, factor, f"the steps of {self._name(optimizer)} {self._explain(optimizer)}")
         if self.workers == 1:
             return 1.0
+        self.damping.is_unscaled = self._power(optimizer) == 0
         self.damping.keep_in(optimizer)
         if self.damping.factor < 1 / _LOG_RATIO:
             self.log_once(_DAMPED)
