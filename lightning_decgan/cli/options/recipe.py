@@ -82,6 +82,8 @@ def choose(
 
     if not batch_size:
         wanted = max(1, at_this_size(preset.batch_size) // (workers if preset.is_shared else 1))
+        if workers == 1 and not (gpus or preset.is_shared or is_open_run()):
+            wanted *= 2  # the presets for CPUs were chosen for two workers, and one learns sooner with both batches
         batch_size = min(wanted, folder.images * 4 // 5 // workers)
     steps = steps or preset.steps or _IMAGES_SEEN_ON_GPUS // images_a_step(batch_size, workers)
     passes = steps * images_a_step(batch_size, workers) / folder.images
