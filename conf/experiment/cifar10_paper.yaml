@@ -1,13 +1,16 @@
 # @package _global_
 # The comparison of the DPOSG paper (Liu et al. 2020, arXiv:1910.12999) on its data set, CIFAR-10, in a size for two
-# cores. docs/sweeps.md has the line for each of the three methods; benchmarks/paper.py runs them.
+# cores. Sixteen workers share a batch of 64 images. docs/sweeps.md has the commands for the three methods.
 defaults:
   - fashion_mnist_paper
   - override /data: cifar10
+  - override /network: datacenter
   - _self_
 
-steps: 4000  # four workers see 256,000 images
-validate_every_steps: 400
+workers: 16
+batch_size: 4
+steps: 400
+validate_every_steps: 100
 # The critic takes only one step for each of the generator, so it gets ten times its learning rate.
 lr: 5e-4
 discriminator:
@@ -18,4 +21,4 @@ model:
   generator:
     resize: true
 trainer:
-  limit_val_batches: 1.0  # scores compare with all 5,000 validation images
+  limit_val_batches: 32  # of each worker: scores compare with 2,048 real images

@@ -1,5 +1,6 @@
 """The commands of docs/sweeps.md, read from the page and shortened, and what a sweep does with a bad job."""
 
+import csv
 import json
 import math
 import re
@@ -30,7 +31,7 @@ def blocks(language):
 
 
 COMMANDS = [line for block in blocks("bash") for line in block.splitlines()]
-MARKS = ("topology=ring,complete", "--config-dir", "joblib", "submitit", "optuna", "cifar10_paper", "report")
+MARKS = ("topology=ring,complete", "=home", "--config-dir", "joblib", "submitit", "optuna", "cifar10_paper", "report")
 
 
 def command(mark, *overrides):
@@ -83,7 +84,7 @@ def page_after(sweep, decgan, tmp_path):
 
 
 def test_a_sweep_is_one_folder_whose_page_names_runs_by_what_differs(sweep):
-    assert {path.name for path in sweep.iterdir()} == {*"0123", "multirun.yaml", "report.html"}
+    assert {path.name for path in sweep.iterdir()} == {*"0123", "multirun.yaml", "report.html", "results.csv"}
     page = Page(sweep / "report.html")
     assert {run["id"] for run in page.all("article")} == {*"0123"}
     for job, label in enumerate(f"topology={name} seed={seed}" for name in ("ring", "complete") for seed in (1, 2)):
@@ -290,15 +291,33 @@ def test_optuna_without_scores_is_refused(decgan, tmp_path):
     assert (ended.code, "callbacks must score the run for Optuna" in ended.err) == (2, True)
 
 
-# The paper's methods
+# Methods on a network
+
+
+def rows_of(sweep):
+    with (sweep / "results.csv").open() as file:
+        return list(csv.DictReader(file))
+
+
+def test_methods_on_a_network_get_a_verdict_and_a_row_for_each_validation(decgan, tmp_path):
+    words = (*SHORT[:2], *SHORT[3:], "seed=1", "network.step_ms=100", "strategy.start_method=fork")
+    ended = decgan(*command("=home", *words), cwd=tmp_path)
+    assert ended.code == 0, ended.err
+    last = {row["strategy"]: row for row in rows_of(sweep_in(tmp_path)) if row["step"] == "2"}
+    assert [*last] == ["single", "ddp", "ddp_powersgd", "gossip"]
+    assert (float(last["single"]["seconds"]), float(last["single"]["bytes_sent"])) == (pytest.approx(0.2), 0)
+    assert float(last["ddp"]["seconds"]) > 0.2
+    assert all(float(last[name]["bytes_sent"]) > 0 for name in ("ddp", "ddp_powersgd", "gossip"))
+    assert "emulated" in Page(sweep_in(tmp_path) / "report.html").text
 
 
 def test_the_papers_three_methods_train_and_share_a_page(decgan, tmp_path):
     write_cifar(tmp_path / "images", np.random.default_rng(0).integers(0, 256, (6, 80, 3072), dtype=np.uint8))
-    for mark in ("strategy=ddp", "gossip_exact topology=ring", "topology=random_ring"):
-        ended = decgan(*command(mark, *SHORT, "data.root=images"), cwd=tmp_path)
+    words = (*SHORT, "data.root=images", "network.latency_ms=10", "network.step_ms=100")
+    for mark in ("10 strategy=ddp", "topology=ring,random_ring"):
+        ended = decgan(*command(mark, *words), cwd=tmp_path)
         assert ended.code == 0, ended.err
     assert decgan(*command("report"), cwd=tmp_path).code == 0
     text = Page(tmp_path / "multirun" / "report.html").text
-    assert "strategy=ddp strategy.find_unused_parameters=false 1 " in text
+    assert "strategy=ddp 1 " in text
     assert all(f"strategy=gossip_exact topology={name} 1 " in text for name in ("ring", "random_ring"))
