@@ -4,7 +4,7 @@
 
 Fashion-MNIST is cut into four parts, either sorted by class or mixed. "Pooled" is one worker with all pictures and four
 times the batch, which is what DDP computes. `support/site_tasks.py` has the models, and `support/simulated_sites.py`
-plays the sites on a line of so many bits for each weight and step. In the rows "real", four processes train with
+plays the sites on a line of so many bits for each weight and step. In the row "real", four processes train with
 `Node(data="own", pace="own")`, as under `decgan run` on a fast line.
 
 A message costs far more time than such a model's step. So a simulation trains three seeds side by side, each with its
@@ -31,8 +31,8 @@ from torch import Tensor, nn
 from lightning_decgan import Node
 
 SEEDS, SCORES = 3, 16
-WIDE, THIN, THINNEST = 1.0, 0.15, 0.05  # bits for each weight and step
-KEYS = "task", "data", "line", "correction", "lr_scale"
+WIDE, THIN = 1.0, 0.15  # bits for each weight and step
+KEYS = "task", "data", "line", "correction"
 
 
 class Training:
@@ -99,7 +99,7 @@ def simulate(case: Result, seeds: int = SEEDS) -> Result:
     ]
     modules = [nn.ParameterList(rows[site] for rows in weights) for site in range(sites)]
     optimizers = [[training.optimizer([parameter]) for parameter in module] for module in modules]
-    with gossiping(modules, optimizers, case["line"] or 1, case["correction"], case["lr_scale"]) as gossip:
+    with gossiping(modules, optimizers, case["line"] or 1, case["correction"]) as gossip:
         for step in range(task.steps):
             for index, loss in enumerate(task.losses(networks, *training.batch(parts))):
                 gradients = [each.flatten(1) for each in torch.autograd.grad(len(parts) * loss, networks[index])]
@@ -109,8 +109,6 @@ def simulate(case: Result, seeds: int = SEEDS) -> Result:
                     own[index].step()
             damping = gossip()
             training.follow(step + 1, weights[-1].mean(0))
-    if case["lr_scale"] is not None:  # a number is not damped
-        damping = 1.0
     return {"curves": training.curves, "damping": damping}
 
 
@@ -137,20 +135,10 @@ def train_site(case: Result) -> Result:
 
 def all_cases() -> list[Result]:
     """Return the cases of the table, the most important first."""
-    plain, alike = ("GAN", "DCGAN", "classifier"), ("GAN", "classifier")
-    forms = [  # the values of `KEYS` without the task, and the tasks
-        (("pooled", None, False, None), plain),
-        *((("sorted", line, True, None), plain) for line in (THIN, WIDE)),
-        *((("mixed", THIN, is_on, None), plain) for is_on in (True, False)),
-        *((("mixed", WIDE, is_on, None), alike) for is_on in (True, False)),
-        (("sorted", "real", True, None), alike),
-        (("mixed", "real", True, None), ["classifier"]),
-        *((("sorted", line, True, 0.5), ["DCGAN"]) for line in (THIN, WIDE)),
-        (("sorted", THIN, True, None), ["GAN, site as class"]),
-        (("sorted", THIN, False, None), plain),
-        *((("mixed", THINNEST, is_on, None), ["GAN"]) for is_on in (True, False)),
-    ]
-    return [dict(zip(KEYS, (task, *form), strict=True)) for form, tasks in forms for task in tasks]
+    forms = [("pooled", None, False), ("sorted", THIN, True), ("sorted", WIDE, True), ("mixed", THIN, True)]
+    cases = [(task, *form) for form in forms for task in ("DCGAN", "GAN", "classifier")]
+    cases += [("DCGAN", "sorted", THIN, False), ("classifier", "sorted", "real", True)]
+    return [dict(zip(KEYS, case, strict=True)) for case in cases]
 
 
 def quarter_scores(result: Result, quarter: int = 4) -> list[float]:
@@ -164,10 +152,10 @@ def table(results: Sequence[Result]) -> str:
     """A row for each case."""
     rows = []
     for result in sorted(results, key=lambda result: [str(result[key]) for key in KEYS]):
-        task, data, line, correction, lr_scale = map(result.get, KEYS)
+        task, data, line, correction = map(result.get, KEYS)
         scores, earlier = quarter_scores(result), quarter_scores(result, 3)
         rows.append(
-            [task, data, str(line or ""), "yes" if correction else "no", str(lr_scale or ""),
+            [task, data, str(line or ""), "yes" if correction else "no",
              f"{statistics.fmean(scores):.1f}", ", ".join(f"{score:.1f}" for score in scores),
              f"{statistics.fmean(earlier):.1f}", f"{result['damping']:.2f}" if "damping" in result else ""]
         )  # fmt: skip

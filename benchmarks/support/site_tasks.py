@@ -166,33 +166,4 @@ def _as_matrix(kernels: Tensor, side: int) -> Tensor:
     return entries.transpose(2, 3).reshape(workers, -1, inputs * side**2)
 
 
-class SiteGAN(GAN):
-    """The GAN with the site as the class. As in `decgan train`, its generator draws a second batch of all classes."""
-
-    def data(self) -> tuple[Tensor, Tensor]:
-        pictures, _ = super().data()
-        return pictures, torch.arange(len(pictures)) * SITES // len(pictures)
-
-    def initial_weights(self) -> list[list[Tensor]]:
-        return [dense_weights(64, 64, 32, 1 + SITES), dense_weights(LATENT + SITES, 48, 64)]
-
-    def generate(self, weights: Weights, latents: Tensor, labels: Tensor | None = None) -> Tensor:
-        if labels is None:
-            labels = torch.arange(latents.shape[1])[None] % SITES
-        return super().generate(weights, torch.cat([latents, functional.one_hot(labels, SITES)], 2))
-
-    def _judge(self, weights: Weights, pictures: Tensor, labels: Tensor) -> Tensor:
-        logits = self.discriminate(weights, pictures)  # one for each class, and one that all classes share
-        return logits.gather(2, labels[..., None]) + logits[..., -1:]
-
-    def losses(self, networks: Sequence[Weights], pictures: Tensor, labels: Tensor) -> Iterator[Tensor]:
-        discriminator, generator = networks
-        drawn = torch.cat([labels, torch.randint_like(labels, SITES)], 1)
-        fakes = self.generate(generator, torch.randn(*drawn.shape, LATENT), drawn)
-        both = torch.cat([pictures, fakes.detach().chunk(2, 1)[0]], 1)
-        real, fake = self._judge(discriminator, both, labels.repeat(1, 2)).chunk(2, 1)
-        yield (functional.softplus(-real) + functional.softplus(fake)).mean()
-        yield functional.softplus(-self._judge([each.detach() for each in discriminator], fakes, drawn)).mean()
-
-
-TASKS = {"GAN": GAN(), "DCGAN": DCGAN(), "classifier": Classifier(), "GAN, site as class": SiteGAN()}
+TASKS = {"GAN": GAN(), "DCGAN": DCGAN(), "classifier": Classifier()}

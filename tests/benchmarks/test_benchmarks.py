@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+import learning
 import numpy as np
 import pytest
 import real_size
@@ -196,6 +197,19 @@ def test_a_part_that_fails_leaves_the_rest_of_the_table_for_real_size(run: Any, 
     table = (tmp_path / "real_size.md").read_text()
     assert "needs copy_bytes from the part 'together'" in failed["error"]
     assert (table.count("13.7 Mbit/s"), table.count("not measured")) == (1, len(real_size.ROWS) - 1)
+
+
+# ---- learning ----
+
+
+def test_a_speed_up_compares_the_times_to_the_worst_last_score() -> None:
+    curves = {
+        "single": [[1000, 250.0, 80.0], [5000, 1250.0, 40.0]],  # has 50 after 1,000 s
+        "ddp": [[500, 9e4, 60.0], [1500, 9e5, 40.0]],  # after 1,000 steps, which are 250 s on a fast network
+        "gossip": [[500, 130.0, 70.0], [1500, 400.0, 50.0]],
+    }
+    table = learning.speed_up(lambda cases: [{"curve": curves[case["method"]]} for case in cases])
+    assert re.findall(r"([\d.]+) \(", table.splitlines()[2]) == ["50.0", "40.0", "2.50", "4.00", "0.62"]
 
 
 # ---- theory ----
