@@ -358,6 +358,7 @@ class Engine:
 
         # This is the gossip itself: it counts the step, adds the increments and takes the snapshot.
         self.gossiper.step()
+        self.consensus.zeros.see_gossip()
 
         # These only warn.
         self._stall_warning.see_step(self.gossiper, self.exchanges.may_use_auto)

@@ -56,6 +56,16 @@ def test_zeros_that_gossip_has_filled_since_the_last_step_count_until_other_weig
     assert zeros.describe(model) == {}
 
 
+def test_a_zero_that_the_program_fills_after_the_step_counts_no_more():
+    zeros, model = Zeros(), {"weight": matrix(1, 2)}
+    zeros.see_step(model.values(), 1)
+    model["weight"] += 1e-3
+    zeros.see_gossip()
+    model["weight"][:, 2] = 1
+    (masks,), _ = common(model, zeros=[zeros])
+    assert torch.equal(masks["weight"], matrix(1) == 0)
+
+
 def test_a_weight_that_a_later_step_has_trained_counts_no_more():
     zeros, model = Zeros(), {"weight": matrix(1, 2)}
     zeros.see_step(model.values(), 2)

@@ -28,6 +28,7 @@ class Zeros:
         self._sparse: list[Tensor] = []
         self._unread: tuple[list[Tensor], Tensor, DeviceEvent] | None = None
         self._masks: dict[Tensor, Tensor] = {}
+        self._after_gossip: dict[Tensor, Tensor] = {}
 
     def see_step(self, tensors: Iterable[Tensor], steps: int) -> None:
         """Note the zeros of the tensors that have many. Call this after a step, before gossip adds to them."""
@@ -37,7 +38,11 @@ class Zeros:
             matrices, are_dense, _ = self._unread
             self._sparse = [each for each, is_dense in zip(matrices, are_dense.tolist(), strict=True) if not is_dense]
             self._unread = None
-        self._masks = {tensor: tensor == 0 for tensor in self._sparse}
+        self._masks, self._after_gossip = {tensor: tensor == 0 for tensor in self._sparse}, {}
+
+    def see_gossip(self) -> None:
+        """Copy those tensors once gossip has added to them. What changes from then on is the program's work."""
+        self._after_gossip = {tensor: tensor.detach().clone() for tensor in self._masks}
 
     def _look(self, matrices: list[Tensor]) -> None:
         """Find out which of these tensors have many zeros, without waiting for a GPU."""
@@ -47,7 +52,10 @@ class Zeros:
             self._unread = matrices, on_host, DeviceEvent(are_dense.device)
 
     def note(self, tensors: Iterable[Tensor]) -> None:
-        """Add the present zeros of these tensors."""
+        """Add the present zeros of these tensors, and drop those that the program has filled."""
+        while self._after_gossip:
+            tensor, values = self._after_gossip.popitem()
+            self._masks[tensor] &= tensor == values
         for tensor in tensors:
             if tensor.count_nonzero() < tensor.numel():
                 mask, before = tensor == 0, self._masks.get(tensor)
@@ -55,7 +63,7 @@ class Zeros:
 
     def forget(self) -> None:
         """Drop what has been noted, because the program has loaded other weights or the training is over."""
-        self._sparse, self._masks, self._unread = [], {}, None
+        self._sparse, self._masks, self._after_gossip, self._unread = [], {}, {}, None
 
     def describe(self, tensors: Mapping[str, Tensor]) -> dict[str, str]:
         """Return a checksum of where each of these tensors is zero, for those that have zeros."""
