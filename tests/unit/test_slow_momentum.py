@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 import torch
 from torch import nn
+from torch.nn.utils import prune
 
 from lightning_decgan import OptimisticAdam
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
@@ -108,6 +109,32 @@ def test_a_saved_state_goes_on_bit_for_bit(run):
     second.optimizers[0].load_state_dict(copy.deepcopy(first.optimizers[0].state_dict()))
     second.watch.load_state_dict(first.watch.state_dict())
     assert first.step() == second.step()
+
+
+def test_the_state_of_a_pruned_module_loads_into_one_that_is_not_pruned_yet(run):
+    pruned, plain = run(module=nn.Embedding(3, 2)), run(module=nn.Embedding(3, 2))
+    prune.identity(pruned.module, "weight")
+    pruned.step()
+    plain.watch.load_state_dict(pruned.watch.state_dict())
+    assert not plain.watch.slow_momentum.leads
+    assert plain.step().all()
+
+
+def test_a_weight_that_the_program_keeps_at_zero_stays_there(run):
+    one = run()
+    for _ in range(30):
+        one.step()
+    one.weight.data.zero_()
+    one.optimizers[0].state[one.weight]["exp_avg"].zero_()
+    assert [one.step(0.0).item() for _ in range(3)] == [0, 0, 0]
+
+
+def test_a_hook_after_the_step_has_the_last_word_on_the_weights(run):
+    one = run()
+    one.optimizers[0].register_step_post_hook(lambda *_: one.weight.data.clamp_(min=-0.1))
+    for _ in range(30):
+        one.step()
+    assert one.weight.item() == -0.1
 
 
 def two_weights():

@@ -91,10 +91,11 @@ class RareRows:
         }
 
     def load_state_dict(self, state: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
-        """Restore `state_dict`."""
+        """Restore `state_dict`, for the parameters that still have their names: pruning renames them."""
         self._tables = {
             parameters[name]: _Table(steps, last_steps.clone(), factors.clone())
             for name, (steps, last_steps, factors) in state.items()
+            if name in parameters
         }
 
 

@@ -12,7 +12,8 @@ A move of x is so repeated B - 1 more times, within about B T steps. Noise that 
 The rule is linear, so the workers' mean moves B times as far, as it would with the factor.
 
 The optimizer's steps count as moves, and so do gossip's increments, which the lead gets as a copy of the weights would.
-What the program itself does to its weights does not count.
+What the program itself does to its weights does not count, and a weight that is exactly zero, as a pruned one is, has
+no lead.
 
 Two players chase each other with any such delay, so this ruins a GAN. By default it is only for a program with one
 optimizer, whose own momentum shows that a delay does no harm, and whose gradients cannot be reversed (`descent.py`).
@@ -41,6 +42,8 @@ _STEPS_FALL = 0.25  # T falls by at most this much in a step, so that a long lea
 def suitable_groups(optimizer: Optimizer) -> list[dict[str, Any]]:
     """Return those of an optimizer's parameter groups that can get slow momentum."""
     if hasattr(optimizer, "anchor_offset") or with_inner(optimizer)[1:]:  # it is made for games, or is a wrapper
+        return []
+    if optimizer._optimizer_step_post_hooks:  # they may constrain the weights, and slow momentum would come after them
         return []
     if len({bool(group.get("maximize")) for group in optimizer.param_groups}) > 1:  # it plays both sides of one
         return []
@@ -115,6 +118,10 @@ class SlowMomentum:
             torch._foreach_mul_(leads, kept)
         torch._foreach_sub_(starts, weights)
         torch._foreach_sub_(leads, starts)
+        starts.clear()  # this frees as much memory as the next line takes
+        are_not_zero = torch._foreach_sign(weights)
+        torch._foreach_abs_(are_not_zero)
+        torch._foreach_mul_(leads, are_not_zero)
         torch._foreach_add_(weights, leads, alpha=(1 - 1 / factor) / self.steps)
         torch._foreach_mul_(leads, 1 - 1 / (factor * self.steps))
 
@@ -132,7 +139,9 @@ class SlowMomentum:
         return {"leads": leads, "steps": self.steps, "rates": {place: float(x) for place, x in self._rates.items()}}
 
     def load_state_dict(self, state: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
-        """Restore `state_dict`."""
+        """Restore `state_dict`, for the parameters that still have their names: pruning renames them."""
         self.steps, self._rates = state["steps"], dict(state["rates"])
         self.leads.clear()
-        self.leads.update({parameters[name]: lead.clone() for name, lead in state["leads"].items()})
+        self.leads.update(
+            {parameters[name]: lead.clone() for name, lead in state["leads"].items() if name in parameters}
+        )
