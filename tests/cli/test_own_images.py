@@ -107,6 +107,13 @@ def test_what_was_typed_decides_about_the_rest():
     assert choose(Folder(250, 64, False, None), cores=8, gpus=1, workers=4)["batch_size"] * 4 <= 0.9 * 250
 
 
+def test_a_lone_worker_on_a_cpu_takes_the_batches_of_two(monkeypatch):
+    folder = Folder(1448, 64, False, None)
+    assert [choose(folder, cores=cores, gpus=0)["batch_size"] for cores in (1, 2)] == [16, 8]
+    monkeypatch.setenv("DECGAN_INVITATIONS", "a file")
+    assert choose(folder, cores=1, gpus=0)["batch_size"] == 8, "other machines may join"
+
+
 @pytest.mark.parametrize("words", [["strategy=single"], []], ids=["alone", "by decgan run"])
 def test_one_process_takes_the_whole_batch(classes, words, monkeypatch):
     if not words:

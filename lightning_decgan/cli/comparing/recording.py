@@ -73,7 +73,7 @@ class Recorder(RunSummary):
         self._every = max(int(steps) // _POINTS, 1)
         if not trainer.enable_validation:
             return
-        between_validations = trainer.val_check_batch * (trainer.check_val_every_n_epoch or 1)
+        between_validations = (trainer.val_check_batch or math.inf) * (trainer.check_val_every_n_epoch or 1)
         if steps < _LEAST_POINTS * between_validations:
             trainer.check_val_every_n_epoch = None
             trainer.val_check_interval = trainer.val_check_batch = self._every
