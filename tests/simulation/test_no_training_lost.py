@@ -2,7 +2,9 @@
 
 import re
 import time
+from contextlib import nullcontext
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,7 +13,9 @@ from lightning.pytorch.plugins import TorchCheckpointIO
 from torch.utils.data import DataLoader
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
+from lightning_decgan.gossip.progress.freshness import Freshness, FreshnessWatch
 from lightning_decgan.peers import GivenUp, RunEnded
+from lightning_decgan.peers.membership.members import State, Trained
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
 from tests.distributed.models import make_trainer
 from tests.simulation.climbers import Climber, together
@@ -254,3 +258,13 @@ def test_a_machine_removes_its_copies_of_the_files_that_the_script_has_removed(l
     lab.run(partial(train_and_save, Climber(lab, 10)), join=first.machine)
     lab.finish()
     assert sorted(file.name for file in (lab.folder / "disk 1").iterdir()) == ["best", "new"]
+
+
+@pytest.mark.parametrize(("session", "is_stranded"), [(0, False), (1, True)], ids=["before its first batch", "stale"])
+def test_a_newcomer_is_not_stranded_beside_a_worker_that_has_yet_to_begin(session, is_stranded):
+    other = SimpleNamespace(name=0, run="a", state=State.ACTIVE, trained=Trained(session, is_stale=bool(session)))
+    members = SimpleNamespace(own=SimpleNamespace(run="a", status={}), living=[other])
+    own = Freshness()
+    own.is_stale = own.is_catching_up = True
+    watch = FreshnessWatch(own, SimpleNamespace(members=members, session=1, changed=nullcontext()), None, None, 1)
+    assert watch.is_stranded() == is_stranded

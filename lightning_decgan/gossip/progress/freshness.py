@@ -115,7 +115,10 @@ class FreshnessWatch:
         if not (self._own.is_catching_up and self._own.is_stale):
             return False
         with self._mesh.changed:
-            return all(row.trained.is_stale for row in self._others())
+            run, session = self._mesh.members.own.run, self._mesh.session
+            # One that has published nothing in this fit is waiting before its first batch, and has fresh weights.
+            has_one_yet_to_begin = any(row.run == run and row.trained.session < session for row in self._active())
+            return not has_one_yet_to_begin and all(row.trained.is_stale for row in self._others())
 
     def counts_in_mean(self) -> bool:
         """Whether this worker's weights hold about as much training as the best ones."""
@@ -126,9 +129,12 @@ class FreshnessWatch:
         return not own.is_stale and not any(lags)
 
     def _others(self) -> list[Row]:
+        return [*filter(self._is_comparable, self._active())]
+
+    def _active(self) -> list[Row]:
         own_group = self._mesh.members.own.status.get("group") or ()
         others = (row for row in self._mesh.members.living if row.name not in own_group)
-        return [row for row in others if row.state is State.ACTIVE and self._is_comparable(row)]
+        return [row for row in others if row.state is State.ACTIVE]
 
     def _is_comparable(self, row: Row) -> bool:
         return (row.run, row.trained.session) == (self._mesh.members.own.run, self._mesh.session)
