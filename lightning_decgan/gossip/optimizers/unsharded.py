@@ -7,7 +7,8 @@ replaced by one in which this worker is alone.
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import torch.distributed as dist
@@ -106,6 +107,17 @@ class _Done:
         return future
 
 
-def default_group(group: Any) -> AbstractContextManager[None]:
+@contextmanager
+def default_group(group: Any) -> Iterator[None]:
     """Replace torch's default process group within the block, if there is one."""
-    return changed(dist.group, WORLD=group) if dist.is_available() and dist.is_initialized() else nullcontext()
+    if not (dist.is_available() and dist.is_initialized()):
+        yield
+        return
+    # If a collective raises, torch looks up the group's backend, and a failure of that would hide the error.
+    backends: dict[Any, Any] = dist.distributed_c10d._world.pg_map
+    backends[group] = group.group_name, None
+    try:
+        with changed(dist.group, WORLD=group):
+            yield
+    finally:
+        del backends[group]
