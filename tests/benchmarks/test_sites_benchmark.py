@@ -13,7 +13,7 @@ def test_each_seed_learns_the_classes_of_all_sites_in_its_own_way(monkeypatch):
     monkeypatch.setattr(site_tasks, "clothes", lambda is_test=False, size=8: (pictures, labels))
     monkeypatch.setattr(site_tasks.Classifier, "steps", 96)
     monkeypatch.setattr(torch, "set_flush_denormal", bool)  # other tests share this process
-    case = dict(zip(own_data.KEYS, ("classifier", "sorted", own_data.WIDE, True, None), strict=True))
+    case = dict(zip(own_data.KEYS, ("classifier", "sorted", own_data.WIDE, True), strict=True))
     first, second = own_data.simulate(case, seeds=2)["curves"]
     assert first != second
     assert first[-1] == second[-1] == 100  # one site has three of the ten classes

@@ -168,7 +168,7 @@ def test_every_strategy_makes_a_trainer(option, tmp_path, monkeypatch):
     if option.startswith("gossip"):
         assert isinstance(trainer.strategy.cluster_environment, LightningEnvironment)
         assert trainer.strategy.topology.name == "one_peer_exponential"
-        assert trainer.strategy.overlap is (option == "gossip")
+        assert trainer.strategy.overlap is (option in ("gossip", "gossip_textbook"))
     assert list(tmp_path.iterdir()) == [], "making a run writes nothing"
 
 

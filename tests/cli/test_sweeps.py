@@ -90,7 +90,10 @@ def test_a_sweep_is_one_folder_whose_page_names_runs_by_what_differs(sweep):
     for job, label in enumerate(f"topology={name} seed={seed}" for name in ("ring", "complete") for seed in (1, 2)):
         assert f"{label} {score_of(sweep / str(job)):.4g} finished {job}" in page.text
     assert "Options experiment digits topology complete seed 2 " in page.text, "what was typed, with this run's values"
-    means = [(2, statistics.fmean(column(sweep / job, SCORE)[-1][1] for job in "01"))]
+    untrained = [
+        float(row["frechet_distance"]) for row in rows_of(sweep) if (row["topology"], row["step"]) == ("ring", "0")
+    ]
+    means = [(0, statistics.fmean(untrained)), (2, statistics.fmean(column(sweep / job, SCORE)[-1][1] for job in "01"))]
     assert course("topology=ring", means) in page.curves
 
 

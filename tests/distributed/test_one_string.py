@@ -12,7 +12,8 @@ from tests.distributed.workers import run_cases
 
 pytestmark = pytest.mark.processes
 STEPS, RATE, LIMIT = 5, 0.01, 0.25
-RISING = 1.03  # the mean of the first five factors on the way to 2, which the hundredth step has
+SLOW = sum(2 - (1 - 1 / 50) ** step for step in range(1, STEPS + 1)) / STEPS  # slow momentum on its way to 2
+CLIPPED = LIMIT * (1 + 2 * (STEPS - 1)) / STEPS  # the limit is doubled from the second step on
 
 
 class Falling(LightningModule):
@@ -57,12 +58,12 @@ def in_fabric(kind):
 
 
 STEP_SIZES = {  # in rates, with four workers
-    "Trainer, Adam": (in_a_trainer, torch.optim.Adam, RISING),
-    "Trainer, clipped SGD": (in_a_trainer, torch.optim.SGD, 2 * LIMIT),
-    "Node, Adam": (in_a_node, torch.optim.Adam, RISING),
+    "Trainer, Adam": (in_a_trainer, torch.optim.Adam, SLOW),
+    "Trainer, clipped SGD": (in_a_trainer, torch.optim.SGD, CLIPPED),
+    "Node, Adam": (in_a_node, torch.optim.Adam, SLOW),
     "Node, SGD": (in_a_node, torch.optim.SGD, 1),
-    "Fabric, Adam": (in_fabric, torch.optim.Adam, RISING),
-    "Fabric, clipped SGD": (in_fabric, torch.optim.SGD, 2 * LIMIT),
+    "Fabric, Adam": (in_fabric, torch.optim.Adam, SLOW),
+    "Fabric, clipped SGD": (in_fabric, torch.optim.SGD, CLIPPED),
 }
 
 

@@ -29,7 +29,11 @@ def records(folder, launcher, slow, seeds, dies_at=0):
     command = [sys.executable, *start, SCRIPT, str(folder), "ddp", slow, str(dies_at), *map(str, seeds)]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stdout + done.stderr
-    return {tuple(file.stem.split("-")): json.loads(file.read_text()) for file in folder.glob("*.json")}
+    found = {tuple(file.stem.split("-")): json.loads(file.read_text()) for file in folder.glob("*.json")}
+    for (*_, place), record in found.items():
+        if launcher == "decgan run" and place == "0":  # it keeps the finished fit for machines that join a later one
+            assert record.pop()[0] == "on_save_checkpoint"
+    return found
 
 
 def without_data(record):

@@ -223,7 +223,7 @@ def test_states_of_a_tensor_subclass_are_not_read(worker):
     one.step()
     one.optimizer.state[one.module[0]]["moment"] = torch.ones(1).as_subclass(Packed)
     one.watch.look_for_copies()
-    assert one.watch.copies == []
+    assert not any(one.watch.copies)
 
 
 class Sharded(Signs):

@@ -361,7 +361,7 @@ def test_what_a_lost_worker_saw_is_not_counted_later(tmp_path):
     summary = RunSummary(tmp_path / "summary.json")
     summary._written = math.inf  # no file is due
     summary.on_train_start(SimpleNamespace(world_size=4), None)
-    summary.on_train_batch_end(SimpleNamespace(world_size=3), None, None, images(5), 0)
+    summary.on_train_batch_end(SimpleNamespace(world_size=3, strategy=None), None, None, images(5), 0)
     summary.on_train_start(SimpleNamespace(world_size=3), None)
     assert summary.state_dict()["images"] == 5
 

@@ -36,6 +36,7 @@ OTHER_VALUES = {
     "pace": ["own"],
     "max_mbit": [0.2],
     "lr_scale": [1],
+    "slow_momentum": [True],
     "data": ["own"],
     "site_weight": [2],
     "shared_attributes": [["1.running_mean"]],

@@ -1,5 +1,6 @@
 """What gossip costs a device that runs behind its host: waits, times and memory."""
 
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -182,7 +183,8 @@ def train_on_one_thread(settings):
 
     def save_and_count(*arguments):
         save(*arguments)
-        others.append(standin.kernels())
+        if threading.current_thread() is not threading.main_thread():
+            others.append(standin.kernels())
 
     torch.save = save_and_count
     skipping.count_newcomer_as_slower()
@@ -257,8 +259,8 @@ def begin_on_a_small_device():
 def test_a_model_that_does_not_fit_is_refused_at_the_start_with_the_sum():
     standin.build()
     assert run_workers(2, begin_on_a_small_device)[0].startswith(
-        "this worker needs at least 0.02 GB of memory on standin:0 (0.004 GB for weights + 0.004 GB for gradients"
-        " + 0.008 GB for Adam's moments + 0.004 GB for gossip), and has 0.018 GB."
+        "this worker needs at least 0.024 GB of memory on standin:0 (0.004 GB for weights + 0.004 GB for gradients"
+        " + 0.008 GB for Adam's moments + 0.004 GB for slow momentum + 0.004 GB for gossip), and has 0.018 GB."
     )
 
 

@@ -264,7 +264,9 @@ def _lr_scale(text: str) -> float | str | list[float | str]:
     try:
         factors = [part if part == "auto" else number(positive=True)(part) for part in text.split(",")]
     except argparse.ArgumentTypeError:
-        raise argparse.ArgumentTypeError(f"must be auto or a number above 0, or such as 1,auto, found {text}") from None
+        raise argparse.ArgumentTypeError(
+            f"must be auto or a number above 0, found {text}. Commas separate one for each optimizer"
+        ) from None
     return factors if len(factors) > 1 else factors[0]
 
 
