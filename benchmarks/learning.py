@@ -33,7 +33,7 @@ SLOW, FAST, GAN, RATE = 0.15, 5.0, "GAN with SOAP", 1e-3
 _CHOSEN_AT_SECONDS = 600
 
 Run = Callable[[Sequence[Result]], list[Result]]
-"""Returns the results of some cases, and measures those that are missing."""
+"""Returns the results of some cases. It measures those that are missing, or with `--stored` leaves them out."""
 
 
 def case(
@@ -61,17 +61,17 @@ def speed_up(run: Run) -> str:
     for workers, seeds in ((4, (1, 2, 3)), (16, (1, 2))):
         found = []
         for seed in seeds:
-            single, ddp, gossip = (
-                smoothed(result["curve"])
-                for result in run([gan(each, seed, workers) for each in (SINGLE, DDP, GOSSIP)])
-            )
+            if len(results := run([gan(each, seed, workers) for each in (SINGLE, DDP, GOSSIP)])) < 3:
+                continue
+            single, ddp, gossip = (smoothed(result["curve"]) for result in results)
             ddp = [[steps, steps * TASKS[GAN].step_ms / 1e3, score] for steps, _, score in ddp]
             target = max(curve[-1][2] for curve in (single, ddp, gossip))
             of_gossip, of_ddp = (seconds_to(target, single) / seconds_to(target, curve) for curve in (gossip, ddp))
             found.append([gossip[-1][2], ddp[-1][2], of_gossip, of_ddp, of_gossip / of_ddp])
-        digits = 1, 1, 2, 2, 2
-        rows.append([str(workers), str(gossip[-1][0]), *map(mean_and_range, zip(*found, strict=True), digits)])
-    heading = ["machines", "steps", "score: gossip", "DDP", "speed-up: gossip", "DDP", "gossip's share of it"]
+        if found:
+            rows.append([str(workers), str(len(found)), str(gossip[-1][0])])
+            rows[-1] += map(mean_and_range, zip(*found, strict=True), (1, 1, 2, 2, 2))
+    heading = ["machines", "seeds", "steps", "score: gossip", "DDP", "speed-up: gossip", "DDP", "gossip's share of it"]
     return markdown_table(heading, rows)
 
 
@@ -141,14 +141,18 @@ def worth(run: Run) -> str:
     )
     rows = []
     for task, steps, rate, seeds, lengths, its_forms in studies:
-        alone = run([case(task, SINGLE, 1, times * steps, rate, seed) for times in lengths for seed in seeds])
+        if not (
+            alone := run([case(task, SINGLE, 1, times * steps, rate, seed) for times in lengths for seed in seeds])
+        ):
+            continue
         losses = [statistics.fmean(each["curve"][-1][2] for each in same) for same in group(alone, "steps").values()]
         rows += [
             [task, SINGLE, "1", "", f"{loss:.3f}", *[str(times)] * 2]
             for times, loss in zip(lengths, losses, strict=True)
         ]
         for method, workers, bits, options in its_forms:
-            results = run([case(task, method, workers, steps, rate, seed, bits, options) for seed in seeds])
+            if not (results := run([case(task, method, workers, steps, rate, seed, bits, options) for seed in seeds])):
+                continue
             _, seconds, loss = np.mean([each["curve"][-1] for each in results], axis=0)
             in_steps = math.exp(np.interp(-loss, np.negative(losses), np.log(lengths)))
             bound = "under " if loss > losses[0] else "over " if loss < losses[-1] else ""
@@ -166,10 +170,11 @@ def runner(options: argparse.Namespace) -> Run:
     """Return a `Run` that keeps all results in one file, so that studies share their runs."""
 
     def run(cases: Sequence[Result]) -> list[Result]:
-        results = measure_all(cases, partial(measure, cifar=options.cifar), options, together=options.together)
+        wanted = [] if options.stored else cases
+        results = measure_all(wanted, partial(measure, cifar=options.cifar), options, together=options.together)
         options.resume = True
         found = [result for each in cases for result in results if each.items() <= result.items()]
-        if len(found) < len(cases):
+        if len(found) < len(wanted):
             raise SystemExit("a run has failed; --resume tries it again")
         return found
 
@@ -182,6 +187,7 @@ def main() -> None:
     parser.add_argument("--cifar", type=Path, required=True, help="the folder with CIFAR-10")
     parser.add_argument("--studies", nargs="+", choices=STUDIES, default=[*STUDIES])
     parser.add_argument("--together", type=int, default=1, help="runs at a time; their times are emulated")
+    parser.add_argument("--stored", action="store_true", help="with --resume: only write the rows that have their runs")
     options = parser.parse_args()
     run = runner(options)
     write_report("\n\n".join(f"## {name}\n\n{STUDIES[name](run)}" for name in options.studies), options)
