@@ -122,7 +122,11 @@ def _telling_keys(runs: Sequence[Run]) -> list[str]:
     """Return the typed options that differ, and as many others as it takes to tell all runs apart."""
     typed = dict.fromkeys(key for run in runs for key in run.typed or () if not key.startswith("hydra"))
     typed = dict.fromkeys(sorted(typed, key=lambda key: key != "strategy"))  # a name begins with the method
-    keys = [key for key in typed if key not in ("seed", "run_dir") and len({_value(run, key) for run in runs}) > 1]
+
+    def differs(key: str) -> bool:  # an option of one method is left out of the others' jobs, which tells nothing new
+        return len({_value(run, key) for run in runs} - ({""} if key.startswith("strategy.") else set())) > 1
+
+    keys = [key for key in typed if key not in ("seed", "run_dir") and differs(key)]
 
     def count_names(keys: Sequence[str]) -> int:
         return len({tuple(_value(run, key) for key in keys) for run in runs})

@@ -312,6 +312,7 @@ def test_methods_on_a_network_get_a_verdict_and_a_row_for_each_validation(decgan
     assert float(last["ddp"]["seconds"]) > 0.2
     assert all(float(last[name]["bytes_sent"]) > 0 for name in ("ddp", "ddp_powersgd", "gossip"))
     assert "emulated" in Page(sweep_in(tmp_path) / "report.html").text
+    assert "strategy.start_method" not in last["gossip"], "only single lacks it, which its name says"
 
 
 def test_the_papers_three_methods_train_and_share_a_page(decgan, tmp_path):
