@@ -4,7 +4,7 @@
 
 The photographs are the 1,360 flowers of Nilsback and Zisserman ("A Visual Vocabulary for Flower Classification", 2006).
 Each home types the command as a user would, and has a disk of its own and an emulated link with 5 Mbit/s up. Beside
-them, one machine runs `decgan train flowers` with one worker, and so the same networks. All five share the cores
+them, one machine runs `decgan train flowers` with one worker and their batch size. All five share the cores
 equally, so each computes as fast as the others. The lone machine spends nothing on gossip, and gets more steps so that
 it trains for about as long.
 
@@ -123,7 +123,7 @@ def train(options: argparse.Namespace) -> dict[str, Path]:
             say(f"step {step}: {event}")
 
         first.type("run", "--address", network.address(0), "train", "flowers", *steps, *options.words)
-        alone.type("train", "flowers", "strategy=single", f"steps={round(MORE_STEPS * options.steps)}")
+        alone.type("train", "flowers", "strategy=single", "batch_size=8", f"steps={round(MORE_STEPS * options.steps)}")
         for machine in (first, alone):
             threads.submit(machine.keep_checkpoints)
         joining = "run", "--join", first.wait_for(r"--join (\S+)"), "train", "flowers"

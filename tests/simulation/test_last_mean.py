@@ -314,7 +314,7 @@ def test_four_workers_on_a_thin_line_send_few_bits_in_bursts_that_fit_a_short_qu
 
 
 def last_mean_of_a_gan(peers, names):
-    """The workers are as far apart as in `real_gan.py`, and the discriminator has half the generator's weights."""
+    """The workers are as far apart as on a home's line, and the discriminator has half the generator's weights."""
     worker, half = peers.mesh.worker, noise(0).numel() // 2
     origin = {"generator": 10 * noise(10), "discriminator": 10 * noise(11, half), "average": 10 * noise(10)}
     average = origin["generator"] + 4.5 * noise(12)
