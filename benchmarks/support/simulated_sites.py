@@ -22,7 +22,7 @@ from lightning_decgan.gossip.compression.line import Line, Size, choose, choose_
 from lightning_decgan.gossip.correction.corrected import CorrectedExchange
 from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.model.origin import Origin
-from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
+from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale, Setting
 from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks
@@ -111,14 +111,17 @@ class Site:
 
 
 @contextmanager
-def gossiping(modules: Sequence[Module], optimizers: Sequence[Any], bits: float, is_corrected: bool) -> Iterator[Any]:
+def gossiping(
+    modules: Sequence[Module], optimizers: Sequence[Any], bits: float, is_corrected: bool, lr_scale: Setting = None
+) -> Iterator[Any]:
     """Yield the function to call after each step of all sites; a line carries `bits` a weight and step.
 
     The function returns the factor to which the sites have lowered their learning rates.
     """
     count, boxes = len(modules), defaultdict[Any, Any](deque)
     all_hooks = [
-        Optimizers(module, own.copy, LearningRateScale(None)) for module, own in zip(modules, optimizers, strict=True)
+        Optimizers(module, own.copy, LearningRateScale(lr_scale))
+        for module, own in zip(modules, optimizers, strict=True)
     ]
     sites = [
         Site(worker, count, modules[worker], hooks.given, boxes, hooks.momentum)
