@@ -142,7 +142,7 @@ def test_a_trial_that_is_extended_is_augmented_unless_the_user_has_decided(train
     train(*RESUME, "hydra.run.dir=second")
     said = train("train", "resume=second", "steps=400", "callbacks.stop.steps=5", "hydra.run.dir=third")
     assert [options_of(tmp_path / run).model.augment for run in ("second", "third")] == [None, augment]
-    assert ("sees each image 50 times, so it shifts them" in said) == bool(augment)
+    assert ("sees each image 100 times, so it shifts them" in said) == bool(augment)
 
 
 def test_colour_images_are_not_made_grey_in_silence(train, tmp_path):
