@@ -8,8 +8,9 @@ workers. Every machine has the same batch size, and gossip has its defaults unle
 
 speed-up   The GAN with SOAP on 4 and 16 machines. DDP's network is infinitely fast. The target is the worst last score
            of one machine, DDP and gossip.
-baselines  The same GAN on four machines. Each method keeps the better of its settings, by the first seed's score
-           after `_CHOSEN_AT_SECONDS`. The target is the worse of gossip's last score and that of its best rival.
+baselines  The same GAN on four machines. Each method tries two rates on the faster line, and keeps the one with which
+           its first seed has the better score after `_CHOSEN_AT_SECONDS`. The target is the worse of gossip's last
+           score and that of its best rival.
 adam       Two GANs with Adam, after as many steps as one machine.
 worth      The transformers and a fine-tuning, whose learning rate falls to zero. Machines are worth 2 if one machine
            needs twice their time for the same loss, in a run that is planned for that length.
@@ -23,14 +24,40 @@ import statistics
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
-from support.curves import Curve, score_after, seconds_to, smoothed
+from support.curves import score_after, seconds_to, smoothed
 from support.harness import Result, group, make_parser, markdown_table, mean_and_range, measure_all, write_report
 from support.learning_runs import DDP, GOSSIP, SINGLE, TASKS, measure
 
 SLOW, FAST, GAN, RATE = 0.15, 5.0, "GAN with SOAP", 1e-3
 _CHOSEN_AT_SECONDS = 600
+
+
+class Entrant(NamedTuple):
+    """A method in the race: the rate that it tries beside DDP's, and its steps on each line.
+
+    A method that the line slows down needs few steps to lose.
+    """
+
+    other_rate: float
+    slow_steps: int
+    fast_steps: int
+
+
+ENTRANTS = {
+    GOSSIP: Entrant(2 * RATE, 1500, 1000),
+    SINGLE: Entrant(RATE / 2, 5000, 5000),
+    "local_sgd": Entrant(2 * RATE, 1500, 1000),
+    "diloco": Entrant(RATE / 4, 1500, 1000),  # its momentum lengthens the steps
+    "ddp_powersgd": Entrant(RATE / 2, 50, 1000),
+    "ddp_fp16": Entrant(2 * RATE, 50, 250),
+    "gossip_textbook": Entrant(2 * RATE, 50, 250),
+    DDP: Entrant(2 * RATE, 1500, 250),
+}
+INTERVALS = {SLOW: 250, FAST: 25}
+"""The steps between two means of local SGD and DiLoCo. A mean takes as long as 350 steps, or 10 on the faster line."""
 
 Run = Callable[[Sequence[Result]], list[Result]]
 """Returns the results of some cases. It measures those that are missing, or with `--stored` leaves them out."""
@@ -43,16 +70,13 @@ def case(
     return locals()
 
 
-def gan(method: str, seed: int, workers: int = 4, rate: float = RATE, bits: float = SLOW, options: str = "") -> Result:
-    """Return a run of the GAN with SOAP. Methods that the line slows down most need few steps to lose."""
+def gan(method: str, seed: int, workers: int = 4, rate: float = RATE, bits: float = SLOW) -> Result:
+    """Return a run of the GAN with SOAP."""
+    steps = ENTRANTS[method].slow_steps if bits == SLOW else ENTRANTS[method].fast_steps
     if method == SINGLE:
-        return case(GAN, method, 1, 5000, rate, seed, options="validate_every_steps=500")
-    steps = 1000 if workers == 16 else 1500
-    if method in ("ddp_fp16", "gossip_textbook", "ddp_powersgd") and bits == SLOW:
-        steps, options = 100, "validate_every_steps=50"
-    elif method in ("ddp_fp16", "gossip_textbook") or (method, bits) == (DDP, FAST):
-        steps = 750
-    return case(GAN, method, workers, steps, rate, seed, bits, options)
+        return case(GAN, method, 1, steps, rate, seed, options="validate_every_steps=500")
+    options = f"strategy.every={INTERVALS[bits]}" if method in ("local_sgd", "diloco") else ""
+    return case(GAN, method, workers, 1000 if workers == 16 else steps, rate, seed, bits, options)
 
 
 def speed_up(run: Run) -> str:
@@ -75,46 +99,39 @@ def speed_up(run: Run) -> str:
     return markdown_table(heading, rows)
 
 
-def settings_of(method: str, bits: float) -> list[Result]:
-    """Return the settings that a method tries: two learning rates, and local SGD also a shorter interval."""
-    if method not in ("local_sgd", "diloco"):
-        return [{"rate": rate} for rate in (RATE, 2 * RATE)]
-    every, shorter = (250, 125) if bits == SLOW else (25, 10)
-    other_rate = 2 * RATE if method == "local_sgd" else RATE / 4  # DiLoCo's momentum lengthens the steps
-    pairs = (RATE, every), (other_rate, every), (RATE, shorter)
-    return [{"rate": rate, "options": f"strategy.every={steps}"} for rate, steps in pairs]
+def best_rates(run: Run) -> dict[str, float]:
+    """Return each method's better rate."""
+    trials = [
+        gan(method, 1, rate=rate, bits=FAST) for method, each in ENTRANTS.items() for rate in (RATE, each.other_rate)
+    ]
+    return {
+        method: min(results, key=lambda result: score_after(_CHOSEN_AT_SECONDS, result["curve"]))["rate"]
+        for method, results in group(run(trials), "method").items()
+    }
 
 
 def baselines(run: Run) -> str:
     """Return the table of all methods' times to one score, on both lines."""
-    rows = []
+    rates, rows = best_rates(run), []
     for bits in (SLOW, FAST):
-        curves, chosen = {}, {}
-        for method in (GOSSIP, SINGLE, "local_sgd", "diloco", "ddp_powersgd", "ddp_fp16", "gossip_textbook", DDP):
-            # What these methods learn does not depend on the line, so the faster one chooses for both.
-            line = FAST if method.startswith(("ddp", "gossip_")) else bits
-            tried = settings_of(method, line)
-            results = run([gan(method, 1, bits=line, **each) for each in tried])
-            best = int(np.argmin([score_after(_CHOSEN_AT_SECONDS, result["curve"]) for result in results]))
-            results = run([gan(method, seed, bits=bits, **tried[best]) for seed in (1, 2)])
-            curves[method] = smoothed(np.mean([result["curve"] for result in results], axis=0).tolist())
-            chosen[method] = " ".join(map(str, tried[best].values())), results[0]["sent"]
-        rows += _race(bits, curves, chosen)
-    heading = ["bits", "method", "rate", "sent (bits)", "last score", "after (s)", "target", "reached after (s)"]
+        results = run([gan(method, seed, rate=rate, bits=bits) for method, rate in rates.items() for seed in (1, 2)])
+        rows += _race(bits, group(results, "method"))
+    heading = ["bits", "method", "rate", "steps", "last score", "after (s)", "target", "reached after (s)"]
     return markdown_table([*heading, "times gossip's time"], rows)
 
 
-def _race(bits: float, curves: dict[str, Curve], chosen: dict[str, tuple[str, float]]) -> list[list[str]]:
+def _race(bits: float, runs: dict[str, list[Result]]) -> list[list[str]]:
+    curves = {method: smoothed(np.mean([each["curve"] for each in runs[method]], axis=0).tolist()) for method in runs}
     target = max(curves[GOSSIP][-1][2], min(curve[-1][2] for method, curve in curves.items() if method != GOSSIP))
     gossip_seconds, rows = seconds_to(target, curves[GOSSIP]), []
     for method, curve in curves.items():
-        (_, whole_seconds, score), seconds = curve[-1], seconds_to(target, curve)
+        (steps, whole_seconds, _), seconds = curve[-1], seconds_to(target, curve)
         reached = [f"{seconds:,.0f}", f"{seconds / gossip_seconds:.2f}"]
         if seconds == math.inf:
             reached = ["not reached", f"over {whole_seconds / gossip_seconds:.1f}"]
-        rate, sent = chosen[method]
-        rows.append([f"{bits:g}", method, rate, f"{sent:.3g}", f"{score:.1f}", f"{whole_seconds:,.0f}"])
-        rows[-1] += [f"{target:.1f}", *reached]
+        score = mean_and_range([each["curve"][-1][2] for each in runs[method]], 1)
+        rows.append([f"{bits:g}", method, f"{runs[method][0]['rate']:g}", f"{steps:.0f}", score])
+        rows[-1] += [f"{whole_seconds:,.0f}", f"{target:.1f}", *reached]
     return rows
 
 
