@@ -100,7 +100,9 @@ class Node:
         self._driver.begin_step()
 
     def correct_gradients(self, optimizer: Optimizer, scaler: Any = None) -> None:
-        """Correct the gradients for this site's data now, and not in the step. Call this before you clip them.
+        """Correct the gradients for this site's data now, and not in the step.
+
+        Call this before you clip them with code of your own. torch's functions for clipping do not need it.
 
         Args:
             optimizer: the optimizer that is about to step.

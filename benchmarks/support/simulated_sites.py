@@ -146,5 +146,5 @@ def gossiping(
             stack.callback(hooks.close)
             hooks.is_training, hooks.scale.workers, hooks.before_update = True, count, site.correction.apply
             hooks.scale.steps, hooks.scale.has_sites = 0, is_corrected
-            hooks.scale.damping = site.correction.damping
+            hooks.scale.damping, hooks.before_clipping = site.correction.damping, site.correction.lend
         yield gossip if count > 1 else lambda: 1.0

@@ -49,6 +49,7 @@ PATCHES = {
     # ---- by fabric.py and strategy/sync_batchnorm.py ----
     "torch.nn.parallel:DistributedDataParallel.register_comm_hook": "is given to Fabric's wrapper, and does nothing",
     "lightning.fabric.wrappers:_FabricModule.forward": "notes a pass whose backward pass may follow an exchange",
+    "torch.utils.data:DistributedSampler.set_epoch": "lets Fabric's workers take turns with a lost one's shard",
     "torch.nn.modules.batchnorm:_BatchNorm.forward": "normalizes over the batches of a machine's devices",
     # ---- by like_ddp.py, added_hooks.py, signals/ and worker_processes.py of strategy/ ----
     "lightning.pytorch:Trainer.model": "is a proxy with DDP's attributes",
@@ -68,7 +69,8 @@ PATCHES = {
     "torch._tensor:Tensor.register_hook": "notices a hook that could reverse a gradient",
     "torch.autograd.function:BackwardCFunction.__init__": "notices an autograd Function that could",
     "torch.nn.utils.clip_grad:_clip_grads_with_norm_": "scales the limit to one worker's noisier gradients",
-    "torch.nn.utils.clip_grad:clip_grad_value_": "does the same",
+    "torch.nn.utils.clip_grad:clip_grad_norm_": "clips a site's gradients as they are after their correction",
+    "torch.nn.utils.clip_grad:clip_grad_value_": "does both",
     # ---- by peers/backend.py, gossip/metrics/metric_states.py and gossip/metrics/site_metrics.py ----
     "torch.distributed.distributed_c10d:_pickler": "sends no pickle to another site",
     "torch.distributed.distributed_c10d:_unpickler": "unpickles nothing from strangers",

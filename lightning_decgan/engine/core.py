@@ -164,6 +164,7 @@ class Engine:
             )
             self.gossiper = self.exchanges.gossiper
             self.correction = self.exchanges.correction
+            self.optimizers.before_clipping = self.correction.lend
             self._about = self._compare_workers(module)
         except BaseException:
             self.optimizers.close()

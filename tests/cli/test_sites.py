@@ -401,8 +401,7 @@ def test_without_labels_each_site_has_groups_of_its_own(tmp_path, other, groups)
 def test_sites_without_classes_train_one_gan_with_soap_and_send_no_bases(tmp_path):
     first, second = fill(tmp_path / "annas_photos", {"garden": 90}), fill(tmp_path / "bens_photos", {"holiday": 110})
     anna, ben = train_together(tmp_path, first, second, "strategy.data=own", of_first=["model=patches"])
-    for output, _, heard in (anna, ben):
-        assert (heard["leaks"], "not corrected" in output) == ([], False)
+    assert [heard["leaks"] for *_, heard in (anna, ben)] == [[], []]
     assert "a basis" in anna[2]["secrets"]
     latent, sites = torch.randn(2, 64), torch.arange(2)
     torch.testing.assert_close(*(load_generator(run)(latent, sites) for _, run, _ in (anna, ben)))

@@ -3,23 +3,26 @@
 import itertools
 import random
 from collections import deque
+from functools import partial
 
 import pytest
 import torch
 from support.simulated_sites import gossiping
+from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
 from lightning_decgan.gossip.correction.ledger import Ledger
 
 
-def train(initial, loss, steps=150, lr_scale=1):
+def train(initial, loss, steps=150, lr_scale=1, kind=torch.optim.SGD, lr=0.05, clip=lambda parameters: None):
     """Return the mean of two sites' parameters after they have minimized `loss(site, step, parameters)`."""
     modules = [torch.nn.ParameterList(tensor.clone() for tensor in initial) for _ in range(2)]
-    optimizers = [[torch.optim.SGD(module.parameters(), lr=0.05 / lr_scale)] for module in modules]
+    optimizers = [[kind([*module], lr=lr / lr_scale)] for module in modules]
     with gossiping(modules, optimizers, bits=1000, is_corrected=True, lr_scale=lr_scale) as gossip:
         for step in range(steps):
             for site, (optimizer,) in enumerate(optimizers):
                 optimizer.zero_grad()
                 loss(site, step, modules[site]).backward()
+                clip(modules[site].parameters())
                 optimizer.step()
             gossip()
     return [(one + other).detach() / 2 for one, other in zip(*modules, strict=True)]
@@ -44,14 +47,63 @@ def test_the_correction_follows_the_factor_on_the_learning_rate():
 
 
 @pytest.mark.parametrize("steps_in_use", [0, 10])
-def test_a_parameter_that_one_site_does_not_use_is_learnt_from_the_other(steps_in_use, caplog):
+def test_a_parameter_that_one_site_does_not_use_is_learnt_from_the_other(steps_in_use):
     def loss(site, step, parameters):
         used = parameters if site or step < steps_in_use else parameters[:1]
         return sum((each - site).square().sum() for each in used)
 
-    found = train([torch.zeros(1), torch.zeros(1)], loss)
+    found = train([torch.zeros(1), torch.zeros(1)], loss, steps=150 + 64)  # a pause is noticed after 64 steps
     assert [*map(float, found)] == pytest.approx([0.5, 1.0], abs=0.02)
-    assert caplog.text.count("such as 1, are not corrected") == 1
+
+
+def unequal_pulls(site, weights):
+    """The pooled optimum is 0.25. Sites whose steps are normalized, or clipped, balance at 0.5 or anywhere."""
+    return (1, 3)[site] * (weights - (1, 0)[site] + 0.1 * torch.randn_like(weights)).square().sum()
+
+
+def test_a_parameter_that_has_a_gradient_only_in_some_steps_reaches_the_pooled_optimum():
+    def loss(site, step, parameters):
+        used = parameters if (step + site) % 3 == 0 else parameters[:1]
+        return sum(unequal_pulls(site, each) for each in used)
+
+    torch.manual_seed(0)
+    _, found = train([torch.ones(1), torch.ones(64)], loss, 400, kind=torch.optim.Adam, lr=0.02)
+    assert float(found.mean()) == pytest.approx(0.25, abs=0.03)
+
+
+class SignOfMomentum(torch.optim.Optimizer):
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr, "momentum": 0.8})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for each in group["params"]:
+                mean = self.state[each].setdefault("mean", torch.zeros_like(each))
+                each -= group["lr"] * mean.lerp_(each.grad, 1 - group["momentum"]).sign()
+
+
+def test_an_optimizer_without_a_known_divisor_reaches_the_pooled_optimum():
+    torch.manual_seed(0)
+    (found,) = train([torch.ones(64)], lambda site, _, each: unequal_pulls(site, each[0]), 400, 1, SignOfMomentum, 0.01)
+    assert float(found.mean()) == pytest.approx(0.25, abs=0.03)
+
+
+def test_sparse_gradients_reach_the_pooled_optimum_and_leave_unused_rows_alone():
+    def loss(site, step, parameters):
+        return unequal_pulls(site, torch.nn.functional.embedding(torch.arange(2), parameters[0], sparse=True))
+
+    torch.manual_seed(0)
+    (found,) = train([torch.ones(4, 32)], loss, 300, kind=torch.optim.SparseAdam, lr=0.02)
+    assert float(found[:2].mean()) == pytest.approx(0.25, abs=0.03)
+    assert found[2:].eq(1).all()
+
+
+@pytest.mark.parametrize("clip", [partial(clip_grad_norm_, max_norm=4.0), partial(clip_grad_value_, clip_value=0.5)])
+def test_sites_that_clip_with_torchs_functions_reach_the_pooled_optimum(clip):
+    torch.manual_seed(0)
+    (found,) = train([torch.ones(64)], lambda site, _, each: unequal_pulls(site, each[0]), clip=clip)
+    assert float(found.mean()) == pytest.approx(0.25, abs=0.03)
 
 
 @pytest.mark.parametrize("open_swaps", [1, 2])

@@ -17,6 +17,9 @@ The response assumes a flat loss. But where sites differ much, each site's own l
 move less, and the correction would lag behind the bias. With optimizers like Adam, R is therefore up to two times
 smaller in blocks whose correction is large beside the gradients' noise.
 
+A parameter that has no gradient in some steps makes up for them in its next one, so every worker subtracts its H once
+for each step. After a long pause it is no longer corrected, because gossip then averages it between its steps anyway.
+
 Both ends add opposite amounts, so the H of all workers add up to zero; `ledger.py` keeps that true when workers leave.
 Training can then rest only where all workers agree and the sum of w_i gradient_i is zero: at the pooled optimum.
 Weights that no worker trains keep a correction of zero (`untrained.py`). The correction is never sent. Only a run with
@@ -25,7 +28,6 @@ rounds saves it, to resume bit for bit; in other runs a worker that joins or res
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
@@ -36,25 +38,23 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer
 
 from lightning_decgan.gossip.correction import untrained
 from lightning_decgan.gossip.correction.ledger import Ledger, Stamp
 from lightning_decgan.gossip.exchange.link import Link
 from lightning_decgan.gossip.optimizers.damping import Damping
-from lightning_decgan.gossip.optimizers.probe import held
+from lightning_decgan.gossip.optimizers.probe import held, with_inner
 from lightning_decgan.gossip.optimizers.profile import profiles
 from lightning_decgan.gossip.optimizers.response import Piece, Response
 from lightning_decgan.gossip.tensors.device import CPU, bundles, has_streams, move
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Buffer, Fragments, Span, read_elements
 from lightning_decgan.gossip.tensors.vector import FlatVector
 
-_log = logging.getLogger("lightning_decgan")
-
 _GAIN = 0.9  # without delay, 1 would remove a bias in one swap, and 2 would be unstable
 _DELAY_WEIGHT, _MOMENTUM_WEIGHT = 2.0, 0.5  # how much a step of delay counts in R, and a step of momentum's lag
 _LEAST_SHARE = 0.5  # if a worker's share falls below this fraction of what it was, H / w is worse than no correction
-_NOTICE_STEP = 20  # after this many batches, the log names the parameters that cannot be corrected
+_LONGEST_PAUSE_STEPS = 64  # without a gradient
 
 
 @dataclass
@@ -114,7 +114,7 @@ class Correction:
         self._generation = 0  # the generation to which the values belong
         self._steps = 0  # the batches that this worker has trained among other sites
         self._responses: dict[Tensor, Response] = {}
-        self._irregular = set[Tensor]()  # the parameters that have a gradient only in some steps
+        self._irregular = set[Tensor]()  # the parameters that have made a long pause
         self._corrected = set[Tensor]()  # the parameters whose present gradient has been corrected
         self.follow(FlatVector([]))
 
@@ -160,31 +160,45 @@ class Correction:
             self.ledger.start_again()
         self.ledger.check_partners(members, self._steps)
         self._follow_ledger()
-        if self._steps == _NOTICE_STEP:
-            unknown = {tensor for tensor in self._tensors if tensor.requires_grad and not self._learns(tensor)}
-            reason = "need dense gradients, a learning rate above 0, and an optimizer like SGD, Adam or RMSprop"
-            self._log_uncorrected(unknown - self._irregular, reason)
 
     # ---- gradients ----
 
     @torch.no_grad()
-    def subtract(self, optimizer: Optimizer, loss_scale: Tensor | None = None) -> list[Tensor]:
-        """Correct those gradients of an optimizer that have not been corrected yet, and return their parameters.
+    def subtract(self, optimizer: Optimizer, loss_scale: Tensor | None = None) -> dict[Tensor, float]:
+        """Correct those gradients of an optimizer that have not been corrected yet.
 
         Args:
             optimizer: the optimizer that is about to step.
             loss_scale: the factor that a gradient scaler has yet to remove from the gradients, if any.
+
+        Returns:
+            For each of their parameters, the multiple of H that was subtracted.
         """
-        gradients = {}
-        for parameter in held([optimizer]):
-            gradient = _dense_gradient(parameter)
-            if gradient is not None and parameter in self._responses and parameter not in self._corrected:
-                gradients[parameter] = gradient
-        parameters = [*gradients]
-        Response.see_gradients({self._responses[each]: gradient for each, gradient in gradients.items()}, loss_scale)
-        self._corrected.update(parameters)
-        self._add_to_gradients(parameters, -1, loss_scale)
-        return parameters
+        multiples = self._due(held([optimizer]))
+        gradients = {self._responses[each]: each.grad.to_dense() for each in multiples if each.grad is not None}
+        Response.see_gradients(gradients, loss_scale)
+        self._corrected.update(multiples)
+        self._add_to_gradients(multiples, -1, loss_scale)
+        return multiples
+
+    def _due(self, parameters: Iterable[Tensor]) -> dict[Tensor, float]:
+        """Return the multiple of H that the gradient of each of these parameters has yet to lose."""
+        return {
+            each: response.sign * (1 + response.idle_steps) / self.share
+            for each in parameters
+            if (response := self._responses.get(each)) and each not in self._corrected
+            if each.grad is not None and each.numel()
+        }
+
+    @torch.no_grad()
+    def lend(self, parameters: Iterable[Tensor]) -> Callable[[], None]:
+        """Correct gradients while the program clips them, and return what takes that back until the step.
+
+        If sites clipped their own gradients, one that clips more often would count less.
+        """
+        multiples = self._due(parameters) if self.share else {}
+        self._add_to_gradients(multiples, -1)
+        return partial(self._add_to_gradients, multiples, 1)
 
     def apply(self, optimizer: Optimizer, is_look_ahead: bool = False) -> list[Callable[[], None]]:
         """Correct the gradients for a step whose learning rates are set; returns what to call after the step.
@@ -195,58 +209,56 @@ class Correction:
             return []
         if torch.compiler.is_compiling():
             return [*map(torch.compiler.disable, torch.compiler.disable(self.apply)(optimizer, is_look_ahead))]
-        if not is_look_ahead:
-            self._see_step(optimizer)
         loss_scale = getattr(optimizer, "grad_scale", None)  # a fused optimizer unscales the gradients itself
-        return [partial(self._restore, optimizer, self.subtract(optimizer, loss_scale))]
+        restore = partial(self._restore, optimizer, self.subtract(optimizer, loss_scale))
+        return [restore] if is_look_ahead else [*self._see_step(optimizer), restore]
 
     @torch.no_grad()
-    def _restore(self, optimizer: Optimizer, parameters: list[Tensor]) -> None:
+    def _restore(self, optimizer: Optimizer, multiples: Mapping[Tensor, float]) -> None:
         """Give the program its own gradients back, since it may log them or add to them."""
-        self._add_to_gradients(parameters, 1)
+        self._add_to_gradients(multiples, 1)
         self._corrected.difference_update(held([optimizer]))
 
-    def _see_step(self, optimizer: Optimizer) -> None:
-        """Measure the responses, and stop correcting the parameters that lack a gradient."""
+    def _see_step(self, optimizer: Optimizer) -> list[Callable[[], None]]:
+        """Follow the responses, and return what to call after the step."""
+        if isinstance(optimizer, LBFGS):  # it computes further gradients within its step
+            return []
         if all(parameter.grad is None for parameter in held([optimizer])):
-            return
-        missing = set[Tensor]()
+            return []
+        own = self._responses.keys() - held(with_inner(optimizer)[1:])  # an inner optimizer's step is seen by itself
+        ends, paused = [], set[Tensor]()
         for group, profile in zip(optimizer.param_groups, profiles(optimizer), strict=True):
-            for parameter in filter(self._responses.__contains__, group["params"]):
-                if _dense_gradient(parameter) is not None:
-                    self._responses[parameter].see_step(optimizer, group, parameter, profile.step == "proportional")
-                elif self._learns(parameter):
-                    missing.add(parameter)
-        if missing:  # the other workers subtract their part in this step, so the parts would not cancel
-            if not self._irregular:
-                self._log_uncorrected(missing, "have a gradient only in some steps")
-            self._irregular |= missing
+            for parameter in filter(own.__contains__, group["params"]):
+                response = self._responses[parameter]
+                if parameter.numel() and (parameter.grad is not None or self._learns(parameter)):
+                    response.see_step(optimizer, group, parameter, profile)
+                    ends += response.measure_step(parameter, group.get("lr"))
+                if response.idle_steps > _LONGEST_PAUSE_STEPS and parameter not in self._irregular:
+                    paused.add(parameter)
+        if paused:  # the other workers may subtract their part meanwhile, so the parts would not cancel
+            self._irregular |= paused
             self.ledger.start_again(is_forced=True)
             self._follow_ledger()
+        return ends
 
-    def _add_to_gradients(self, parameters: list[Tensor], sign: int, loss_scale: Tensor | None = None) -> None:
-        pairs = [(each, each.grad) for each in parameters if each.grad is not None] if self._views else []
-        for bundle in bundles(pairs, itemgetter(1), key=lambda pair: self._responses[pair[0]].sign):
+    def _add_to_gradients(self, multiples: Mapping[Tensor, float], sign: int, loss_scale: Tensor | None = None) -> None:
+        present = {each: each.grad for each in multiples if each.grad is not None and self._views}
+        pairs = [(each, gradient.to_dense()) for each, gradient in present.items()]
+        for bundle in bundles(pairs, itemgetter(1), key=lambda pair: multiples[pair[0]]):
             gradients, views = [gradient for _, gradient in bundle], [self._views[each] for each, _ in bundle]
-            factor = sign * self._responses[bundle[0][0]].sign / self.share
+            factor = sign * multiples[bundle[0][0]]
             if loss_scale is None:
                 torch._foreach_add_(gradients, views, alpha=factor)
             else:
                 scaled = torch._foreach_mul(views, factor)
                 torch._foreach_mul_(scaled, loss_scale.reshape(()))
                 torch._foreach_add_(gradients, scaled)
+        for parameter, gradient in pairs:
+            if present[parameter].is_sparse:  # it gains the rows that have a correction
+                parameter.grad = gradient.to_sparse(present[parameter].sparse_dim())
 
     def _learns(self, tensor: Tensor) -> bool:
         return self._responses[tensor].is_known and tensor not in self._irregular
-
-    def _log_uncorrected(self, tensors: Container[Tensor], reason: str) -> None:
-        if names := [name for name, tensor in zip(self._vector.names, self._tensors, strict=True) if tensor in tensors]:
-            _log.warning(
-                "some parameters, such as %s, are not corrected so far for the sites' different data, because"
-                " they %s. They may end worse than on pooled data",
-                names[0],
-                reason,
-            )
 
     # ---- swaps ----
 
@@ -422,8 +434,3 @@ class Correction:
             _Answer(CorrectionOffer(neighbor, step, Stamp(*own), Span(*span)), Stamp(*theirs), change)
             for neighbor, step, own, span, theirs, change in state["answers"]
         ]
-
-
-def _dense_gradient(parameter: Tensor) -> Tensor | None:
-    gradient = parameter.grad
-    return gradient if gradient is not None and gradient.layout == torch.strided and gradient.numel() else None

@@ -1,14 +1,17 @@
-"""Scales the limits of torch's functions for clipping gradients, which Lightning and Fabric call too.
+"""Adapts torch's functions for clipping gradients, which Lightning and Fabric call too, to one worker's gradients.
 
-One worker's gradients are noisier than DDP's mean gradient, so the same limit cuts them more. That shortens the steps
-of an optimizer like SGD. `lr_scale.py` chooses the factor.
+Those are noisier than DDP's mean gradient, so the same limit cuts them more. That shortens the steps of an optimizer
+like SGD, so the limit gets a factor, which `lr_scale.py` chooses. And where sites have different data, the gradients
+are clipped as they will be after their correction.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from functools import cache, partial
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -16,22 +19,51 @@ from torch.nn.utils import clip_grad
 
 from lightning_decgan.compat.patches import patch_decorated
 
-limit_factors: list[Callable[[Sequence[Tensor]], float]] = []
-"""For each run of this process, a function that returns the factor on the limit for some parameters."""
+
+class Run(Protocol):
+    """What a run adds to the clipping of some parameters' gradients."""
+
+    def limit_factor(self, parameters: Sequence[Tensor]) -> float:
+        """Return the factor on the limit."""
+
+    def before_clipping(self, parameters: Sequence[Tensor]) -> Callable[[], None]:
+        """Prepare the gradients, and return what to call after they have been clipped."""
+
+
+runs: list[Run] = []
+"""The runs of this process."""
 
 
 @cache
-def scale_limits() -> None:
-    """Make torch's functions apply the `limit_factors`, also where a script has imported them already."""
-    patch_decorated(clip_grad, "_clip_grads_with_norm_", partial(_clip, "max_norm"))
-    patch_decorated(clip_grad, "clip_grad_value_", partial(_clip, "clip_value"))
+def adapt_functions() -> None:
+    """Make torch's functions ask the `runs`, also where a script has imported them already."""
+    patch_decorated(clip_grad, "_clip_grads_with_norm_", partial(_with_scaled_limit, "max_norm"))
+    patch_decorated(clip_grad, "clip_grad_norm_", partial(_with_prepared_gradients, "max_norm"))
+    patch_decorated(clip_grad, "clip_grad_value_", _clip_values)
 
 
-def _clip(
+def _clip_values(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    _with_prepared_gradients("clip_value", partial(_with_scaled_limit, "clip_value", original), *args, **kwargs)
+
+
+def _with_scaled_limit(
     name: str, original: Callable[..., None], parameters: Tensor | Iterable[Tensor], *args: Any, **kwargs: Any
 ) -> None:
     parameters = [parameters] if isinstance(parameters, Tensor) else [*parameters]
     limit = args[0] if args else kwargs.pop(name)
-    for factor_of in limit_factors:
-        limit = limit * torch.compiler.disable(factor_of)(parameters)
+    for run in runs:
+        limit = limit * torch.compiler.disable(run.limit_factor)(parameters)
     original(parameters, limit, *args[1:], **kwargs)
+
+
+def _with_prepared_gradients(
+    name: str, original: Callable[..., Any], parameters: Tensor | Iterable[Tensor], *args: Any, **kwargs: Any
+) -> Any:
+    limit = args[0] if args else kwargs.get(name)
+    if isinstance(limit, float) and math.isinf(limit):  # the program only measures the norm, perhaps on one rank
+        return original(parameters, *args, **kwargs)
+    parameters = [parameters] if isinstance(parameters, Tensor) else [*parameters]
+    with ExitStack() as stack:
+        for run in runs:
+            stack.callback(torch.compiler.disable(run.before_clipping)(parameters))
+        return original(parameters, *args, **kwargs)

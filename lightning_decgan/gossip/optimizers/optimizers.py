@@ -124,6 +124,8 @@ class Optimizers:
         scale: provides a second factor, which applies to learning rates but not to weight decay.
         before_update: is called when an optimizer has its gradients, with the optimizer and whether it only looks
             ahead. It returns what to call after the step.
+        before_clipping: is called with the parameters whose gradients are about to be clipped. It returns what to call
+            afterwards.
         momentum: sees each step, and predicts the next ones.
         gets_increments: whether there are or may come other groups to gossip with.
         is_training: whether a batch is in progress; optimizer steps outside a batch are ignored.
@@ -146,6 +148,7 @@ class Optimizers:
         self.backward_code = descent.hook_on(module.parameters())
         self.pace_factor = 1.0
         self.before_update = before_update
+        self.before_clipping: Callable[[Sequence[Tensor]], Callable[[], None]] = lambda parameters: lambda: None
         self.momentum = Momentum()
         self.gets_increments = False
         self.is_training = False
@@ -160,8 +163,8 @@ class Optimizers:
             register_optimizer_step_post_hook(self._after_step),
             register_look_ahead_hook(self._looking_ahead),
         ]
-        clipping.scale_limits()
-        clipping.limit_factors.append(self._limit_factor)
+        clipping.adapt_functions()
+        clipping.runs.append(self)
         descent.watch_backward_code()
         descent.listeners.append(self._see_backward_code)
 
@@ -219,7 +222,7 @@ class Optimizers:
         for hook in self._hooks:
             hook.remove()
         with suppress(ValueError):  # it may be closed twice
-            clipping.limit_factors.remove(self._limit_factor)
+            clipping.runs.remove(self)
             descent.listeners.remove(self._see_backward_code)
         while self._steps:  # a step has failed
             with suppress(RuntimeError):
@@ -285,7 +288,8 @@ class Optimizers:
         # An undeclared optimizer of something else, such as a latent vector, is left alone.
         return self._trains_module[optimizer] or optimizer in self.given
 
-    def _limit_factor(self, parameters: Sequence[Tensor]) -> float:
+    def limit_factor(self, parameters: Sequence[Tensor]) -> float:
+        """Return the factor on the limit to which the gradients of these parameters are clipped."""
         # Under Fabric, a run may begin only with its first optimizer step. So no run scales the limit before that.
         return self.scale.limit_factor(parameters) if self.is_training and self.steps else 1.0
 

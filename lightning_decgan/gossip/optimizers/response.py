@@ -4,13 +4,16 @@ That is the learning rate for plain SGD, and the learning rate over the root of 
 correction for sites (`correction/correction.py`) needs it to turn a distance between two workers back into a gradient.
 SOAP's second moment is in rotated coordinates, which belong to no block, so all blocks of a parameter get its mean.
 
+Of any other optimizer, such as Lion or Muon, some steps are measured. If gradients that are mostly noise of size g give
+steps of size s, the response is `s / g * √((1 + b) / (1 - b))`: momentum b shrinks noise by that root, but not a bias.
+
 All that touches tensors takes many parameters at once, because each operation on a GPU costs the host time.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -18,7 +21,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_decgan.gossip.optimizers.profile import DIVISORS, SECOND_MOMENTS
+from lightning_decgan.gossip.optimizers.profile import DIVISORS, SECOND_MOMENTS, OptimizerProfile
 from lightning_decgan.gossip.tensors.device import CPU, bundles
 from lightning_decgan.gossip.tensors.fragments import BLOCK, read_elements
 from lightning_decgan.utils.local_state import LOCAL_KEY, has_local_state
@@ -31,6 +34,8 @@ _MOST_DIVISOR = 2.0  # as a multiple of that size
 # A site's bias adds to the divisor with this weight, and raises it by at most this factor. With a larger weight, sites
 # that do not differ would amplify the noise in their corrections. With a larger factor, a flat loss would be unstable.
 _BIAS_WEIGHT, _MOST_RISE = 2.0, 2.0
+_MEASURED = "<measured>"  # stands for the divisor of an optimizer whose state has no known one
+_MEASURED_NUMBERS = 4096  # about so many of a parameter's numbers show the size of its step
 
 
 class Piece(NamedTuple):
@@ -57,12 +62,14 @@ class Response:
     Attributes:
         sign: -1 if the optimizer maximizes, else 1.
         lag_steps: by how many steps momentum delays the effect of a gradient.
+        idle_steps: how often the optimizer has stepped since the parameter last had a gradient.
         has_gradient: whether each of the parameter's real numbers has ever had a gradient other than zero. It is None
             unless the optimizer has a divisor, because only such an optimizer magnifies a tiny gradient.
     """
 
     def __init__(self) -> None:
         self.sign, self.lag_steps = 1, 0.0
+        self.idle_steps = self._most_idle_steps = 0
         self.has_gradient: Tensor | None = None
         self._batch_rate = self._rate = self._peak_rate = 0.0
         self._state: Mapping[str, Any] = {}
@@ -70,6 +77,7 @@ class Response:
         self._beta = self._eps = 0.0
         self._steps = 0
         self._size: Tensor | None = None  # the root mean square of recent gradients, before their correction
+        self._measured: Tensor | None = None  # that of corrected gradients, and of the steps that a rate of 1 gives
 
     @staticmethod
     def see_gradients(gradients: Mapping[Response, Tensor], loss_scale: Tensor | None) -> None:
@@ -105,21 +113,44 @@ class Response:
         for response, size in zip(gradients, torch.maximum(sizes, _SIZE_DECAY * torch.stack(earlier)), strict=True):
             response._size = size
 
-    def see_step(self, optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, is_linear: bool) -> None:
-        """Record the step that an optimizer is about to take; `is_linear` if that is proportional to the gradient."""
+    def see_step(
+        self, optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, profile: OptimizerProfile
+    ) -> None:
+        """Record the step that an optimizer is about to take."""
+        self.idle_steps = 0 if parameter.grad is not None else self.idle_steps + 1
+        self._most_idle_steps = max(self._most_idle_steps, self.idle_steps)
         state = getattr(optimizer, "state", {}).get(parameter, {})
-        divisor = _divisor_in(state, parameter)
-        if group.get("lr") is None or not (divisor or is_linear):
-            return
-        self._state, self._divisor = state, divisor
+        rate, divisor = group.get("lr"), _divisor_in(state, parameter)
         momentum = min(float(group.get("momentum") or 0.0), 0.999)
-        first_beta, second_beta, *_ = group.get("betas") or (momentum, 0.0)
-        self.lag_steps = float(first_beta / (1 - first_beta))
-        self._beta = float(second_beta) if divisor in (*SECOND_MOMENTS, LOCAL_KEY) else 0.0
+        first_beta, second_beta, *_ = (float(each or 0.0) for each in group.get("betas") or (momentum, 0.0))
+        gain = 1 / (1 - momentum)
+        if rate is None or not (divisor or profile.step == "proportional"):
+            if profile.state_names and not state:  # the first step has yet to make it
+                return
+            if profile.state_names.isdisjoint(DIVISORS):  # then the second beta may be momentum too, as Lion's is
+                first_beta = max(first_beta, second_beta)
+            divisor, gain = _MEASURED, math.sqrt((1 + first_beta) / (1 - first_beta))
+        self._state, self._divisor = state, divisor
+        self.lag_steps = first_beta / (1 - first_beta) + self._most_idle_steps
+        self._beta = second_beta if divisor in (*SECOND_MOMENTS, LOCAL_KEY) else 0.0
         self._eps = eps if isinstance(eps := group.get("eps"), float) else 0.0
         self.sign = -1 if group.get("maximize") else 1
-        self._batch_rate += float(group["lr"]) / (1 - momentum)
-        self._steps += 1
+        self._batch_rate += gain * (1.0 if rate is None else float(rate))
+        self._steps += parameter.grad is not None
+
+    def measure_step(self, parameter: Tensor, rate: float | Tensor | None) -> list[Callable[[], None]]:
+        """Begin to measure a step whose gradient has been corrected, if that is due; returns what to call after it."""
+        is_due = self._divisor == _MEASURED and (self._measured is None or self._steps % _SIZE_STEPS == 0)
+        if not is_due or parameter.grad is None or not (unit := 1.0 if rate is None else float(rate)):
+            return []
+        gradient_size, before = _root_mean_square(parameter.grad.to_dense()), _sample(parameter).clone()
+
+        def end() -> None:
+            sizes = torch.stack([gradient_size, _root_mean_square(_sample(parameter) - before) / unit])
+            earlier = sizes if self._measured is None else self._measured
+            self._measured = torch.where(sizes.isfinite(), earlier.lerp(sizes, 0.5), earlier).nan_to_num(0.0, 0.0)
+
+        return [end]
 
     def end_batch(self) -> None:
         """Update the learning rate from the steps of a batch, of which there may be several or none."""
@@ -129,8 +160,8 @@ class Response:
 
     @property
     def is_known(self) -> bool:
-        """Whether a known optimizer has moved the parameter."""
-        return self._rate > 0
+        """Whether an optimizer has moved the parameter, and it is known how far."""
+        return self._rate > 0 and self._steps > 0 and (self._divisor != _MEASURED or self._measured is not None)
 
     @staticmethod
     def write_blocks(pieces: Sequence[Piece]) -> None:
@@ -166,13 +197,18 @@ class Response:
         """Return the response of each block of pieces that share this one's settings, or one number for all."""
         if self._divisor is None or self._size is None:
             return self._rate
-        if self._divisor not in self._state:  # the program has cleared the state
+        if self._divisor not in (_MEASURED, *self._state):  # the program has cleared the state
             return math.inf
 
         def for_each_block(numbers: Iterable[Any]) -> Tensor:
             return torch.cat([each.expand(len(piece.target)) for each, piece in zip(numbers, pieces, strict=True)])
 
-        if self._divisor == LOCAL_KEY:
+        rates: Tensor | float = self._rate
+        if self._divisor == _MEASURED:
+            measured: list[Any] = [piece.response._measured for piece in pieces]
+            divisors, step_sizes = map(for_each_block, torch.stack(measured).T)
+            rates = self._rate * step_sizes
+        elif self._divisor == LOCAL_KEY:
             means = torch._foreach_norm([*map(self._source, pieces)], 1)  # the moments are not negative
             torch._foreach_div_(means, [self._source(piece).numel() for piece in pieces])
             divisors = for_each_block(means).sqrt_().to(self._size)
@@ -186,7 +222,7 @@ class Response:
         sizes = for_each_block(piece.response._size for piece in pieces)
         divisors.clamp_(max=_MOST_DIVISOR * sizes).add_(self._eps)
         biases = torch.cat([piece.biases for piece in pieces])
-        return self._rate / torch.hypot(divisors, _BIAS_WEIGHT * biases).clamp_(max=_MOST_RISE * divisors)
+        return rates / torch.hypot(divisors, _BIAS_WEIGHT * biases).clamp_(max=_MOST_RISE * divisors)
 
     def state_dict(self) -> dict[str, Any]:
         """Return all that was measured, on the CPU."""
@@ -213,6 +249,15 @@ def _block_means(tensors: Sequence[Tensor], power: float) -> Tensor:
     if ends:  # their padding must not count
         torch._foreach_mul_([means[block] for block in ends], [*ends.values()])
     return means
+
+
+def _sample(parameter: Tensor) -> Tensor:
+    """Return some whole rows of a parameter, spread over all of it."""
+    return torch.atleast_1d(parameter.detach())[:: max(parameter.numel() // _MEASURED_NUMBERS, 1)]
+
+
+def _root_mean_square(tensor: Tensor) -> Tensor:
+    return torch.linalg.vector_norm(tensor.detach()).float() / math.sqrt(tensor.numel())
 
 
 def _on_device(state: Mapping[str, Any], device: torch.device) -> dict[str, Any]:
