@@ -52,6 +52,7 @@ from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_mach
 from lightning_decgan.strategy.checkpoints.format import WholeFiles, damaged
 from lightning_decgan.strategy.checkpoints.sending import follow_plugin
 from lightning_decgan.strategy.data import own_data
+from lightning_decgan.strategy.data.samplers import sampler_of, take_turns
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
 from lightning_decgan.utils.checks import check_choice
@@ -267,7 +268,14 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
             is_compared = self.settings.data is None and not self.settings.mode.has_rounds
             Sites(self._peers, self.settings).publish(own_data.describe(dataloader, is_compared))
             self._has_published = True
+            if (sampler := sampler_of(dataloader)) is not None and not sampler.shuffle:
+                patch(sampler, set_epoch=partial(self._set_epoch, sampler))
         return dataloader
+
+    def _set_epoch(self, sampler: Any, epoch: int) -> None:
+        type(sampler).set_epoch(sampler, epoch)
+        if self._driver is not None and self._driver.engine.roster.lost:
+            take_turns(sampler, epoch)
 
     @override
     def module_to_device(self, module: Module) -> None:

@@ -153,8 +153,8 @@ class Run:
         if len(self.peers.world.workers) < self.workers_in_setup and self.is_split_in_setup:
             raise WorkerLost(
                 "a worker is gone, and setup() has read the rank and the world size, so it may have given that worker"
-                " data that no other would train on. To go on after a loss, leave the split to a DistributedSampler;"
-                " under decgan run, train_dataloader() or __iter__ may split the data too"
+                " data that no other would train on. To go on after a loss, leave the split to a DistributedSampler,"
+                " or split the data in train_dataloader() or __iter__"
             )
 
     @property

@@ -8,11 +8,13 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.fabric import Fabric
 from lightning.pytorch.callbacks import ModelCheckpoint
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchmetrics import CatMetric
 
 from lightning_decgan import DecentralizedGossipStrategy
+from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
 from lightning_decgan.peers import WorkerLost
 from tests.distributed.models import make_trainer
 from tests.simulation.commands import results_of, variables
@@ -111,23 +113,78 @@ def test_all_take_the_edit_of_a_first_worker_whose_hook_takes_long(lab):
     assert {value for epoch, value in used if epoch == 3} == {3}
 
 
+class SplitStream(IterableDataset):
+    def __iter__(self):
+        return iter(range(dist.get_rank(), 12, dist.get_world_size()))
+
+
+def split_by_sampler():
+    return DataLoader(range(12), sampler=DistributedSampler(range(12), 3, int(os.environ["RANK"]), shuffle=False))
+
+
+def split_by_rank(samples=12):
+    return DataLoader(range(dist.get_rank(), samples, dist.get_world_size()))
+
+
+def kill_one_of_three(lab, script, seen):
+    *others, lost = lab.torchrun(script, [lab.network.add() for _ in range(3)])
+    lab.until(lambda: 1 in seen)
+    lost.kill()
+    return results_of(lab, others)
+
+
+@pytest.mark.parametrize(
+    ("make_loader", "samples", "steps"),
+    [
+        (split_by_sampler, 12, {28}),
+        (split_by_rank, 12, {28}),
+        (partial(split_by_rank, 13), 13, {35}),
+        (partial(DataLoader, SplitStream()), 12, range(36, 50)),
+    ],
+)
 @simulated
-def test_the_others_take_turns_with_the_unshuffled_shard_of_a_lost_worker(lab):
+def test_the_others_train_on_the_unshuffled_shard_of_a_lost_worker(lab, make_loader, samples, steps):
     seen = defaultdict(set)
 
     class Notes(Plain):
+        def train_dataloader(self):
+            return make_loader()
+
         def note(self, batch):
             seen[self.current_epoch].update(batch.tolist())
 
     def script():
-        trainer = make_trainer(DecentralizedGossipStrategy(), 1, num_nodes=3, max_epochs=7)
-        sampler = DistributedSampler(range(12), 3, int(os.environ["RANK"]), shuffle=False)
-        trainer.fit(Notes(), DataLoader(range(12), sampler=sampler))
+        strategy = DecentralizedGossipStrategy()
+        trainer = make_trainer(strategy, 1, num_nodes=3, max_epochs=7, use_distributed_sampler=False)
+        trainer.fit(Notes())
+        return trainer.global_step
 
-    *others, lost = lab.torchrun(script, [lab.network.add() for _ in range(3)])
-    lab.until(lambda: seen)
-    lost.kill()
-    results_of(lab, others)
+    first, second = kill_one_of_three(lab, script, seen)
+    assert first == second
+    assert first in steps
+    assert seen[4] | seen[5] == {*range(samples)}
+
+
+@simulated
+def test_fabrics_workers_take_turns_with_the_unshuffled_shard_of_a_lost_one(lab):
+    seen = defaultdict(set)
+
+    def script():
+        fabric = Fabric(strategy=FabricStrategy(), accelerator="cpu", devices=1, num_nodes=3)
+        fabric.launch()
+        model = torch.nn.Linear(1, 1)
+        model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), lr=0.001))
+        loader = fabric.setup_dataloaders(DataLoader(range(12)))
+        for epoch in range(7):
+            for batch in loader:
+                time.sleep(0.1)
+                seen[epoch].update(batch.tolist())
+                optimizer.zero_grad()
+                fabric.backward(model(batch.float()).square().sum())
+                optimizer.step()
+        fabric.save("model.pt", {"model": model})
+
+    kill_one_of_three(lab, script, seen)
     assert seen[4] | seen[5] == {*range(12)}
 
 

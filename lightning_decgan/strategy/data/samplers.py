@@ -75,6 +75,13 @@ def give_share(sampler: Any, share: Share | None, keeps_order: bool = False) -> 
         sampler.kept_order = None
 
 
+def take_turns(sampler: Any, epoch: int) -> None:
+    """Give a sampler another shard in each epoch, so that the workers cover a lost one's. Shuffling does so anyway."""
+    if not sampler.shuffle:
+        own_shard = vars(sampler).setdefault("own_shard", sampler.rank)
+        sampler.rank = (own_shard + epoch) % sampler.num_replicas
+
+
 def _interleaved(share: Share, samples: int) -> Share:
     """Spread a share evenly over all samples, which may be sorted by class. Shares that were disjoint stay so."""
     order = np.argsort(np.arange(samples) * _GOLDEN % 1)

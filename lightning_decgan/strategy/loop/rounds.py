@@ -3,6 +3,9 @@
 The workers' data may still differ in length. The epoch then lasts until the longest data has ended. A worker that has
 run out of data trains nothing, but follows the others' batch records (their counters after each batch): it counts their
 steps, and gossips, validates and saves with them.
+
+After a worker is lost, epochs keep their length. The others take turns with its shard, or cycle through loaders that
+the program has split anew.
 """
 
 from __future__ import annotations
@@ -12,14 +15,13 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
-from weakref import WeakKeyDictionary
 
-from torch.utils._pytree import tree_leaves
 from typing_extensions import override
 
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.data.samplers import sampler_of
+from lightning_decgan.strategy.data.samplers import take_turns
 from lightning_decgan.strategy.fit_state import Stage
+from lightning_decgan.strategy.loop.loaders import Loaders
 from lightning_decgan.strategy.loop.steps import NotTrained, Steps
 
 
@@ -29,7 +31,7 @@ class RoundSteps(Steps):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._fetcher = None
-        self._own_shards = WeakKeyDictionary[Any, int]()  # by sampler
+        self._loaders = Loaders(self._run, self._engine)  # only for the time after a loss
         self._own_length = math.inf  # the number of batches in this worker's data
         self._shortest_length = math.inf  # the fewest batches that any worker has
         self._is_even = True  # whether all workers are taken to have equally many batches
@@ -55,15 +57,18 @@ class RoundSteps(Steps):
         self.draws.before_hooks(reseeds=False)
         super().end_epoch(original)
         self.draws.after_hooks(None)
-        if self._engine.roster.lost:
-            self._rotate_shards()
+        if self._is_split_anew():
+            self._loaders.end_epoch(self._batches.current.ready)
+        elif self._engine.roster.lost:
+            for sampler in self._loaders.samplers:
+                take_turns(sampler, self._trainer.current_epoch)
 
-    def _rotate_shards(self) -> None:
-        """Take another shard in each epoch, so that a lost worker's is not left out for good. Shuffling does so too."""
-        for sampler in map(sampler_of, tree_leaves(self._trainer.train_dataloader)):
-            if sampler is not None and not sampler.shuffle:
-                own_shard = self._own_shards.setdefault(sampler, sampler.rank)
-                sampler.rank = (own_shard + self._trainer.current_epoch) % sampler.num_replicas
+    def _is_split_anew(self) -> bool:
+        """Whether a worker is lost, and the loaders may have been split by the program and not by a sampler."""
+        if not self._engine.roster.lost:
+            return False
+        self._loaders.follow()
+        return not self._loaders.samplers and not internals.takes_batches_itself(self._trainer)
 
     @override
     def _advance(self, train: Callable[[], None]) -> None:
@@ -89,21 +94,29 @@ class RoundSteps(Steps):
 
     @override
     def _fetch(self) -> tuple[Any, bool]:
-        fetcher = internals.fetcher(self._trainer)
         batch = self._batches.current.ready + 1
         if self._is_even:
-            return super()._fetch()
-        if fetcher.done or batch > self._own_length:
+            return self._fetch_own(batch)
+        may_cycle = math.isfinite(self._own_length) and self._is_split_anew()
+        if batch > self._own_length or (internals.fetcher(self._trainer).done and not may_cycle):
             self._say_ran_out(batch - 1)
             self._follow_others(batch)
             raise NotTrained
-        fetched = next(fetcher)
+        fetched, has_run_out = self._fetch_own(batch)
         if not self._has_streams:
             self._engine.clock.is_shared |= batch > self._shortest_length
             return fetched, batch >= self._trainer.fit_loop.max_batches
-        self._stream_ends.note(self._trainer.current_epoch, batch, fetcher.done)
-        is_last = fetcher.done and not self._stream_ends.goes_on(batch, self._world.present)
+        self._stream_ends.note(self._trainer.current_epoch, batch, has_run_out)
+        is_last = has_run_out and not self._stream_ends.goes_on(batch, self._world.present)
         return fetched, is_last
+
+    def _fetch_own(self, batch: int) -> tuple[Any, bool]:
+        """Return the next batch of this worker's data, and whether it is its last in the epoch."""
+        if not self._is_split_anew():
+            return super()._fetch()
+        fetched, has_run_out = self._loaders.fetch()
+        self._fetcher = internals.fetcher(self._trainer)  # new loaders keep the lengths that were compared
+        return fetched, batch >= self._own_length if math.isfinite(self._own_length) else has_run_out
 
     @override
     def has_trained(self) -> None:
