@@ -119,13 +119,18 @@ class Race(NamedTuple):
         return f"{winner.name} reached {score} soonest: after {seconds:,.{int(seconds < 100)}f} s, {margin}{where}."
 
     def lines(self) -> list[str]:
-        """Return a line for a terminal on where each contender has ended."""
+        """Return a line for a terminal on where each contender has ended, and when it has reached the target."""
         width = max(len(contender.name) for contender in self.contenders)
         lines = []
         for contender in self.contenders:
             score, steps, seconds, _ = contender.at_end(self.goal.name)
             ended = "no finite score" if score is None else f"{self.goal.name} = {score:.4g}"
             lines.append(f"  {contender.name:<{width}}  {ended} after {steps:,.0f} steps and {seconds:,.1f} s")
+            if self.goal.target is not None:
+                reached = contender.seconds_to(self.goal)
+                lines[-1] += f"; {self.goal.target:.4g} " + (
+                    f"after {reached:,.1f} s" if reached < math.inf else "not reached"
+                )
         return lines
 
     @property
