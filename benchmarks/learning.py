@@ -51,13 +51,13 @@ ENTRANTS = {
     SINGLE: Entrant(RATE / 2, 5000, 5000),
     "local_sgd": Entrant(2 * RATE, 1500, 1000),
     "diloco": Entrant(RATE / 4, 1500, 1000),  # its momentum lengthens the steps
-    "ddp_powersgd": Entrant(RATE / 2, 50, 1000),
+    "ddp_powersgd": Entrant(RATE / 2, 50, 500),
     "ddp_fp16": Entrant(2 * RATE, 50, 250),
     "gossip_textbook": Entrant(2 * RATE, 50, 250),
     DDP: Entrant(2 * RATE, 1500, 250),
 }
 INTERVALS = {SLOW: 250, FAST: 25}
-"""The steps between two means of local SGD and DiLoCo. A mean takes as long as 350 steps, or 10 on the faster line."""
+"""The steps between two means of local SGD and DiLoCo. A mean takes as long as 175 steps, or 5 on the faster line."""
 
 Run = Callable[[Sequence[Result]], list[Result]]
 """Returns the results of some cases. It measures those that are missing, or with `--stored` leaves them out."""
