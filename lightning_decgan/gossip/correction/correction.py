@@ -17,8 +17,8 @@ The response assumes a flat loss. But where sites differ much, each site's own l
 move less, and the correction would lag behind the bias. With optimizers like Adam, R is therefore up to two times
 smaller in blocks whose correction is large beside the gradients' noise.
 
-A parameter that has no gradient in some steps makes up for them in its next one, so every worker subtracts its H once
-for each step. After a long pause it is no longer corrected, because gossip then averages it between its steps anyway.
+A parameter that has a gradient in every k-th step gets k times its correction, so every worker subtracts its H once a
+step on average. After a long pause it is no longer corrected, because gossip then averages it between its steps anyway.
 
 Both ends add opposite amounts, so the H of all workers add up to zero; `ledger.py` keeps that true when workers leave.
 Training can then rest only where all workers agree and the sum of w_i gradient_i is zero: at the pooled optimum.
@@ -184,7 +184,7 @@ class Correction:
     def _due(self, parameters: Iterable[Tensor]) -> dict[Tensor, float]:
         """Return the multiple of H that the gradient of each of these parameters has yet to lose."""
         return {
-            each: response.sign * (1 + response.idle_steps) / self.share
+            each: response.sign / response.frequency / self.share
             for each in parameters
             if (response := self._responses.get(each)) and each not in self._corrected
             if each.grad is not None and each.numel()
@@ -209,9 +209,11 @@ class Correction:
             return []
         if torch.compiler.is_compiling():
             return [*map(torch.compiler.disable, torch.compiler.disable(self.apply)(optimizer, is_look_ahead))]
+        rates = {} if is_look_ahead else self._see_step(optimizer)
         loss_scale = getattr(optimizer, "grad_scale", None)  # a fused optimizer unscales the gradients itself
         restore = partial(self._restore, optimizer, self.subtract(optimizer, loss_scale))
-        return [restore] if is_look_ahead else [*self._see_step(optimizer), restore]
+        ends = [end for each, rate in rates.items() for end in self._responses[each].measure_step(each, rate)]
+        return [*ends, restore]
 
     @torch.no_grad()
     def _restore(self, optimizer: Optimizer, multiples: Mapping[Tensor, float]) -> None:
@@ -219,27 +221,27 @@ class Correction:
         self._add_to_gradients(multiples, 1)
         self._corrected.difference_update(held([optimizer]))
 
-    def _see_step(self, optimizer: Optimizer) -> list[Callable[[], None]]:
-        """Follow the responses, and return what to call after the step."""
+    def _see_step(self, optimizer: Optimizer) -> dict[Tensor, Any]:
+        """Follow the responses, and return the learning rate of each parameter whose response has seen the step."""
         if isinstance(optimizer, LBFGS):  # it computes further gradients within its step
-            return []
+            return {}
         if all(parameter.grad is None for parameter in held([optimizer])):
-            return []
+            return {}
         own = self._responses.keys() - held(with_inner(optimizer)[1:])  # an inner optimizer's step is seen by itself
-        ends, paused = [], set[Tensor]()
+        rates, paused = {}, set[Tensor]()
         for group, profile in zip(optimizer.param_groups, profiles(optimizer), strict=True):
             for parameter in filter(own.__contains__, group["params"]):
                 response = self._responses[parameter]
                 if parameter.numel() and (parameter.grad is not None or self._learns(parameter)):
                     response.see_step(optimizer, group, parameter, profile)
-                    ends += response.measure_step(parameter, group.get("lr"))
+                    rates[parameter] = group.get("lr")
                 if response.idle_steps > _LONGEST_PAUSE_STEPS and parameter not in self._irregular:
                     paused.add(parameter)
         if paused:  # the other workers may subtract their part meanwhile, so the parts would not cancel
             self._irregular |= paused
             self.ledger.start_again(is_forced=True)
             self._follow_ledger()
-        return ends
+        return rates
 
     def _add_to_gradients(self, multiples: Mapping[Tensor, float], sign: int, loss_scale: Tensor | None = None) -> None:
         present = {each: each.grad for each in multiples if each.grad is not None and self._views}

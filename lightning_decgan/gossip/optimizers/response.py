@@ -35,7 +35,7 @@ _MOST_DIVISOR = 2.0  # as a multiple of that size
 # that do not differ would amplify the noise in their corrections. With a larger factor, a flat loss would be unstable.
 _BIAS_WEIGHT, _MOST_RISE = 2.0, 2.0
 _MEASURED = "<measured>"  # stands for the divisor of an optimizer whose state has no known one
-_MEASURED_NUMBERS = 4096  # about so many of a parameter's numbers show the size of its step
+_FREQUENCY_STEPS = 256  # the memory of `frequency`
 
 
 class Piece(NamedTuple):
@@ -62,6 +62,7 @@ class Response:
     Attributes:
         sign: -1 if the optimizer maximizes, else 1.
         lag_steps: by how many steps momentum delays the effect of a gradient.
+        frequency: the fraction of the optimizer's recent steps in which the parameter had a gradient.
         idle_steps: how often the optimizer has stepped since the parameter last had a gradient.
         has_gradient: whether each of the parameter's real numbers has ever had a gradient other than zero. It is None
             unless the optimizer has a divisor, because only such an optimizer magnifies a tiny gradient.
@@ -69,7 +70,7 @@ class Response:
 
     def __init__(self) -> None:
         self.sign, self.lag_steps = 1, 0.0
-        self.idle_steps = self._most_idle_steps = 0
+        self.frequency, self.idle_steps, self._seen_steps = 1.0, 0, 0
         self.has_gradient: Tensor | None = None
         self._batch_rate = self._rate = self._peak_rate = 0.0
         self._state: Mapping[str, Any] = {}
@@ -118,7 +119,8 @@ class Response:
     ) -> None:
         """Record the step that an optimizer is about to take."""
         self.idle_steps = 0 if parameter.grad is not None else self.idle_steps + 1
-        self._most_idle_steps = max(self._most_idle_steps, self.idle_steps)
+        self._seen_steps += 1
+        self.frequency += ((not self.idle_steps) - self.frequency) / min(self._seen_steps, _FREQUENCY_STEPS)
         state = getattr(optimizer, "state", {}).get(parameter, {})
         rate, divisor = group.get("lr"), _divisor_in(state, parameter)
         momentum = min(float(group.get("momentum") or 0.0), 0.999)
@@ -131,7 +133,7 @@ class Response:
                 first_beta = max(first_beta, second_beta)
             divisor, gain = _MEASURED, math.sqrt((1 + first_beta) / (1 - first_beta))
         self._state, self._divisor = state, divisor
-        self.lag_steps = first_beta / (1 - first_beta) + self._most_idle_steps
+        self.lag_steps = first_beta / (1 - first_beta) + 1 / self.frequency - 1
         self._beta = second_beta if divisor in (*SECOND_MOMENTS, LOCAL_KEY) else 0.0
         self._eps = eps if isinstance(eps := group.get("eps"), float) else 0.0
         self.sign = -1 if group.get("maximize") else 1
@@ -143,10 +145,10 @@ class Response:
         is_due = self._divisor == _MEASURED and (self._measured is None or self._steps % _SIZE_STEPS == 0)
         if not is_due or parameter.grad is None or not (unit := 1.0 if rate is None else float(rate)):
             return []
-        gradient_size, before = _root_mean_square(parameter.grad.to_dense()), _sample(parameter).clone()
+        gradient_size, before = _root_mean_square(parameter.grad.to_dense()), parameter.detach().clone()
 
         def end() -> None:
-            sizes = torch.stack([gradient_size, _root_mean_square(_sample(parameter) - before) / unit])
+            sizes = torch.stack([gradient_size, _root_mean_square(before.sub_(parameter.detach())) / unit])
             earlier = sizes if self._measured is None else self._measured
             self._measured = torch.where(sizes.isfinite(), earlier.lerp(sizes, 0.5), earlier).nan_to_num(0.0, 0.0)
 
@@ -249,11 +251,6 @@ def _block_means(tensors: Sequence[Tensor], power: float) -> Tensor:
     if ends:  # their padding must not count
         torch._foreach_mul_([means[block] for block in ends], [*ends.values()])
     return means
-
-
-def _sample(parameter: Tensor) -> Tensor:
-    """Return some whole rows of a parameter, spread over all of it."""
-    return torch.atleast_1d(parameter.detach())[:: max(parameter.numel() // _MEASURED_NUMBERS, 1)]
 
 
 def _root_mean_square(tensor: Tensor) -> Tensor:
