@@ -124,6 +124,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         self._boundary = StepBoundary()
         self._until_optimizer = ExitStack()  # holds the hook `_refuse_step` until an optimizer is set up
         self._has_published = False  # whether this worker has described its data to the others
+        self._sampler: Any = None  # that of the training loader, if it shards the data
 
     def __deepcopy__(self, memo: dict[int, Any]) -> DecentralizedGossipStrategy:
         return self  # a model that is set up holds the strategy, and may be copied for a moving average
@@ -268,14 +269,8 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
             is_compared = self.settings.data is None and not self.settings.mode.has_rounds
             Sites(self._peers, self.settings).publish(own_data.describe(dataloader, is_compared))
             self._has_published = True
-            if (sampler := sampler_of(dataloader)) is not None and not sampler.shuffle:
-                patch(sampler, set_epoch=partial(self._set_epoch, sampler))
+            self._sampler = sampler_of(dataloader)
         return dataloader
-
-    def _set_epoch(self, sampler: Any, epoch: int) -> None:
-        type(sampler).set_epoch(sampler, epoch)
-        if self._driver is not None and self._driver.engine.roster.lost:
-            take_turns(sampler, epoch)
 
     @override
     def module_to_device(self, module: Module) -> None:
@@ -342,6 +337,8 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
         # A step that a gradient scaler has skipped counts too: the neighbours wait for the exchange.
         if self._boundary.ends_step(optimizer):
             self._end_step(driver)
+        if self._sampler is not None and driver.engine.roster.lost:
+            take_turns(self._sampler)
         return output
 
     @override

@@ -49,7 +49,6 @@ PATCHES = {
     # ---- by fabric.py and strategy/sync_batchnorm.py ----
     "torch.nn.parallel:DistributedDataParallel.register_comm_hook": "is given to Fabric's wrapper, and does nothing",
     "lightning.fabric.wrappers:_FabricModule.forward": "notes a pass whose backward pass may follow an exchange",
-    "torch.utils.data:DistributedSampler.set_epoch": "lets Fabric's workers take turns with a lost one's shard",
     "torch.nn.modules.batchnorm:_BatchNorm.forward": "normalizes over the batches of a machine's devices",
     # ---- by like_ddp.py, added_hooks.py, signals/ and worker_processes.py of strategy/ ----
     "lightning.pytorch:Trainer.model": "is a proxy with DDP's attributes",
@@ -63,6 +62,7 @@ PATCHES = {
     "torch.utils.data:DataLoader.__iter__": "resumes within an epoch",
     "torch.utils.data:DataLoader.__len__": "notices that the program reads the length of an epoch",
     "torch.utils.data:DistributedSampler.__iter__": "yields a share that fits the worker's pace",
+    "torch.utils.data:DistributedSampler.set_epoch": "lets the workers take turns with a lost one's shard",
     "lightning.fabric.utilities.distributed:_DatasetSamplerWrapper.reset": "draws the same order on all workers",
     "torch.optim:Optimizer.add_param_group": "lets a joining worker run the hooks that it has missed",
     # ---- by clipping.py and descent.py of gossip/optimizers/ ----

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import numpy as np
 from torch.utils.data import DistributedSampler
 
-from lightning_decgan.compat.patches import patch_class
+from lightning_decgan.compat.patches import patch, patch_class
 from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.sharding import Capacity, Share
 
@@ -75,11 +76,15 @@ def give_share(sampler: Any, share: Share | None, keeps_order: bool = False) -> 
         sampler.kept_order = None
 
 
-def take_turns(sampler: Any, epoch: int) -> None:
+def take_turns(sampler: Any) -> None:
     """Give a sampler another shard in each epoch, so that the workers cover a lost one's. Shuffling does so anyway."""
-    if not sampler.shuffle:
-        own_shard = vars(sampler).setdefault("own_shard", sampler.rank)
-        sampler.rank = (own_shard + epoch) % sampler.num_replicas
+    if not sampler.shuffle and "set_epoch" not in vars(sampler):
+        patch(sampler, set_epoch=partial(_set_epoch_and_shard, sampler, sampler.rank))
+
+
+def _set_epoch_and_shard(sampler: Any, own_shard: int, epoch: int) -> None:
+    type(sampler).set_epoch(sampler, epoch)
+    sampler.rank = (own_shard + epoch) % sampler.num_replicas
 
 
 def _interleaved(share: Share, samples: int) -> Share:

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 from torch.utils._pytree import tree_leaves
+from torch.utils.data import IterableDataset
 
 from lightning_decgan.compat.lightning_api import MisconfigurationException, extract_batch_size
 from lightning_decgan.engine.core import Engine
@@ -40,6 +41,7 @@ class Loaders:
         batch_size: the batch size of the first loader; 0 if it is not known.
         drops_last: whether the first loader leaves out samples that do not fill a batch.
         is_limited: whether `limit_train_batches` ends an epoch before the data does.
+        has_stream: whether the data set of a loader is iterable.
         samplers: the samplers of all loaders if every one can be given a share; otherwise empty.
         samples: the number of samples in the last batch.
     """
@@ -50,7 +52,7 @@ class Loaders:
         self.length = math.inf
         self.batch_size = 0
         self.samples = 1.0
-        self.drops_last = self.is_limited = False
+        self.drops_last = self.is_limited = self.has_stream = False
         self.samplers: list[Any] = []
         self._fetcher = None
         self._made_for = self._rank_and_size()  # the rank and the world size for which the loaders were made
@@ -145,6 +147,7 @@ class Loaders:
         self._fetched = 0
         self._share = []
         self.batch_size = batch_size_of(loaders[0]) or 0
+        self.has_stream = any(isinstance(getattr(each, "dataset", None), IterableDataset) for each in loaders)
         samplers = [*map(sampler_of, loaders)]
         self.samplers = samplers if None not in samplers else []
         self.drops_last = bool(self.samplers) and loaders[0].batch_sampler.drop_last

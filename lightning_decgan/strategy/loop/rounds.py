@@ -57,18 +57,25 @@ class RoundSteps(Steps):
         self.draws.before_hooks(reseeds=False)
         super().end_epoch(original)
         self.draws.after_hooks(None)
+        if not self._engine.roster.lost:
+            return
+        self._loaders.follow()
+        for sampler in self._loaders.samplers:
+            take_turns(sampler)
         if self._is_split_anew():
             self._loaders.end_epoch(self._batches.current.ready)
-        elif self._engine.roster.lost:
-            for sampler in self._loaders.samplers:
-                take_turns(sampler, self._trainer.current_epoch)
+        else:
+            self._loaders.follow_ranks()
+            self._fetcher = internals.fetcher(self._trainer)
 
     def _is_split_anew(self) -> bool:
-        """Whether a worker is lost, and the loaders may have been split by the program and not by a sampler."""
-        if not self._engine.roster.lost:
+        """Whether a worker is lost, and this one goes on at once with loaders that the program has split anew."""
+        if not self._engine.roster.lost or internals.takes_batches_itself(self._trainer):
             return False
         self._loaders.follow()
-        return not self._loaders.samplers and not internals.takes_batches_itself(self._trainer)
+        # A stream may end long before its stated length, so it must not be repeated until then.
+        has_stated_length = self._loaders.has_stream and math.isfinite(self._own_length)
+        return not self._loaders.samplers and not has_stated_length
 
     @override
     def _advance(self, train: Callable[[], None]) -> None:
