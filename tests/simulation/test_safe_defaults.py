@@ -113,3 +113,19 @@ def test_a_machine_that_would_lack_a_changed_attribute_is_refused_with_the_flag_
 def test_with_either_flag_of_that_refusal_the_machine_joins(lab, script, flag, kept):
     workers = join_late(lab, script, **{flag: ["kept"]})
     assert results_of(lab, workers) == [(7, TRAINED), (kept, TRAINED)]
+
+
+@simulated
+def test_a_worker_whose_first_step_takes_longer_is_not_taken_for_one_that_has_slept(lab):
+    class Quick(KeepsFirstBatch):
+        def training_step(self, batch):
+            time.sleep((0.055, 0.105)[self.global_rank] if self.global_step == 0 else 0.005)
+            return -self.weight.sum()
+
+    def script():
+        make_trainer(DecentralizedGossipStrategy(), 1, max_steps=120).fit(Quick(), DataLoader(torch.zeros(8000), 16))
+
+    machines = [lab.network.add(latency_seconds=0.02) for _ in range(2)]
+    workers = [lab.run(script, machine, machines[0], variables(min_workers=2)) for machine in machines]
+    results_of(lab, workers)
+    assert [worker.said("has missed steps") for worker in workers] == [[], []]

@@ -27,6 +27,7 @@ STALE_MASS = 1e-7
 """Scales the mass of a stale worker. It is not 0, because all workers of a mean may be stale."""
 
 _USUAL_LAG_SECONDS, _USUAL_LAG_STEPS = 2.0, 3  # weights may lag by this time plus this many of the worker's own steps
+_SHORTEST_STEP_SECONDS = 0.001  # is assumed at a run's start, until some worker has timed its steps
 
 
 class Freshness:
@@ -147,7 +148,7 @@ class FreshnessWatch:
         samples = sum(roster.pace_of(worker) * roster.works.get(worker, own_work).samples for worker in heard)
         self._own.per_step = math.sqrt(samples or len(heard))
         lag_steps = _USUAL_LAG_STEPS + 2.0 * (self._every - 1)
-        if step_seconds := roster.step_seconds or own_work.seconds:
-            slower_by_seconds = max(own_work.seconds - step_seconds, 0.0)
-            lag_steps += (_USUAL_LAG_SECONDS + _USUAL_LAG_STEPS * slower_by_seconds) / step_seconds
+        step_seconds = roster.step_seconds or own_work.seconds or _SHORTEST_STEP_SECONDS
+        slower_by_seconds = max(own_work.seconds - step_seconds, 0.0)
+        lag_steps += (_USUAL_LAG_SECONDS + _USUAL_LAG_STEPS * slower_by_seconds) / step_seconds
         self._own.tolerance = lag_steps * self._own.per_step
