@@ -150,14 +150,14 @@ class Broadcasts:
         """End this worker if it has begun with other buffers than the first, only because they could not be sent."""
         first = self._world.workers[0]
         marks = {status.get("buffers") for status in self._mesh.statuses([first, self._mesh.worker]).values()}
-        if len(marks - {None}) > 1 and self._sites.cannot_compare:
+        if len(marks - {None}) > 1 and self._sites.is_private_unasked:
             names = ", ".join(self._undecided()[:_MOST_NAMES])
             _refuse(f"this worker has other values than the first in a buffer ({names})", "NAME")
 
     def _check_staying(self, names: list[str], declared: Callable[[str], object]) -> None:
         """End the run if a buffer keeps changing, and nobody can tell whether it must agree or must stay."""
         undecided = [name for name in names if self._changes[name] > 1 and declared(name) is None]
-        if undecided and self._sites.cannot_compare:
+        if undecided and self._sites.is_private_unasked:
             _refuse(f"the training changes the buffer {undecided[0]}", undecided[0])
 
     def _send(self, step: int, buffers: Buffers) -> None:
@@ -203,8 +203,8 @@ class Broadcasts:
 
 def _refuse(finding: str, name: str) -> NoReturn:
     refuse(
-        f"{finding}. DDP would send it to all workers, but it may hold samples, and the machines' data cannot be"
-        " compared. If the data is the same or not confidential, say --data shared. Otherwise say --shared-attribute"
+        f"{finding}. DDP would send it to all workers, but it may hold samples, and the machines' data differs or"
+        " cannot be compared. If the data is the same, say --data shared. Otherwise say --shared-attribute"
         f" {name} to send it, or --own-attribute {name} to let each worker keep its own"
     )
 

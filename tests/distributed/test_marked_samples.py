@@ -189,6 +189,9 @@ def with_a_trainer(folder, settings):
     records.is_compared = settings[0] == settings[1] is not None
     saver = ModelCheckpoint(own_folder, monitor="loss")
     declared = {"shared_attributes": ["net.mask", "table", "phase"], "own_attributes": ["together"]}
+    if settings == (None, None):  # buffers that differ, and a metric's samples, would be refused
+        declared["own_attributes"] += ["net.shown", "net.norm.last", "cache"]
+        CatMetric.is_scored_by_site = True
     strategy = DecentralizedGossipStrategy(data=settings[site], **declared)
     callbacks = [saver, Collects(), Stops("loss"), WeightAveraging(use_buffers=False)]
     logger = CSVLogger(".", version=name("path: version"))

@@ -1,6 +1,7 @@
 """Where a machine's result would differ from DDP's, the run mends that, or refuses it and names the cure."""
 
 import os
+import pickle
 import time
 from collections import defaultdict
 from functools import partial
@@ -80,14 +81,26 @@ def test_data_of_which_only_some_samples_match_is_private(lab):
     assert all(worker.said("counts as private") for worker in workers)
 
 
+def differing_data(machine):
+    return torch.arange(80.0) + 1000 * machine
+
+
 @simulated
-def test_a_metric_sends_no_samples_of_data_that_cannot_be_compared(lab):
+def test_a_site_whose_buffer_differs_is_refused_until_that_is_declared(lab):
+    first, late = join_late(lab, partial(fit, Projects, data=differing_data))
+    assert results_of(lab, [first]) == [STEPS]
+    assert len(late.said("--own-attribute NAME")) == 1
+
+
+@pytest.mark.parametrize("data", [None, differing_data])
+@simulated
+def test_a_metric_neither_sends_samples_nor_changes_its_value_unasked(lab, data):
     class Gathers(Plain):
         def on_train_end(self):
             (metric := CatMetric()).update(torch.ones(3))
             metric.compute()
 
-    workers = join_late(lab, partial(fit, Gathers))
+    workers = join_late(lab, partial(fit, Gathers, data=data))
     lab.finish(300)
     assert [worker.error.code for worker in workers] == [2, 2]
     assert all(worker.said("CatMetric would send its states") for worker in workers)
@@ -118,6 +131,11 @@ class SplitStream(IterableDataset):
         return iter(range(dist.get_rank(), 12, dist.get_world_size()))
 
 
+class StatesWholeLength(SplitStream):
+    def __len__(self):
+        return 12
+
+
 def split_by_sampler():
     return DataLoader(range(12), sampler=DistributedSampler(range(12), 3, int(os.environ["RANK"]), shuffle=False))
 
@@ -140,6 +158,7 @@ def kill_one_of_three(lab, script, seen):
         (split_by_rank, 12, {28}),
         (partial(split_by_rank, 13), 13, {35}),
         (partial(DataLoader, SplitStream()), 12, range(36, 50)),
+        (partial(DataLoader, StatesWholeLength()), 12, range(36, 41)),
     ],
 )
 @simulated
@@ -183,6 +202,7 @@ def test_fabrics_workers_take_turns_with_the_unshuffled_shard_of_a_lost_one(lab)
                 fabric.backward(model(batch.float()).square().sum())
                 optimizer.step()
         fabric.save("model.pt", {"model": model})
+        assert len(pickle.loads(pickle.dumps(loader.sampler))) == 4
 
     kill_one_of_three(lab, script, seen)
     assert seen[4] | seen[5] == {*range(12)}

@@ -73,11 +73,13 @@ class SiteMetrics:
             return
         # The workers vote, because they may learn of a change in the sites at different times.
         own_site, is_shared = self._sites.may_see_samples, not self._sites.is_private or self.is_shared(metric)
-        if not is_shared and self._sites.cannot_compare and not self._collectives.is_alone:
+        is_by_site = getattr(metric, "is_scored_by_site", False)  # this package's scores declare that
+        is_undecided = self._sites.cannot_compare if is_by_site else self._sites.is_private_unasked
+        if not is_shared and is_undecided and not self._collectives.is_alone:
             refuse(
                 f"{name} would send its states to all workers, as under DDP. But they may hold samples, and the"
-                " machines' data cannot be compared. If the data is the same or not confidential, say --data shared."
-                " Otherwise say --data own, so that each site computes it, or name it with --shared-attribute"
+                " machines' data differs or cannot be compared. If the data is the same, say --data shared. Otherwise"
+                " say --data own, so that each site computes it, or name it with --shared-attribute"
             )
         votes = self._collectives.gather_values(f"{name}.compute()", [own_site, is_shared])
         votes[self._worker()] = [own_site, is_shared]

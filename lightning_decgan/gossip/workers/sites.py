@@ -275,6 +275,11 @@ class Sites:
         return not self.has_rounds and not self.has_own_data and _cannot_compare(self._rows(self._world.workers))
 
     @property
+    def is_private_unasked(self) -> bool:
+        """Whether those workers keep their data private unasked, because it differs or cannot be compared."""
+        return self.cannot_compare or (self.are_several and not self.has_own_data)
+
+    @property
     def has_rounds(self) -> bool:
         """Whether the run has common rounds. Its workers then count as one site, as under DDP."""
         return self._settings.mode.has_rounds
