@@ -54,7 +54,7 @@ ENTRANTS = {
     "ddp_powersgd": Entrant(RATE / 2, 50, 500),
     "ddp_fp16": Entrant(2 * RATE, 50, 250),
     "gossip_textbook": Entrant(2 * RATE, 50, 250),
-    DDP: Entrant(2 * RATE, 1500, 250),
+    DDP: Entrant(2 * RATE, 50, 250),
 }
 INTERVALS = {SLOW: 250, FAST: 25}
 """The steps between two means of local SGD and DiLoCo. A mean takes as long as 175 steps, or 5 on the faster line."""
@@ -70,22 +70,22 @@ def case(
     return locals()
 
 
-def gan(method: str, seed: int, workers: int = 4, rate: float = RATE, bits: float = SLOW) -> Result:
-    """Return a run of the GAN with SOAP."""
-    steps = ENTRANTS[method].slow_steps if bits == SLOW else ENTRANTS[method].fast_steps
+def gan(method: str, seed: int, workers: int = 4, rate: float = RATE, bits: float = SLOW, steps: int = 0) -> Result:
+    """Return a run of the GAN with SOAP. By default it is as long as in the race of the baselines."""
     if method == SINGLE:
-        return case(GAN, method, 1, steps, rate, seed, options="validate_every_steps=500")
+        return case(GAN, method, 1, ENTRANTS[SINGLE].slow_steps, rate, seed, options="validate_every_steps=500")
     options = f"strategy.every={INTERVALS[bits]}" if method in ("local_sgd", "diloco") else ""
-    return case(GAN, method, workers, 1000 if workers == 16 else steps, rate, seed, bits, options)
+    steps = steps or (ENTRANTS[method].slow_steps if bits == SLOW else ENTRANTS[method].fast_steps)
+    return case(GAN, method, workers, steps, rate, seed, bits, options)
 
 
 def speed_up(run: Run) -> str:
     """Return the table of gossip's speed-up beside DDP's."""
     rows = []
-    for workers, seeds in ((4, (1, 2, 3)), (16, (1, 2))):
+    for workers, length, seeds in ((4, 1500, (1, 2, 3)), (16, 1000, (1, 2))):
         found = []
         for seed in seeds:
-            if len(results := run([gan(each, seed, workers) for each in (SINGLE, DDP, GOSSIP)])) < 3:
+            if len(results := run([gan(each, seed, workers, steps=length) for each in (SINGLE, DDP, GOSSIP)])) < 3:
                 continue
             single, ddp, gossip = (smoothed(result["curve"]) for result in results)
             ddp = [[steps, steps * TASKS[GAN].step_ms / 1e3, score] for steps, _, score in ddp]
