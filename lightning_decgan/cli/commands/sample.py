@@ -135,8 +135,13 @@ def _draw_rows(
     from lightning_decgan.cli.drawn import check_picture_size, draw
 
     check_picture_size(trained.model, len(rows) * columns, "--columns, or choose one --class or --site")
-    images = [draw(trained.model, columns, **how | {"labels": labels}) for _, labels in rows]
-    return _save_rows(images, [name for name, _ in rows], path)
+    drawn = (draw(trained.model, columns, **how | {"labels": labels}) for _, labels in rows)
+    first = next(drawn)
+    # One tensor for all rows: a thousand small ones would keep the freed memory between them from being used again.
+    images = first.repeat(len(rows), 1, 1, 1, 1)
+    for number, row in enumerate(drawn, start=1):
+        images[number] = row
+    return _save_rows([*images], [name for name, _ in rows], path)
 
 
 def _save_rows(rows: list[Tensor], names: Sequence[str], path: Path) -> list[str]:
