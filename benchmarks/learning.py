@@ -140,7 +140,8 @@ def adam(run: Run) -> str:
     rows = []
     for task, steps, rate in (("GAN with Adam", 1500, 1e-3), ("tutorial's GAN", 3000, 2e-4)):
         for method, workers in ((SINGLE, 1), (GOSSIP, 2), (GOSSIP, 4)):
-            results = run([case(task, method, workers, steps, rate, seed) for seed in (1, 2, 3)])
+            if not (results := run([case(task, method, workers, steps, rate, seed) for seed in (1, 2, 3)])):
+                continue
             late = [[score for at, _, score in each["curve"] if at > 2 * steps / 3] for each in results]
             rows.append([task, f"{rate:g}", method, str(workers), mean_and_range([*map(statistics.fmean, late)], 1)])
     return markdown_table(["task", "rate", "method", "machines", "score"], rows)
