@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import os
+import re
 import subprocess
 import sys
 
@@ -55,4 +56,4 @@ def test_lightnings_last_line_is_clear_of_the_bar(capsys, caplog, monkeypatch):
     quiet = {"logger": False, "enable_checkpointing": False, "accelerator": "cpu", "devices": 1}
     with contextlib.redirect_stderr(sys.stdout):
         Trainer(strategy="decentralized_gossip", max_steps=2, callbacks=TQDMProgressBar(), **quiet).fit(BoringModel())
-    assert "]\n`Trainer.fit` stopped" in capsys.readouterr().out
+    assert re.search(r"\] *\n`Trainer.fit` stopped", capsys.readouterr().out)  # tqdm pads a bar that has got shorter
