@@ -82,10 +82,12 @@ def gan(method: str, seed: int, workers: int = 4, rate: float = RATE, bits: floa
 def speed_up(run: Run) -> str:
     """Return the table of gossip's speed-up beside DDP's."""
     rows = []
-    for workers, length, seeds in ((4, 1500, (1, 2, 3)), (16, 1000, (1, 2))):
+    # With sixteen machines, DDP needs fewer steps for gossip's last score.
+    for workers, ddp_steps, gossip_steps, seeds in ((4, 1500, 1500, (1, 2, 3)), (16, 750, 1000, (1, 2))):
+        lengths = {SINGLE: 0, DDP: ddp_steps, GOSSIP: gossip_steps}
         found = []
         for seed in seeds:
-            if len(results := run([gan(each, seed, workers, steps=length) for each in (SINGLE, DDP, GOSSIP)])) < 3:
+            if len(results := run([gan(each, seed, workers, steps=lengths[each]) for each in lengths])) < 3:
                 continue
             single, ddp, gossip = (smoothed(result["curve"]) for result in results)
             ddp = [[steps, steps * TASKS[GAN].step_ms / 1e3, score] for steps, _, score in ddp]
