@@ -82,7 +82,7 @@ def gan(method: str, seed: int, workers: int = 4, rate: float = RATE, bits: floa
 def speed_up(run: Run) -> str:
     """Return the table of gossip's speed-up beside DDP's."""
     rows = []
-    # With sixteen machines, DDP needs fewer steps for gossip's last score.
+    # DDP's run of sixteen is shorter, to save computing. Its last score may then be the target.
     for workers, ddp_steps, gossip_steps, seeds in ((4, 1500, 1500, (1, 2, 3)), (16, 750, 1000, (1, 2))):
         lengths = {SINGLE: 0, DDP: ddp_steps, GOSSIP: gossip_steps}
         found = []
