@@ -350,6 +350,24 @@ def test_at_the_end_both_players_add_fewer_bytes_than_the_averaged_generator_tak
     assert max(errors.values()) < 0.8
 
 
+def mean_after_a_random_walk(peers):
+    steps = noise(peers.mesh.worker, (50, 20_000))
+    walk = noise(10, (50, 20_000)).cumsum(0) + steps.cumsum(0)
+    values = {"weight": walk[-1], "average": walk.mean(0), "unrelated": 10 * steps[0].roll(1)}
+    model = nn.ParameterDict({name: value.clone() for name, value in values.items()})
+    mean = Consensus(lambda: [model])
+    mean.inventory.gossiped = {id(model["weight"])}
+    mean.take(peers.collectives, bytes_a_second=10_000, references={})
+    return values, {name: mean.means[model[name]] for name in values}
+
+
+def test_the_average_of_weights_that_wander_far_is_rounded_and_an_unrelated_tensor_is_not():
+    owns, means = zip(*run_peers(4, mean_after_a_random_walk).values(), strict=True)
+    errors = errors_by_distance(owns, means[0])
+    assert 0.01 < errors["average"] < 0.6
+    assert errors["unrelated"] < 1e-5
+
+
 def test_without_a_moving_average_the_trained_weights_keep_their_precision_at_the_end():
     owns, means, _ = zip(*run_peers(4, last_mean_of_a_gan, ["generator", "discriminator"]).values(), strict=True)
     assert max(errors_by_distance(owns, means[0]).values()) < 0.45

@@ -50,7 +50,7 @@ _SAMPLED_NUMBERS, _SAMPLED_BLOCKS = 128, 64  # of each tensor: to estimate the w
 _TOLERANCE, _LAST_TOLERANCE, _OF_SOURCE = 1 / 3, 2 / 3, 0.6
 _STEP_BY_ERROR = math.sqrt(12)  # rounding errors are spread evenly over one step
 _LENGTH_BYTES = 4
-_SOURCE_DISTANCE = 0.5  # a moving average is at most this fraction of its norm away from its source
+_SOURCE_DISTANCE = 0.8  # many workers' weights wander far from their moving averages; see `find_sources`
 _NEGLIGIBLE = 1e-4  # a worker sends nothing if its weight is below this fraction of the largest
 
 

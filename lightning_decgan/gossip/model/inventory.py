@@ -133,7 +133,8 @@ def find_sources(
 ) -> dict[str, str]:
     """Return for each moving average the name of the weight that it follows, which is the nearest of its shape.
 
-    An average is left out if that weight is further away than `within` times the average's norm.
+    An average is left out if that weight is further away than `within` times the larger of their norms. By that
+    measure, independent random tensors are at least 1 apart, and a random walk is 0.58 from its running mean.
 
     Example:
         >>> find_sources({"average": torch.ones(2)}, {"far": torch.zeros(2), "near": torch.full((2,), 1.1)})
@@ -151,9 +152,9 @@ def find_sources(
     sources = {}
     for name, average in averages.items():
         if alike := samples_by_kind[average.shape, average.is_complex()]:
-            own = read(average)
-            distance, index = (torch.stack([*alike.values()]) - own).norm(dim=1).min(0)
-            if within == math.inf or distance < within * own.norm():
+            own, others = read(average), torch.stack([*alike.values()])
+            distance, index = (others - own).norm(dim=1).min(0)
+            if within == math.inf or distance < within * torch.maximum(own.norm(), others[index].norm()):
                 sources[name] = [*alike][int(index)]
     return sources
 
