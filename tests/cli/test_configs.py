@@ -178,6 +178,7 @@ def test_every_choice_of_callbacks_is_made_and_ends_the_run(option, tmp_path, mo
     stand_in = ClassifierFeatures(1, 8, 10, name="stand_in")
     for network in ("inception_features", "hub_features"):
         monkeypatch.setattr(f"lightning_decgan.metrics.{network}", lambda **_: stand_in)
+    monkeypatch.setattr("lightning_decgan.gan.networks.pretrained.digest_weights", lambda _: "")
     config = compose([f"callbacks={option}", "steps=7"], run_dir=tmp_path)
     callbacks = {
         name: make(config, f"callbacks.{name}") for name, entry in config.callbacks.items() if entry is not None
