@@ -140,7 +140,7 @@ def _race(bits: float, runs: dict[str, list[Result]]) -> list[list[str]]:
 def adam(run: Run) -> str:
     """Return the table of the GANs with Adam. A score is the mean of a run's last third."""
     rows = []
-    for task, steps, rate in (("GAN with Adam", 1500, 1e-3), ("tutorial's GAN", 3000, 2e-4)):
+    for task, steps, rate in (("GAN with Adam", 1000, 1e-3), ("tutorial's GAN", 3000, 2e-4)):
         for method, workers in ((SINGLE, 1), (GOSSIP, 2), (GOSSIP, 4)):
             if not (results := run([case(task, method, workers, steps, rate, seed) for seed in (1, 2, 3)])):
                 continue
