@@ -355,6 +355,13 @@ class WorkerStrategy(DDPStrategy):
 
     @override
     def on_exception(self, exception: BaseException) -> None:
-        """Let collectives include the others again. Lightning calls this after the user's hooks of this name."""
+        """Let collectives include the others again. Lightning calls this after the user's hooks of this name.
+
+        Under `decgan run`, a worker that is exiting leaves the run now. While its process ends, the others would count
+        it as a member that has skipped their collectives, and would rely on it for checkpoints and for its data.
+        """
         self._until_handled.close()
+        if self._peers is not None and self.is_open and isinstance(exception, SystemExit):
+            self._peers.world.begin_echoing()
+            meeting.disconnect(at_once=self.trainer.received_sigterm)  # the script may need the time left for saving
         super().on_exception(exception)

@@ -1,9 +1,11 @@
 """`decgan run train` keeps the classes of a site that has left, and lets it join the resumed run."""
 
+import atexit
 import contextlib
 import re
 import shlex
 import signal
+import time
 
 import torch
 from lightning.pytorch import Callback
@@ -16,10 +18,14 @@ from tests.pictures import fill
 
 
 class FirstLeaves(Callback):
+    """The first worker leaves when the other already waits in a validation, and its process is slow to end."""
+
     def on_train_batch_end(self, trainer, *_):
         if training_batches(trainer) >= 40 and not trainer.ckpt_path:
             trainer.strategy.min_workers = 1
             if trainer.strategy.worker == 0:
+                time.sleep(2)
+                atexit.register(time.sleep, 2)
                 signal.raise_signal(signal.SIGTERM)
 
     def on_train_end(self, trainer, gan):
@@ -47,6 +53,7 @@ def test_networks_without_classes_replay_the_share_of_a_site_that_has_left_also_
         lab.wait_until(lambda: "decgan run --join" in lab.log(0).read_text())
     assert [machine.wait(400) for machine in lab.machines] == [143, 0], lab.log(1).read_text()
     assert "replayed: 0.3" in lab.log(1).read_text()
+    assert "before-site-left-step-000025.ckpt" in lab.log(1).read_text(), "Anna was not in the validation at step 50"
     with contextlib.chdir(photos.parent):
         lab.start(*first, script="train", arguments=["resume=run", "steps=+5"])
     lab.machines[2].wait(400)

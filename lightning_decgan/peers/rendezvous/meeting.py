@@ -78,12 +78,12 @@ def is_connected() -> bool:
     return _of_this_process is not None
 
 
-def disconnect() -> None:
-    """Leave the run. The next `stay_connected` connects again."""
+def disconnect(at_once: bool = False) -> None:
+    """Leave the run, as `Mesh.close` does. The next `stay_connected` connects again."""
     global _of_this_process
     if _of_this_process is not None:
         peers, _of_this_process = _of_this_process, None
-        peers.mesh.close()
+        peers.mesh.close(at_once)
 
 
 def alone() -> Peers:

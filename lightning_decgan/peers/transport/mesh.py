@@ -324,12 +324,15 @@ class Mesh(Dispatcher):
         self._has_failed = True
         self.notify()
 
-    def close(self) -> None:
-        """Wait for the last messages to arrive, leave the run, and stop the thread. Repeated calls do nothing."""
+    def close(self, at_once: bool = False) -> None:
+        """Leave the run and stop the thread. Repeated calls do nothing.
+
+        Unless `at_once` is true, this first waits for the last messages to arrive.
+        """
         # A forked child inherits the mesh, but must not leave the run in its parent's name.
         if self._loop is None or not self._thread.is_alive() or self.members.own.endpoint.pid != os.getpid():
             return
-        until = time.perf_counter() + self.members.timeout
+        until = time.perf_counter() + (0 if at_once else self.members.timeout)
         with self.changed:
             if self.members.own.state is not State.LEFT:
                 # Other workers relay the news that this one has left, so it could overtake a large message. The answer
