@@ -357,11 +357,12 @@ class WorkerStrategy(DDPStrategy):
     def on_exception(self, exception: BaseException) -> None:
         """Let collectives include the others again. Lightning calls this after the user's hooks of this name.
 
-        Under `decgan run`, a worker that is exiting leaves the run now. While its process ends, the others would count
-        it as a member that has skipped their collectives, and would rely on it for checkpoints and for its data.
+        Under `decgan run`, a worker that was asked to leave does so now. While its process ends, the others would count
+        it as a member that has skipped their collectives, and would rely on it for checkpoints and for its data. After
+        the script's own `sys.exit` it stays, as all workers may meet again in a `finally` block.
         """
         self._until_handled.close()
-        if self._peers is not None and self.is_open and isinstance(exception, SystemExit):
+        if self._peers is not None and self.is_open and self.trainer.received_sigterm:
             self._peers.world.begin_echoing()
-            meeting.disconnect(at_once=self.trainer.received_sigterm)  # the script may need the time left for saving
+            meeting.disconnect(at_once=True)  # the script may need the time left for saving
         super().on_exception(exception)
