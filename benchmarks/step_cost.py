@@ -43,11 +43,12 @@ from support.harness import (
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_decgan import DecentralizedGANModule
+from lightning_decgan import DecentralizedGANModule, DecentralizedGossipStrategy
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator
 
 WORKERS, BATCH_SIZE, SETTLING_STEPS, TIMED_STEPS, LAST_STEPS = 2, 2, 30, 150, 5
 DDP, GOSSIP, THIS_VERSION = "ddp", "decentralized_gossip", "this version"
+PLAIN = "without slow momentum"  # by default, the model with one optimizer has it
 _clock = threading.local()  # the strategy does not watch this object, so the measurement adds nothing to its work
 
 
@@ -110,7 +111,8 @@ def fit(strategy: str) -> dict[str, list[float]]:
         module, data = make((SETTLING_STEPS + TIMED_STEPS + LAST_STEPS) * BATCH_SIZE * WORKERS)
         _clock.steps = []
         with tempfile.TemporaryDirectory() as own_disk, chdir(own_disk):
-            make_trainer(strategy, max_epochs=1).fit(module, DataLoader(data, BATCH_SIZE))
+            chosen = DecentralizedGossipStrategy(slow_momentum=False) if strategy == PLAIN else strategy
+            make_trainer(chosen, max_epochs=1).fit(module, DataLoader(data, BATCH_SIZE))
         pairs = [*pairwise(_clock.steps[SETTLING_STEPS:-LAST_STEPS])]
         between = statistics.fmean(began - ended for (_, ended), (began, _) in pairs)
         whole = statistics.fmean(ended - before for (_, before), (_, ended) in pairs)
@@ -120,7 +122,7 @@ def fit(strategy: str) -> dict[str, list[float]]:
 
 def first_workers_times(strategy: str) -> dict[str, list[float]]:
     """Measure the version of the package that this process has imported."""
-    return run_workers(WORKERS, fit, strategy, is_open=strategy == GOSSIP, min_workers=WORKERS)[0]
+    return run_workers(WORKERS, fit, strategy, is_open=strategy != DDP, min_workers=WORKERS)[0]
 
 
 def measure(case: Result, checkouts: dict[str, Path]) -> Result:
@@ -138,7 +140,8 @@ def table(results: Sequence[Result]) -> str:
         of_ddp = statistics.fmean(run[model][0] for run in forms[DDP, THIS_VERSION])
         for (strategy, version), runs in forms.items():
             between, whole = zip(*(run[model] for run in runs), strict=True)
-            name, ratio = "DDP" if strategy == DDP else f"gossip, {version}", statistics.fmean(between) / of_ddp
+            name = {DDP: "DDP", GOSSIP: f"gossip, {version}", PLAIN: f"gossip, {PLAIN}"}[strategy]
+            ratio = statistics.fmean(between) / of_ddp
             rows.append([model, name, mean_and_range(between, 2), f"{ratio:.1f}", mean_and_range(whole, 1)])
     return markdown_table(["model", "strategy", "between steps (ms)", "times DDP's", "whole step (ms)"], rows)
 
@@ -150,7 +153,7 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=3)
     options = parser.parse_args()
     checkouts = {THIS_VERSION: ROOT} | ({options.beside.name: options.beside.resolve()} if options.beside else {})
-    forms = [(DDP, THIS_VERSION), *((GOSSIP, version) for version in checkouts)]
+    forms = [(DDP, THIS_VERSION), (PLAIN, THIS_VERSION), *((GOSSIP, version) for version in checkouts)]
     turns = range(options.turns)
     cases = [{"strategy": strategy, "version": name, "turn": turn} for turn in turns for strategy, name in forms]
     write_report(table(measure_all(cases, lambda case: measure(case, checkouts), options)), options)
