@@ -356,9 +356,11 @@ with replaced(pathlib.Path("b.ckpt")) as half:
 def test_a_signal_reaches_the_worker_that_is_just_being_started(decgan, tmp_path, monkeypatch):
     started = []
 
-    def start(*args, popen=subprocess.Popen, **kwargs):
+    def start(command, *args, popen=subprocess.Popen, **kwargs):
+        if "script.py" not in command:  # the first test of a process also starts tests/interpreters.py
+            return popen(command, *args, **kwargs)
         signal.raise_signal(signal.SIGINT)
-        started.append(popen(*args, **kwargs))
+        started.append(popen(command, *args, **kwargs))
         return started[-1]
 
     monkeypatch.setattr("subprocess.Popen", start)
