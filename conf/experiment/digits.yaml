@@ -8,7 +8,6 @@ defaults:
 steps: 1500
 validate_every_steps: 500
 lr: 2e-3
-lr_scale: 1  # the rate was chosen for these workers
 model:
   ema_decay: 0.99
   penalty_weight: 1.0

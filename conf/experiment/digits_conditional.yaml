@@ -11,7 +11,6 @@ num_classes: 10
 steps: 500
 validate_every_steps: 250
 lr: 8e-3
-lr_scale: 1  # the rate was chosen for these workers
 model:
   ema_decay: 0.99
   generator:

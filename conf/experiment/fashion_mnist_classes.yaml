@@ -8,7 +8,6 @@ batch_size: 64
 steps: 2000
 validate_every_steps: 500
 lr: 5e-4
-lr_scale: 1  # the rate was chosen for these workers
 model:
   ema_decay: 0.998
   generator:

@@ -11,7 +11,6 @@ batch_size: 16
 steps: 12000
 validate_every_steps: 2000
 lr: 2e-3
-lr_scale: 1  # the rate was chosen for these workers
 model:
   ema_decay: 0.995
   generator:

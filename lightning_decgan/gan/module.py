@@ -473,15 +473,14 @@ class DecentralizedGANModule(LightningModule, Objective):
         for name, loss in self._losses.items():
             self.log(name, loss, batch_size=len(real))
 
-    def gossip_lr_power(self, optimizer: Optimizer) -> float | None:
-        """The power of the number of workers that scales an optimizer's steps under gossip; None for the usual one.
+    def gossip_lr_power(self, optimizer: Optimizer) -> float:
+        """The power of the number of workers that scales an optimizer's steps under gossip.
 
-        With SOAP, the full factor helps the generator, and any factor harms the discriminator.
+        With SOAP, the full factor helps the generator, and any factor harms the discriminator. With Adam at a
+        well-chosen learning rate, both learn best without one.
         """
-        if not isinstance(optimizer, OptimisticSOAP):
-            return None
         is_generators = not {*self.generator.parameters()}.isdisjoint(optimizer.param_groups[0]["params"])
-        return 0.5 if is_generators else 0.0
+        return 0.5 if is_generators and isinstance(optimizer, OptimisticSOAP) else 0.0
 
     @property
     def may_skip_steps(self) -> bool:
