@@ -174,6 +174,12 @@ def test_the_gan_module_gives_soap_the_factor_only_on_the_generator(setting, fac
     assert players(setting, gan) == factors
 
 
+@pytest.mark.parametrize(("setting", "factors"), [(None, [1, 1]), ("auto", [4, 4])])
+def test_the_gan_module_gives_adam_no_factor_unless_the_user_declares_it(setting, factors):
+    gan = DecentralizedGANModule(torch.nn.Linear(2, 2), torch.nn.Linear(2, 1), latent_dim=2)
+    assert players(setting, gan) == factors
+
+
 def test_an_unknown_optimizer_keeps_its_rate_and_the_log_says_so_once(worker, caplog):
     one = worker(Unknown)
     with caplog.at_level(logging.WARNING):
