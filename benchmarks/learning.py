@@ -140,16 +140,13 @@ def _race(bits: float, runs: dict[str, list[Result]]) -> list[list[str]]:
 def adam(run: Run) -> str:
     """Return the table of the GANs with Adam. A score is the mean of a run's last third."""
     rows = []
-    forms = [(SINGLE, 1, ""), (GOSSIP, 2, ""), (GOSSIP, 4, "")]
-    studies = ("GAN with Adam", 1000, 1e-3, [*forms, (GOSSIP, 4, "lr_scale=1")]), ("tutorial's GAN", 3000, 2e-4, forms)
-    for task, steps, rate, its_forms in studies:
-        for method, workers, options in its_forms:
-            cases = [case(task, method, workers, steps, rate, seed, options=options) for seed in (1, 2, 3)]
-            if not (results := run(cases)):
+    for task, steps, rate in (("GAN with Adam", 1000, 1e-3), ("tutorial's GAN", 3000, 2e-4)):
+        for method, workers in ((SINGLE, 1), (GOSSIP, 2), (GOSSIP, 4)):
+            if not (results := run([case(task, method, workers, steps, rate, seed) for seed in (1, 2, 3)])):
                 continue
             late = [[score for at, _, score in each["curve"] if at > 2 * steps / 3] for each in results]
             score = mean_and_range([*map(statistics.fmean, late)], 1)
-            rows.append([task, f"{rate:g}", f"{method} {options}", str(workers), score])
+            rows.append([task, f"{rate:g}", method, str(workers), score])
     return markdown_table(["task", "rate", "method", "machines", "score"], rows)
 
 
