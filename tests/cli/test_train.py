@@ -286,6 +286,7 @@ LOSS_SCALING = "trainer.plugins=[{_target_:lightning.pytorch.plugins.MixedPrecis
         (["batch_size=4000"], "data: batch_size=4000 on 2 workers needs at least 8000 training images, found 1438"),
         (["model.schedule=extragradient"], "found schedule='extragradient' with OptimisticAdam"),
         (["optim=adam", "optim.fused=true", "optim.foreach=true"], "`fused` and `foreach` cannot be `True` together"),
+        (["lr_scale=[1]"], "lr_scale must list the discriminator's factor and then the generator's, found [1]"),
         (["strategy.pace=own", "partition=by_label"], "partition must be iid with strategy.pace=own"),
         ([*STRICT_DDP, "model.generator_every_steps=5"], "must be true with model.generator_every_steps=5"),
         ([*STRICT_DDP, "model.schedule=alternating"], "must be true with model.schedule=alternating"),
