@@ -1,10 +1,11 @@
-"""A script without a Trainer that ends by `SystemExit(1)` has failed, like one that raises an error."""
+"""A script that ends by `SystemExit(1)` has failed, like one that raises an error. One that exits with 0 has not."""
 
 import os
 import subprocess
 import sys
 
 import pytest
+import torch
 
 from tests.distributed.workers import free_port
 
@@ -51,6 +52,21 @@ threading._register_atexit(lambda: print("failed:", hasattr(sys, "last_value")))
 with contextlib.suppress(SystemExit):
     sys.exit(1)
 """
+SAVES_AFTER_ITS_EXIT = """
+import sys, torch
+from lightning.pytorch import Trainer
+from lightning.pytorch.demos.boring_classes import BoringModel
+class Exits(BoringModel):
+    def on_train_batch_end(self, *_):
+        if self.global_step == 3:
+            sys.exit(0)
+trainer = Trainer(strategy="decentralized_gossip", accelerator="cpu", max_steps=9, logger=False)
+try:
+    trainer.fit(Exits())
+finally:
+    trainer.save_checkpoint("exited.ckpt")
+    print(f"the workers are {trainer.strategy.reduce(torch.ones(()), reduce_op='sum'):g}")
+"""
 
 
 def run(folder, source, *arguments, workers=1):
@@ -82,3 +98,9 @@ def test_a_fabric_loop_that_exits_with_an_error_has_failed_under_other_launchers
 
 def test_an_exit_that_the_script_catches_is_no_failure(tmp_path):
     assert "failed: False" in run(tmp_path, CATCHES_ITS_EXIT).stdout
+
+
+def test_workers_that_all_exit_from_their_fit_meet_again_in_a_finally_block(tmp_path):
+    ended = run(tmp_path, SAVES_AFTER_ITS_EXIT, workers=2)
+    assert (ended.returncode, ended.stdout.count("the workers are 2")) == (0, 2), ended.stdout + ended.stderr
+    assert torch.load(tmp_path / "exited.ckpt", weights_only=True)["global_step"] == 3
