@@ -137,16 +137,22 @@ def test_sgd_keeps_its_rate(worker):
 
 
 def players(setting, module=None, stored=None, has_sites=False):
-    """Return the factors on the steps of a program with two Adams, among sixteen workers."""
+    """Return the factors on the steps of a program with two Adams, among sixteen workers.
+
+    `stored` stands for a checkpoint: the optimizers read it, and the first one writes it.
+    """
     module = module or torch.nn.ParameterList([torch.ones(1, dtype=torch.float64) for _ in range(2)])
     optimizers = [adam([weight]) for weight in module] if isinstance(module, torch.nn.ParameterList) else None
     optimizers = optimizers or module.configure_optimizers()
     scale = LearningRateScale(setting, declared_power=getattr(module, "gossip_lr_power", lambda optimizer: None))
     with closing(Optimizers(module, optimizers.copy, scale)):
         scale.workers, scale.has_sites = 16, has_sites
+        stored = {} if stored is None else stored
         for optimizer in optimizers:
-            optimizer.param_groups[0].update(stored or {})
-        return [scale.factors(optimizer)[0] for optimizer in optimizers]
+            optimizer.param_groups[0].update(stored)
+        factors = [scale.factors(optimizer)[0] for optimizer in optimizers]
+        stored |= {key: value for key, value in optimizers[0].param_groups[0].items() if key.startswith("gossip_")}
+        return factors
 
 
 @pytest.mark.parametrize(("setting", "factors"), [(None, [2, 2]), ("auto", [4, 4]), ([1, "auto"], [1, 4]), (3, [3, 3])])
@@ -156,6 +162,12 @@ def test_several_optimizers_get_a_lower_power_unless_the_user_declares_more(sett
 
 def test_several_optimizers_that_have_trained_with_the_full_factor_keep_it():
     assert players(None, stored={"gossip_lr_scale": "auto"}) == [4, 4]
+
+
+def test_several_optimizers_keep_the_full_factor_that_a_resume_has_given_them():
+    stored = {}
+    factors = [players(setting, stored=stored) for setting in (None, None, "auto", None)]
+    assert factors == [[2, 2], [2, 2], [4, 4], [4, 4]]
 
 
 @pytest.mark.parametrize(("setting", "factors"), [(None, [1, 1]), ("auto", [4, 4])])

@@ -52,7 +52,7 @@ Its value is `"rising"` at first and then `"auto"`, or 1 for an optimizer that h
 """
 
 DEFAULT_KEY = "gossip_lr_default"
-"""A key beside it, which is true if the optimizer has begun with the default factor, and not with `"auto"`."""
+"""A key beside it, which is true if the optimizer has begun with the default factor, and has never had `"auto"`."""
 
 _LOG_RATIO = 1.2  # the factor is logged again when it has grown or shrunk by this ratio
 _DAMPED = (
@@ -211,9 +211,7 @@ class LearningRateScale:
 
     def _power(self, optimizer: Optimizer) -> float:
         """Return the power of N that is the factor on an optimizer's normalized steps."""
-        if self._setting is not None or not optimizer.param_groups[0].get(DEFAULT_KEY):
-            return FULL_POWER
-        if len(self.optimizers()) <= 1:
+        if not optimizer.param_groups[0].get(DEFAULT_KEY) or len(self.optimizers()) <= 1:
             return FULL_POWER
         if self.has_sites:
             return 0.0
@@ -252,7 +250,9 @@ class LearningRateScale:
         group = optimizer.param_groups[0]
         if GROUP_KEY not in group:
             group[GROUP_KEY] = 1 if any(map(_has_stepped, optimizer.state.values())) else "rising"
-            group[DEFAULT_KEY] = self._setting is None
+            group[DEFAULT_KEY] = True
+        if self._setting is not None:
+            group[DEFAULT_KEY] = False
         # The end of the rise is stored, because a plain loop that resumes may count its steps from zero again.
         has_risen = group[GROUP_KEY] == "rising" and self.steps >= RISING_STEPS
         if has_risen or (group[GROUP_KEY] == 1 and self._setting is not None):
