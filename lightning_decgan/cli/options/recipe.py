@@ -102,7 +102,6 @@ def choose(
         "steps": steps,
         **({"optim": SOAP} if optim == SOAP else {}),  # any other is typed, or the configuration's default
         "lr": preset.lr,
-        "lr_scale": 1,  # the presets' rates were chosen with gossip
         "lr_schedule": preset.options.get("lr_schedule", "linear"),
         "data.num_workers": _loaders_for(folder.images * channels * image_size**2, cores // workers, gpus),
         "data.validation_fraction": 0.1 if folder.images < 100_000 else 0.01,  # each validation reads all of them
