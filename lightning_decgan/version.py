@@ -1,3 +1,3 @@
 """The version of this package. The build reads it from here too (`tool.hatch.version` in pyproject.toml)."""
 
-__version__ = "0.10.0"
+__version__ = "0.12.0"

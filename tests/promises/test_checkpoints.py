@@ -16,7 +16,7 @@ from tests.distributed.workers import run_cases
 from tests.promises.write_files import CHECKPOINTS, LAST_STEP, Regression, fit
 from tests.simulation.runners import simulated
 
-FORMAT_4 = "eadcbcb", "01ea6f9", "aad3d2e", "1afada0a", "c69dc766", "8d4fac33", "b7f05407", "782cf10d"
+FORMAT_4 = "eadcbcb", "01ea6f9", "aad3d2e", "1afada0a", "c69dc766", "8d4fac33", "b7f05407", "782cf10d", "b2af0841"
 CASES = [
     ("830b7e6", "epoch_end"), ("830b7e6", "int8"), ("830b7e6", "power_gossip"),
     *itertools.product(FORMAT_4, ("epoch_end", "sparse")),
