@@ -14,7 +14,8 @@ OVERLAYS := .venv-overlays
 # The oldest Lightning and one between.
 OLD_LIGHTNINGS := lightning-2.1.0 pytorch_lightning-2.2.5
 OLD_TORCH := 2.6.0
-OLD_PYTHON := 3.11
+# The Python of Ubuntu 24.04. Later ones of 3.12 have mended faults that its users still meet.
+OLD_PYTHON := 3.12.3
 OLD_VENV := .venv-torch-$(OLD_TORCH)
 # The two tiers. Workers take the files in order, so the short ones come last and even out the end.
 QUICK := tests/core tests/unit lightning_decgan
@@ -62,7 +63,7 @@ $(OLD_VENV)/.ready: pyproject.toml constraints.txt
 	if command -v micromamba; then \
 		micromamba create --yes --quiet --prefix $(CURDIR)/$(@D) --channel conda-forge --no-pyc \
 			python=$(OLD_PYTHON) pip "pytorch=$(OLD_TORCH)=cpu*"; \
-	else python$(OLD_PYTHON) -m venv $(@D); fi
+	else python$(basename $(OLD_PYTHON)) -m venv $(@D); fi
 	grep -vE '^(torch|sympy|triton|nvidia-.*)==' constraints.txt > $(@D)/constraints.txt
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile -c $(@D)/constraints.txt \
 		torch==$(OLD_TORCH) -e ".[onnx]" pytest pytest-timeout greenlet

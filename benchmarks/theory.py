@@ -99,8 +99,8 @@ def predict(
     workers, n, size = topology.workers, problem.offsets.size, len(L)
     assert topology.period is not None, "a random graph has no single prediction"
     mixing = [np.eye(size) for _ in range(topology.period)]
-    for round, V in enumerate(mixing):
-        V[:n, :n] = np.kron(topology.mixing_matrix(round), np.eye(2))
+    for round_number, V in enumerate(mixing):
+        V[:n, :n] = np.kron(topology.mixing_matrix(round_number), np.eye(2))
     average = np.kron(np.ones((1, workers)) / workers, np.eye(2))
     residual = np.hstack([problem.operators.mean(0) @ average, np.zeros((2, size - n))])
     residual[:, -1] = problem.offsets.mean(0)
@@ -109,8 +109,8 @@ def predict(
     P, Q = np.outer(state, state), sigma**2 * B @ B.T
     for step in itertools.count():
         P = L @ P @ L.T + Q
-        for round in range(step * rounds, (step + 1) * rounds):
-            V = mixing[round % topology.period]
+        for round_number in range(step * rounds, (step + 1) * rounds):
+            V = mixing[round_number % topology.period]
             P = V @ P @ V.T
         anchors = P[:n, :n]
         distance = np.trace(anchors) / workers - np.trace(average @ anchors @ average.T)
@@ -136,8 +136,8 @@ def simulate(
             x = x - h * gradient(x - h * gradient(x))
         else:
             x = x - h * gradient(x)
-        for round in range(step * rounds, (step + 1) * rounds):
-            x = topology.mixing_matrix(round) @ x
+        for round_number in range(step * rounds, (step + 1) * rounds):
+            x = topology.mixing_matrix(round_number) @ x
         mean = x.mean(-2)
         distance = np.square(x - mean[..., None, :]).sum(-1).mean()
         yield float(problem.residual(mean).mean()), float(distance)

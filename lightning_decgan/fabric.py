@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from functools import cache, partial, wraps
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, override
 
 import fsspec
 import torch
@@ -21,7 +21,6 @@ from torch.nn import Module, ModuleList
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
-from typing_extensions import override
 
 from lightning_decgan.compat.ddp_options import OPTIONS_OF_DDP, follow_options, ignore_comm_hook
 from lightning_decgan.compat.exits import watch_exits

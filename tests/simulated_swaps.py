@@ -33,7 +33,7 @@ class SimulatedSwaps:
         self._worker, self._queues = worker, queues
         self.speed: Speed | None = None
 
-    def begin(self, round: int, neighbors: Iterable[int]) -> list[int]:
+    def begin(self, round_number: int, neighbors: Iterable[int]) -> list[int]:
         """All neighbours take part."""
         return list(neighbors)
 

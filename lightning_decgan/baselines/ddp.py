@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import time
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
-from typing_extensions import override
 
 from lightning_decgan.baselines.metering import Traffic, metered_groups
 from lightning_decgan.compat.lightning_api import DDPStrategy, _register_ddp_comm_hook

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed as dist
@@ -11,7 +11,6 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.nn.utils import parameters_to_vector
 from torch.optim import SGD, Optimizer
-from typing_extensions import override
 
 from lightning_decgan.baselines.ddp import DDP
 from lightning_decgan.baselines.metering import Traffic

@@ -6,7 +6,7 @@ can differ between workers and abort the run. So here it runs once for each pass
 """
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
@@ -14,7 +14,6 @@ from torch.distributed import GradBucket
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
-from typing_extensions import override
 
 from lightning_decgan.baselines.ddp import DDP
 from lightning_decgan.utils.checks import check_integer

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_decgan.callbacks.batches import find_callback
 from lightning_decgan.callbacks.fidelity import FidelityCallback, has_same_network_as_first_release, is_mirrored

@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -40,7 +40,7 @@ _MOST_NAME_LETTERS = 80  # a longer name would widen every row of a picture
 REAL, LEGEND = "real.png", "legend.txt"
 """Beside the grids: the sheet of real images, and the names for which pictures have numbers."""
 
-Sampler: TypeAlias = Callable[[LightningModule, int], Tensor]
+type Sampler = Callable[[LightningModule, int], Tensor]
 """`sample(pl_module, n) -> (n, C, H, W)` with values in [-1, 1]."""
 
 

@@ -7,48 +7,23 @@ exit code. So this module sets it when such an exception leaves the script's out
 
 from __future__ import annotations
 
-import gc
 import sys
 from functools import cache
 from threading import current_thread, main_thread
 
 
-def _note(code: object) -> None:
-    if code not in (None, 0):
-        sys.last_value = SystemExit(code)
+def _see_unwinding(_code: object, _offset: int, error: BaseException) -> None:
+    if not isinstance(error, SystemExit) or error.code in (None, 0):
+        return
+    if sys._getframe(1).f_back is None and current_thread() is main_thread():
+        sys.last_value = SystemExit(error.code)
 
 
-if sys.version_info >= (3, 12):
-
-    def _see_unwinding(_code: object, _offset: int, error: BaseException) -> None:
-        if isinstance(error, SystemExit) and sys._getframe(1).f_back is None and current_thread() is main_thread():
-            _note(error.code)
-
-    @cache
-    def watch_exits() -> None:
-        """From now on, let an exit with a code other than 0 set `sys.last_value`. Only exceptions cost any time."""
-        monitoring = sys.monitoring
-        tool = next(number for number in (4, 3, 5, 2, 1, 0) if monitoring.get_tool(number) is None)  # unreserved first
-        monitoring.use_tool_id(tool, "lightning_decgan")
-        monitoring.register_callback(tool, monitoring.events.PY_UNWIND, _see_unwinding)
-        monitoring.set_events(tool, monitoring.events.PY_UNWIND)
-
-else:
-
-    @cache
-    def watch_exits() -> None:
-        """Do the same without `sys.monitoring`, by replacing `SystemExit.code` behind the class's read-only mapping."""
-        (attributes,) = gc.get_referents(vars(SystemExit))
-        slot = attributes["code"]
-
-        def read(error: SystemExit) -> object:
-            if sys._getframe().f_back is None:  # no Python code asks, so the script has not caught this exception
-                _note(slot.__get__(error))
-            return slot.__get__(error)
-
-        def exit_with_instance(code: object = None, /) -> None:  # the original hands the interpreter a bare code
-            raise SystemExit(code)
-
-        attributes["code"] = property(read, slot.__set__)
-        sys._clear_type_cache()
-        sys.exit = exit_with_instance
+@cache
+def watch_exits() -> None:
+    """From now on, let an exit with a code other than 0 set `sys.last_value`. Only exceptions cost any time."""
+    monitoring = sys.monitoring
+    tool = next(number for number in (4, 3, 5, 2, 1, 0) if monitoring.get_tool(number) is None)  # unreserved first
+    monitoring.use_tool_id(tool, "lightning_decgan")
+    monitoring.register_callback(tool, monitoring.events.PY_UNWIND, _see_unwinding)
+    monitoring.set_events(tool, monitoring.events.PY_UNWIND)

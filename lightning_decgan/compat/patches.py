@@ -2,9 +2,8 @@
 
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
-Python's code is not compared: `exits.py` replaces `sys.exit` and `SystemExit.code` in Python 3.11,
-`strategy/signals/requeue.py` wraps `Process.start`, and `cli/commands/train.py` turns off a check of argparse.
-`cli/comparing/protection.py` wraps `open`.
+Python's code is not compared: `strategy/signals/requeue.py` wraps `Process.start`, `cli/commands/train.py` turns off a
+check of argparse, and `cli/comparing/protection.py` wraps `open`.
 """
 
 from __future__ import annotations

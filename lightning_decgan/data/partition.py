@@ -7,23 +7,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, get_args, override
 
 import numpy as np
 import numpy.typing as npt
 from torch.utils.data import DistributedSampler
-from typing_extensions import override
 
 from lightning_decgan.utils.checks import check_choice
 
-Partition: TypeAlias = Literal["iid", "by_label", "dirichlet"]
-Shard: TypeAlias = npt.NDArray[np.int64]
+type Partition = Literal["iid", "by_label", "dirichlet"]
+type Shard = npt.NDArray[np.int64]
 """Positions of images."""
 
 
 def check_partition(partition: str, alpha: float | None) -> None:
     """Raise a ValueError for a partition that does not exist, or an alpha that is out of range or has no effect."""
-    check_choice("partition", partition, get_args(Partition))
+    check_choice("partition", partition, get_args(Partition.__value__))
     if alpha is None:
         return
     if partition != "dirichlet":

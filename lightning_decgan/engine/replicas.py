@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -32,7 +32,6 @@ from lightning_decgan.utils.casting import as_bytes
 from lightning_decgan.utils.checksum import checksum
 
 _log = logging.getLogger("lightning_decgan")
-_T = TypeVar("_T")
 
 END_OF_STEP = "the end of a step"
 """The meeting of a group that follows its optimizers' steps."""
@@ -75,10 +74,10 @@ class Replicas:
             if self._were_apart:
                 self._repair([True] * self._group.size, with_optimizers=not self._steps)
 
-    def end_step(self, value: _T) -> _T:
+    def end_step[T](self, value: T) -> T:
         """Wait until all members have stepped, mend those that have missed a step, and return the leader's `value`."""
         self._steps += 1
-        reports: list[tuple[int, _T]] = self._group.gather(END_OF_STEP, lambda: (self._gradients.missed_steps, value))
+        reports: list[tuple[int, T]] = self._group.gather(END_OF_STEP, lambda: (self._gradients.missed_steps, value))
         missed = [steps for steps, _ in reports]
         self._gradients.missed_steps = 0
         self._gradients.end_step()
@@ -87,7 +86,7 @@ class Replicas:
         _, leaders_value = reports[0]
         return leaders_value
 
-    def broadcast(self, what: str, value: _T, with_buffers: bool = False) -> _T:
+    def broadcast[T](self, what: str, value: T, with_buffers: bool = False) -> T:
         """Give the followers what the leader's gossip has changed, and return the leader's `value`."""
         group = self._group
         gossiper = self._gossiper

@@ -8,7 +8,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import torch.nn.functional as F
 from torch import Tensor
@@ -126,7 +126,7 @@ LOSSES: dict[str, GANLoss] = {
     "relativistic_pairing": RelativisticPairing(),
 }
 
-LossSpec: TypeAlias = str | GANLoss | tuple[Callable[[Tensor, Tensor], Tensor], Callable[[Tensor], Tensor]]
+type LossSpec = str | GANLoss | tuple[Callable[[Tensor, Tensor], Tensor], Callable[[Tensor], Tensor]]
 
 
 def get_loss(loss: LossSpec) -> GANLoss:

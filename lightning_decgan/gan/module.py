@@ -12,14 +12,13 @@ import re
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Self, TypeAlias
+from typing import Any, Self, override
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
-from typing_extensions import override
 
 from lightning_decgan.compat.lightning_api import LightningModule, OptimizerLRScheduler, show_in_progress_bar
 from lightning_decgan.data import ImageDataModule, ImageFolderDataModule
@@ -51,7 +50,7 @@ from lightning_decgan.malloc import keep_freed_memory
 from lightning_decgan.optim import OptimisticAdam, OptimisticSOAP, get_optimizer
 from lightning_decgan.utils.checks import check_choice, check_integer, check_number
 
-PenaltySpec: TypeAlias = str | Penalty | LazyPenalty
+type PenaltySpec = str | Penalty | LazyPenalty
 
 SCHEDULES = {
     "simultaneous": simultaneous_step,

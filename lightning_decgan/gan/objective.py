@@ -6,11 +6,10 @@ import functools
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
 from lightning_decgan.gan.augment import DiffAugment
 from lightning_decgan.gan.batches import check_inputs, class_labels, real_samples

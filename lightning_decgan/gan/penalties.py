@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -18,8 +17,8 @@ from torch import Tensor
 from lightning_decgan.gan.sampling import full_precision
 from lightning_decgan.utils.checks import check_integer, check_number
 
-Discriminator: TypeAlias = Callable[[Tensor], Tensor]
-Penalty: TypeAlias = Callable[[Discriminator, Tensor, Tensor], Tensor]
+type Discriminator = Callable[[Tensor], Tensor]
+type Penalty = Callable[[Discriminator, Tensor, Tensor], Tensor]
 
 
 def r1(discriminator: Discriminator, real: Tensor, fake: Tensor | None = None) -> Tensor:

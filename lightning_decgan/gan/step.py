@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 import torch._functorch.config as functorch_config
@@ -23,7 +23,7 @@ from lightning_decgan.gan.calls import call_discriminator
 from lightning_decgan.gan.penalties import mean_square, twice_differentiable
 from lightning_decgan.gan.sampling import full_precision
 
-Losses: TypeAlias = dict[str, Tensor]
+type Losses = dict[str, Tensor]
 """Detached scalars: ``d_loss`` (without the penalty), ``g_loss``, ``penalty``, and mean logits ``d_real``, ``d_fake``.
 
 What a step has not computed is missing. ``paired_loss`` is there if the game has one, and is no part of ``g_loss``."""

@@ -7,7 +7,7 @@ import io
 import warnings
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from lightning_decgan.utils.casting import as_bytes
 from lightning_decgan.utils.files import cache_folder, write_bytes_atomically
 
-Tensors: TypeAlias = dict[str, Tensor]
+type Tensors = dict[str, Tensor]
 
 
 def digest(*parts: object) -> str:

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
 
 from lightning_decgan.utils.casting import convert
 
-Matrices: TypeAlias = Sequence[Tensor | None]
+type Matrices = Sequence[Tensor | None]
 """A square matrix for each side of a tensor; None for a side that is not rotated."""
 
 _WITHOUT_EIGH = ("mps",)  # the CPU decomposes for these devices

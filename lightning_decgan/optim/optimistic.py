@@ -12,7 +12,7 @@ added; and whatever is written into a live parameter moves its anchor along.
 import copy
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias, overload
+from typing import Any, overload
 
 import torch
 from torch import Tensor
@@ -20,7 +20,7 @@ from torch.optim.optimizer import Optimizer
 
 from lightning_decgan.utils.checks import check_number
 
-TensorList: TypeAlias = list[Tensor] | tuple[Tensor, ...]
+type TensorList = list[Tensor] | tuple[Tensor, ...]
 
 _VALID = {
     "lr": "[0, inf)",

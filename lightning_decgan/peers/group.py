@@ -20,7 +20,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, cast
 
 import numpy as np
 import torch
@@ -34,8 +34,6 @@ from lightning_decgan.peers.protocols.objects import pack, unpack, unpickle
 from lightning_decgan.peers.protocols.transfer import check_not_over
 from lightning_decgan.peers.transport.local import LocalBackend
 from lightning_decgan.utils.casting import flattened
-
-_T = TypeVar("_T")
 
 _SLOT_BYTES, _LENGTH_BYTES = 1024, 8  # what is longer than a slot takes a second collective
 _CPU = torch.device("cpu")
@@ -131,7 +129,7 @@ class Group:
 
     # ---- meetings ----
 
-    def gather(self, what: str, value: _T | Callable[[], _T], is_patient: bool = False) -> list[_T]:
+    def gather[T](self, what: str, value: T | Callable[[], T], is_patient: bool = False) -> list[T]:
         """Meet the other members, and return the value of each. Those of the others have been through JSON.
 
         Args:
@@ -153,12 +151,12 @@ class Group:
                 places = zip(self.workers, calls, strict=True)
                 self._break(", and ".join(f"worker {worker} is at {call.what}" for worker, call in places))
 
-    def decide(self, what: str, decide: Callable[[], _T], /) -> _T:
+    def decide[T](self, what: str, decide: Callable[[], T], /) -> T:
         """Let the leader call `decide`, which may wait for other machines, and return its result on all members."""
         self._send_answers()
         return self.gather(what, decide() if self.is_leader else None, is_patient=True)[0]  # type: ignore[return-value]
 
-    def ask(self, what: str, answer: Callable[[], _T], /) -> _T:
+    def ask[T](self, what: str, answer: Callable[[], T], /) -> T:
         """Like `decide`, for the questions before a batch, whose usual answer is no. Those take one meeting together.
 
         After a false answer the leader goes on at once, and sends it with the next true one or before its next meeting.
@@ -178,7 +176,7 @@ class Group:
         leaders = self._received.popleft()
         if leaders.what != what:
             self._break(f"worker {self.workers[0]} is at {leaders.what}, and worker {self._mesh.worker} is at {what}")
-        return cast(_T, leaders.value)
+        return cast(T, leaders.value)
 
     def _send_answers(self) -> None:
         answers = self._unsent
@@ -220,7 +218,7 @@ class Group:
         """Replace tensors with those of the member `source`."""
         self._in_buckets(tensors, lambda backend, flat, check: backend.broadcast(flat.view(torch.uint8), source, check))
 
-    def share(self, what: str, state: _T | None, source: int = 0, device: torch.device = _CPU) -> _T:
+    def share[T](self, what: str, state: T | None, source: int = 0, device: torch.device = _CPU) -> T:
         """Return the source's plain values and tensors on all members. The others get them in main memory.
 
         Within one site, other objects are shared too. The tensors within those go to `device`.
@@ -379,7 +377,7 @@ def _dense_tensors(state: Any) -> list[Tensor]:
     return [*dict.fromkeys(leaf for leaf in leaves if not leaf.is_quantized)]
 
 
-def _replaced(state: _T, tensors: Sequence[Tensor], device: str) -> _T:
+def _replaced[T](state: T, tensors: Sequence[Tensor], device: str) -> T:
     """Return a copy of nested containers, with an empty tensor on `device` in the place of each of these tensors."""
     empty = {id(tensor): torch.empty(tensor.shape, dtype=tensor.dtype, device=device) for tensor in tensors}
     return copy.deepcopy(state, empty)

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from omegaconf import OmegaConf
@@ -37,7 +37,7 @@ from lightning_decgan.runs.race import Validation, describe_network
 from lightning_decgan.topology import TOPOLOGIES, Topology, build_topology
 from lightning_decgan.utils.errors import UsageError
 
-Metrics: TypeAlias = dict[str, dict[int, float]]
+type Metrics = dict[str, dict[int, float]]
 """Logged values, by their name and by the number of batches that were trained before them."""
 
 SILENT_SECONDS = 900.0

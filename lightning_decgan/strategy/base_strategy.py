@@ -6,11 +6,10 @@ import os
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_decgan.compat.lightning_api import (
     DDPStrategy,
@@ -28,7 +27,6 @@ from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
 from lightning_decgan.utils.checks import check_integer
 
-_T = TypeVar("_T")
 # In these hooks, scripts usually compute how many steps the training will have.
 _PLANNING_HOOKS = ("setup", "configure_optimizers", "on_fit_start", "on_train_start")
 _OWN_FOLDER = "<each machine keeps its own folder>"
@@ -280,7 +278,7 @@ class WorkerStrategy(DDPStrategy):
         return self.run.gather_values(value, what)
 
     @override
-    def broadcast(self, obj: _T, src: int = 0) -> _T:
+    def broadcast[T](self, obj: T, src: int = 0) -> T:
         if self._peers is None or self._peers.collectives.is_alone:
             return obj
         # All workers send their objects, in case that the source is lost. Between sites only the source may.

@@ -18,13 +18,12 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from multiprocessing import connection
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 import torch
 import torch.multiprocessing as mp
 import torch.nn.utils.parametrize as parametrize
 from torch.nn import Module, Parameter
-from typing_extensions import override
 
 from lightning_decgan.compat.lightning_api import (
     CPUAccelerator,

@@ -116,9 +116,9 @@ class Topology(ABC):
         Source: Boyd, Ghosh, Prabhakar, Shah, "Randomized gossip algorithms", IEEE Trans. Inf. Theory 2006.
         """
         if self.period is None:
-            draws = (self.mixing_matrix(round) for round in range(_DRAWS))
+            draws = (self.mixing_matrix(round_number) for round_number in range(_DRAWS))
             return mixing.mean_square_rate(reduce(np.add, (draw @ draw for draw in draws)) / _DRAWS)
-        return mixing.repeating_rate([self.mixing_matrix(round) for round in range(self.period)])
+        return mixing.repeating_rate([self.mixing_matrix(round_number) for round_number in range(self.period)])
 
     def spectral_gap(self) -> float:
         """``1 - max(|lambda_2|, |lambda_N|)`` of W; in general one minus the `consensus_rate`."""
@@ -144,12 +144,16 @@ class Topology(ABC):
             return 0
         if self.period is None or self.period == 1:
             return mixing.rounds_from_rate(rate, tolerance)
-        return mixing.rounds_of_schedule([self.mixing_matrix(round) for round in range(self.period)], tolerance)
+        return mixing.rounds_of_schedule(
+            [self.mixing_matrix(round_number) for round_number in range(self.period)], tolerance
+        )
 
     def describe(self) -> str:
         """One line that differs if two workers have different topologies: a digest of all weights."""
         rounds = range(self.period or 16)
-        weights = [sorted(self.weights(worker, round).items()) for round in rounds for worker in self.members]
+        weights = [
+            sorted(self.weights(worker, round_number).items()) for round_number in rounds for worker in self.members
+        ]
         return f"{self.name}(workers={self.workers}) {hashlib.sha256(repr(weights).encode()).hexdigest()[:16]}"
 
     def __repr__(self) -> str:

@@ -161,15 +161,15 @@ class MatrixTopology(Topology):
 def _check_own_class(topology: Topology) -> None:
     """Raise unless a user's own class keeps the mean and brings workers to agreement."""
     name = f"topology {topology.name}"
-    for round in range(topology.period or 16):
+    for round_number in range(topology.period or 16):
         for worker in topology.members:
-            neighbors, weights = topology.neighbors(worker, round), topology.weights(worker, round)
+            neighbors, weights = topology.neighbors(worker, round_number), topology.weights(worker, round_number)
             if set(neighbors) != set(weights) or not set(neighbors) <= set(topology.members) - {worker}:
                 raise ValueError(
                     f"{name} must have other workers as neighbours, each with a weight, found {neighbors} with the"
-                    f" weights {weights} for worker {worker} in round {round}"
+                    f" weights {weights} for worker {worker} in round {round_number}"
                 )
-        _check_mixing(f"{name}, round {round},", topology.mixing_matrix(round), 0.0)
+        _check_mixing(f"{name}, round {round_number},", topology.mixing_matrix(round_number), 0.0)
     _check_agreement(name, topology)
 
 

@@ -95,6 +95,6 @@ def _what_is_left(topology: Topology, members: list[int]) -> Topology:
     import networkx as nx
 
     graph: nx.Graph[int] = nx.cycle_graph(members)
-    for round in range(topology.period or 0):  # random draws have no lasting edges, so they leave only the ring
-        graph.add_edges_from(topology.graph(round).subgraph(members).edges)
+    for round_number in range(topology.period or 0):  # random draws have no lasting edges, so they leave only the ring
+        graph.add_edges_from(topology.graph(round_number).subgraph(members).edges)
     return _Substitute(nx.relabel_nodes(graph, {member: place for place, member in enumerate(members)}))

@@ -7,8 +7,7 @@ import os
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-
-from typing_extensions import override
+from typing import override
 
 COLUMNS = 100
 

@@ -97,8 +97,8 @@ def _reference(topology: str, rounds: int, overlap: bool, steps: int) -> np.ndar
         u = LR * np.stack([_gradient(z[worker], worker) for worker in range(WORKERS)])
         x = mixed - u
         mixed = x
-        for round in range(k * rounds, (k + 1) * rounds):
-            mixed = schedule.mixing_matrix(round) @ mixed
+        for round_number in range(k * rounds, (k + 1) * rounds):
+            mixed = schedule.mixing_matrix(round_number) @ mixed
         live.append((x if overlap else mixed) - u)
     return np.stack(live)
 

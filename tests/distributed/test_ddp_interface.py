@@ -97,7 +97,9 @@ def questions(module, folder):
         "all_gather in a group": lambda: strategy.all_gather(own, alone[rank]),
         "broadcast": lambda: [strategy.broadcast([rank, own, Path("a")], source) for source in (0, 1)],
         "broadcast leaves its argument": lambda: (strategy.broadcast(kept) is kept, kept),
-        "reduce_boolean_decision": lambda: [strategy.reduce_boolean_decision(rank == 0, all) for all in (True, False)],
+        "reduce_boolean_decision": lambda: [
+            strategy.reduce_boolean_decision(rank == 0, each) for each in (True, False)
+        ],
         "barrier": lambda: (strategy.barrier(), strategy.barrier("a name")),
         "model": lambda: (model.module is module, model.device_ids, model.training, len([*model.parameters()])),
         "model called": lambda: model(torch.ones(32)).shape,

@@ -68,8 +68,8 @@ class Workers:
 
     def _watch(self, worker, post):
         def watched(neighbor, head, payload):
-            round = self.exchanges[worker]._links[neighbor].posted.number
-            self.sent[round, min(worker, neighbor), max(worker, neighbor)].append(len(payload))
+            round_number = self.exchanges[worker]._links[neighbor].posted.number
+            self.sent[round_number, min(worker, neighbor), max(worker, neighbor)].append(len(payload))
             return post(neighbor, head, payload)
 
         return watched
@@ -162,7 +162,9 @@ def test_max_mbit_neither_limits_nor_counts_messages_within_a_machine(spec) -> N
     for worker, swaps in enumerate(capped.swaps):
         swaps.is_local = lambda neighbor, worker=worker: neighbor // 2 == worker // 2
     capped.gossip(20, FAST)
-    last = [(high, sizes[0]) for (round, low, high), sizes in capped.sent.items() if round >= 18 and not low]
+    last = [
+        (high, sizes[0]) for (round_number, low, high), sizes in capped.sent.items() if round_number >= 18 and not low
+    ]
     assert min(size for neighbor, size in last if neighbor == 1) > 8 * SIZE
     assert 0.3e6 < 8 * sum(size for neighbor, size in last if neighbor != 1) / (2 * STEP) < 0.5e6
 

@@ -132,7 +132,7 @@ def test_a_caller_that_has_waited_in_vain_is_not_said_to_lack_the_key(first, cap
 
 
 def test_asyncio_says_nothing_when_a_worker_dies_before_a_large_message(first, caplog, monkeypatch):
-    # In older Pythons, such as 3.11, TLS does not notice at once that the connection below it has ended.
+    # In older Pythons TLS does not notice at once that the connection below it has ended.
     monkeypatch.setattr(asyncio.sslproto._SSLProtocolTransport, "is_closing", lambda transport: transport._closed)
 
     async def call_and_wait():

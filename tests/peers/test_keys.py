@@ -100,16 +100,16 @@ def _average_among_strangers(peers, attacked):
     if attacked and mesh.worker == 1:
         addresses = [("127.0.0.1", row.endpoint.port) for row in mesh.view.rows.values()]
         attack = ThreadPoolExecutor().submit(attack_ports, addresses, guess(KEY))  # as if it had listened in
-    most_files = round = 0
-    while any(collectives.gather_values("more", round < 300 or bool(attack and not attack.done())).values()):
+    most_files = round_number = 0
+    while any(collectives.gather_values("more", round_number < 300 or bool(attack and not attack.done())).values()):
         for _ in range(10):
-            for other in swaps.begin(round, others):
+            for other in swaps.begin(round_number, others):
                 swaps.post(other, [], value.view(torch.uint8).clone())
             arrived = [swaps.take(other).payload.view(torch.float64) for other in others]
-            if round < 300:
+            if round_number < 300:
                 value += sum((its - value) / 3 for its in arrived)
                 value += torch.randn(1000, generator=draw, dtype=torch.float64)
-            round += 1
+            round_number += 1
         most_files = max(most_files, len(os.listdir("/dev/fd")))
     if attack:
         attack.result()  # raises what has ended it early

@@ -67,8 +67,8 @@ def test_a_swap_is_kept_until_there_is_a_model_and_then_must_fit_it(pair, has_po
     monkeypatch.setattr(limits, "_SWAP_EXTRA_BYTES", 0)
     sender, receiver = pair
 
-    def post(peers, round, size_bytes):
-        for other in peers.swaps.begin(round, [1 - peers.mesh.worker]):
+    def post(peers, round_number, size_bytes):
+        for other in peers.swaps.begin(round_number, [1 - peers.mesh.worker]):
             peers.swaps.post(other, [], torch.ones(size_bytes, dtype=torch.uint8))
             assert peers.mesh.ask(other, "ping", None, SECONDS, Lane.SWAPS)
 

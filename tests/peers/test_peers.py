@@ -95,11 +95,11 @@ def _gossip(peers, seed):
     value, taken = torch.full((10_000,), float(2**mesh.worker), dtype=torch.float64), 0
     for phase in range(8):
         orders = [schedule.sample(range(4), 4) for _ in range(60)]
-        for round, order in enumerate(orders[: draw.randint(40, 60)], start=60 * phase):
+        for round_number, order in enumerate(orders[: draw.randint(40, 60)], start=60 * phase):
             time.sleep(draw.random() * 0.002)
             neighbor = order[order.index(mesh.worker) ^ 1]
             # Now and then this worker thinks that it has no neighbour in this round.
-            for partner in swaps.begin(round, [neighbor] if draw.random() < 0.9 else []):
+            for partner in swaps.begin(round_number, [neighbor] if draw.random() < 0.9 else []):
                 swaps.post(partner, [], value.view(torch.uint8).clone())
                 if (arrived := swaps.take(partner)) is not None:
                     taken += 1
@@ -122,15 +122,15 @@ def test_swaps_keep_the_mean_whoever_leaves_rounds_out(network, seed):
 
 def _swap_while_links_break(peers):
     mesh, swaps, draw, taken = peers.mesh, peers.swaps, random.Random(peers.mesh.worker), 0
-    for round in range(400):
-        if round < 300 and draw.random() < 0.03:
+    for round_number in range(400):
+        if round_number < 300 and draw.random() < 0.03:
             mesh.later(draw.random() * 0.002, lambda: cut(mesh, 1 - mesh.worker))
         time.sleep(0.002)
-        for partner in swaps.begin(round, [1 - mesh.worker]):
-            swaps.post(partner, [round], torch.zeros(100_000, dtype=torch.uint8))
+        for partner in swaps.begin(round_number, [1 - mesh.worker]):
+            swaps.post(partner, [round_number], torch.zeros(100_000, dtype=torch.uint8))
             if (arrived := swaps.take(partner)) is not None:
-                assert arrived.head == [round]
-                taken = round
+                assert arrived.head == [round_number]
+                taken = round_number
     return taken, who_is_there(peers)
 
 
@@ -141,8 +141,8 @@ def test_two_workers_whose_connection_breaks_call_again_and_swap_on():
 def _uneven(peers):
     """Worker 0 has fewer rounds than its neighbour and waits for it in a collective."""
     other, refused = 1 - peers.mesh.worker, 0
-    for round in range(6 - other):
-        peers.swaps.begin(round, [other])
+    for round_number in range(6 - other):
+        peers.swaps.begin(round_number, [other])
         peers.swaps.post(other, [], torch.zeros(8, dtype=torch.uint8))
         refused += peers.swaps.take(other) is None
     who_is_there(peers)
@@ -315,9 +315,9 @@ def test_a_mesh_that_is_closed_leaves_no_thread_and_no_socket():
 def _swap_through_a_third(peers):
     other, own = 3 - peers.mesh.worker, torch.full((300_000,), peers.mesh.worker, dtype=torch.uint8)
     found = []
-    for round in range(20 * (peers.mesh.worker > 0)):
-        assert peers.swaps.begin(round, [other]) == [other]
-        peers.swaps.post(other, [round], own)
+    for round_number in range(20 * (peers.mesh.worker > 0)):
+        assert peers.swaps.begin(round_number, [other]) == [other]
+        peers.swaps.post(other, [round_number], own)
         arrived = peers.swaps.take(other)
         found.append((arrived.head[0], set(arrived.payload.tolist())))
     who_is_there(peers)
@@ -326,7 +326,11 @@ def _swap_through_a_third(peers):
 
 def test_two_that_cannot_reach_each_other_swap_through_a_third():
     answers = run_peers(3, _swap_through_a_third, apart=(1, 2))
-    assert answers == {0: [], 1: [(round, {2}) for round in range(20)], 2: [(round, {1}) for round in range(20)]}
+    assert answers == {
+        0: [],
+        1: [(round_number, {2}) for round_number in range(20)],
+        2: [(round_number, {1}) for round_number in range(20)],
+    }
 
 
 def _send_much_to_a_frozen_worker(peers):

@@ -73,8 +73,8 @@ def expected(
             x, due = x + due, np.zeros_like(x)
         if step % every == 0:
             mixed = x
-            for round in range(gossips * rounds, (gossips + 1) * rounds):
-                mixed = topology.mixing_matrix(round) @ mixed
+            for round_number in range(gossips * rounds, (gossips + 1) * rounds):
+                mixed = topology.mixing_matrix(round_number) @ mixed
             gossips += 1
             if outer is not None:
                 d = mixed - phi

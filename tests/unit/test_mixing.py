@@ -36,11 +36,11 @@ class Schedule(Topology):
         super().__init__(topologies[0].workers)
         self.topologies, self.period = topologies, len(topologies)
 
-    def neighbors(self, worker, round=0):
-        return self.topologies[round % self.period].neighbors(worker)
+    def neighbors(self, worker, round_number=0):
+        return self.topologies[round_number % self.period].neighbors(worker)
 
-    def weights(self, worker, round=0):
-        return self.topologies[round % self.period].weights(worker)
+    def weights(self, worker, round_number=0):
+        return self.topologies[round_number % self.period].weights(worker)
 
 
 class SampledMatching(RandomMatching):
@@ -65,7 +65,7 @@ def test_one_worker_agrees_with_itself():
 
 def test_the_rate_of_a_schedule_is_the_root_of_what_a_period_leaves():
     schedule = schedule_of(nx.path_graph(5), nx.cycle_graph(5), nx.star_graph(4))
-    first, second, third = (schedule.mixing_matrix(round) for round in range(3))
+    first, second, third = (schedule.mixing_matrix(round_number) for round_number in range(3))
     expected = np.linalg.norm(third @ second @ first - 1 / 5, 2) ** (1 / 3)
     assert schedule.consensus_rate() == pytest.approx(expected, rel=1e-12)
 
@@ -109,7 +109,7 @@ def test_rounds_for_refuses_what_has_no_answer():
             Ring(4).rounds_for(tolerance)
 
     class Nobody(Topology):
-        def neighbors(self, worker, round=0):
+        def neighbors(self, worker, round_number=0):
             return ()
 
     with pytest.raises(ValueError, match="never brings its workers to agreement"):

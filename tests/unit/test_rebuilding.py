@@ -33,7 +33,7 @@ CHORDED.add_edges_from([(0, 4), (2, 6)])
 class Star(Topology):
     name = "star"
 
-    def neighbors(self, worker, round=0):
+    def neighbors(self, worker, round_number=0):
         return tuple(range(1, self.workers)) if worker == 0 else (0,)
 
 
@@ -50,7 +50,7 @@ class OnlyEven(Topology):
 
     name = "only_even"
 
-    def neighbors(self, worker, round=0):
+    def neighbors(self, worker, round_number=0):
         even = self.workers - self.workers % 2
         return Complete(even).neighbors(worker) if worker < even else ()
 
@@ -67,12 +67,12 @@ def test_any_members_play_the_same_rule_on_their_own_numbers(name, members):
         return
     expected = build_topology(name, size, seed=5, rounds=3)
     assert (found.name, found.period, found.rounds_for(1e-3)) == (name, expected.period, expected.rounds_for(1e-3))
-    for round in range(found.period or 5):
-        np.testing.assert_array_equal(found.mixing_matrix(round), expected.mixing_matrix(round))
+    for round_number in range(found.period or 5):
+        np.testing.assert_array_equal(found.mixing_matrix(round_number), expected.mixing_matrix(round_number))
         for place, worker in enumerate(members):
-            neighbors = found.neighbors(worker, round)
-            assert neighbors == tuple(members[other] for other in expected.neighbors(place, round))
-            assert neighbors == tuple(found.weights(worker, round)) == tuple(sorted(neighbors))
+            neighbors = found.neighbors(worker, round_number)
+            assert neighbors == tuple(members[other] for other in expected.neighbors(place, round_number))
+            assert neighbors == tuple(found.weights(worker, round_number)) == tuple(sorted(neighbors))
 
 
 def test_a_rule_keeps_its_seed_and_its_rounds():

@@ -32,7 +32,7 @@ from lightning_decgan.topology import (
 class Star(Topology):
     name = "star"
 
-    def neighbors(self, worker, round=0):
+    def neighbors(self, worker, round_number=0):
         return tuple(range(1, self.workers)) if worker == 0 else (0,)
 
 
@@ -42,8 +42,8 @@ class Blinking(Topology):
     name = "blinking"
     period = 2
 
-    def neighbors(self, worker, round=0):
-        other = worker + 1 if (worker + round) % 2 == 0 else worker - 1
+    def neighbors(self, worker, round_number=0):
+        other = worker + 1 if (worker + round_number) % 2 == 0 else worker - 1
         return (other,) if 0 <= other < self.workers else ()
 
 
@@ -56,18 +56,18 @@ def test_every_round_keeps_the_mean_and_all_rounds_connect_everybody(name):
     for workers in sizes(name):
         topology = build_topology(name, workers, seed=3, rounds=2)
         assert (topology.name, topology.workers) == (name, workers)
-        for round in range(topology.period or 12):
-            matrix = topology.mixing_matrix(round)
+        for round_number in range(topology.period or 12):
+            matrix = topology.mixing_matrix(round_number)
             np.testing.assert_array_equal(matrix, matrix.T)  # bit for bit: increments of both ends are opposite
             np.testing.assert_allclose(matrix.sum(axis=1), 1, atol=1e-14)
             assert matrix.min() >= 0
-            degrees = [topology.degree(worker, round) for worker in range(workers)]
+            degrees = [topology.degree(worker, round_number) for worker in range(workers)]
             for worker in range(workers):
-                neighbors, weights = topology.neighbors(worker, round), topology.weights(worker, round)
+                neighbors, weights = topology.neighbors(worker, round_number), topology.weights(worker, round_number)
                 assert neighbors == tuple(weights) == tuple(sorted(set(neighbors) - {worker}))
                 assert weights == {j: 1 / (1 + max(degrees[worker], degrees[j])) for j in neighbors}, "Metropolis"
                 if topology.period:
-                    assert neighbors == topology.neighbors(worker, round + 3 * topology.period)
+                    assert neighbors == topology.neighbors(worker, round_number + 3 * topology.period)
         assert 0 <= topology.consensus_rate() < 1
         assert topology.spectral_gap() == 1 - topology.consensus_rate()
 
@@ -143,9 +143,9 @@ def test_complete_is_the_exact_mean_in_one_round():
 def test_one_peer_exponential_is_exact_after_log2_rounds():
     for dimensions in range(1, 7):
         topology, product = OnePeerExponential(2**dimensions), np.eye(2**dimensions)
-        for round in range(dimensions):
-            assert all(topology.degree(worker, round) == 1 for worker in range(2**dimensions))
-            product = topology.mixing_matrix(round) @ product
+        for round_number in range(dimensions):
+            assert all(topology.degree(worker, round_number) == 1 for worker in range(2**dimensions))
+            product = topology.mixing_matrix(round_number) @ product
         np.testing.assert_array_equal(product, 2.0**-dimensions)
         assert topology.consensus_rate() == 0
         assert topology.rounds_for(1e-12) == topology.period == dimensions
@@ -155,7 +155,7 @@ def test_one_peer_exponential_is_exact_after_log2_rounds():
 def test_the_expected_matrix_and_the_rate_of_a_random_matching(workers):
     """A pair meets with probability 1/(N-1) for even N and 1/N for odd N, and then takes half of each other."""
     topology = RandomMatching(workers, seed=1)
-    mean = np.mean([topology.mixing_matrix(round) for round in range(4000)], axis=0)
+    mean = np.mean([topology.mixing_matrix(round_number) for round_number in range(4000)], axis=0)
     meets = 1 / (workers - 1) if workers % 2 == 0 else 1 / workers
     expected = np.full((workers, workers), meets / 2)
     np.fill_diagonal(expected, 1 - meets / 2 * (workers - 1))
@@ -178,8 +178,8 @@ def test_the_rate_of_a_random_ring(rounds):
 
 def test_a_random_ring_is_one_ring_and_is_kept_for_a_draw():
     topology, draws = RandomRing(9, seed=1, rounds_per_draw=4), []
-    for round in range(12):
-        graph = topology.graph(round)
+    for round_number in range(12):
+        graph = topology.graph(round_number)
         assert nx.is_connected(graph)
         assert {degree for _, degree in graph.degree} == {2}
         draws.append(sorted(map(sorted, graph.edges)))
@@ -196,7 +196,7 @@ print("torch" in sys.modules)"""
 
     def draws(seed):
         kinds = (RandomMatching, RandomRing)
-        return [kind(10, seed).neighbors(3, round) for kind in kinds for round in reversed(range(40))]
+        return [kind(10, seed).neighbors(3, round_number) for kind in kinds for round_number in reversed(range(40))]
 
     here = draws(1)[39::-1] + draws(1)[:39:-1]
     assert found == f"{here}\nFalse\n"
@@ -283,14 +283,17 @@ def test_what_is_no_topology_is_refused_with_what_was_found(spec, workers, messa
 @pytest.mark.parametrize(
     ("methods", "message"),
     [
-        ({"neighbors": lambda s, w, round=0: (1, 2, 3) if w == 0 else ()}, "round 0, must be symmetric, found 0.25"),
-        ({"neighbors": lambda s, w, round=0: (w ^ 1,)}, "topology broken must bring all workers to agreement"),
-        ({"neighbors": lambda s, w, round=0: (w,)}, r"other workers as neighbours, .* found \(0,\)"),
-        ({"neighbors": lambda s, w, round=0: (w + 1,)}, r"found \(4,\) .* for worker 3 in round 0"),
-        ({"weights": lambda s, w, round=0: {}}, "each with a weight"),
-        ({"weights": lambda s, w, round=0: dict.fromkeys(s.neighbors(w), 0.5)}, "negative weights, found -0.5"),
-        ({"weights": lambda s, w, round=0: dict.fromkeys(s.neighbors(w), 0.1 + w / 50)}, "must be symmetric"),
-        ({"weights": lambda s, w, round=0: dict.fromkeys(s.neighbors(w), math.nan)}, "found nan"),
+        (
+            {"neighbors": lambda s, w, round_number=0: (1, 2, 3) if w == 0 else ()},
+            "round 0, must be symmetric, found 0.25",
+        ),
+        ({"neighbors": lambda s, w, round_number=0: (w ^ 1,)}, "topology broken must bring all workers to agreement"),
+        ({"neighbors": lambda s, w, round_number=0: (w,)}, r"other workers as neighbours, .* found \(0,\)"),
+        ({"neighbors": lambda s, w, round_number=0: (w + 1,)}, r"found \(4,\) .* for worker 3 in round 0"),
+        ({"weights": lambda s, w, round_number=0: {}}, "each with a weight"),
+        ({"weights": lambda s, w, round_number=0: dict.fromkeys(s.neighbors(w), 0.5)}, "negative weights, found -0.5"),
+        ({"weights": lambda s, w, round_number=0: dict.fromkeys(s.neighbors(w), 0.1 + w / 50)}, "must be symmetric"),
+        ({"weights": lambda s, w, round_number=0: dict.fromkeys(s.neighbors(w), math.nan)}, "found nan"),
     ],
 )
 def test_a_class_of_ones_own_that_would_hang_or_lose_the_mean_is_refused(monkeypatch, methods, message):

@@ -27,8 +27,8 @@ class Server:
         self.folder = Path(folder)
         self.folder.mkdir(exist_ok=True)
 
-    def init(self, id: str | None = None, **_: Any) -> Any:
-        run = id or uuid.uuid4().hex
+    def init(self, **options: Any) -> Any:
+        run = options.get("id") or uuid.uuid4().hex
         (self.folder / run).touch()
         config = SimpleNamespace(update=lambda *_, **__: None)
         return SimpleNamespace(id=run, config=config, log=lambda row: self.log_batch(run, [row["trainer/global_step"]]))

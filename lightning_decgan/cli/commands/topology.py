@@ -83,13 +83,13 @@ def report(topology: Topology, rounds: int, megabytes: float) -> Iterator[str]:
     shown = range(min(MOST_ROUNDS, topology.period or MOST_ROUNDS))
     yield from ("", "neighbours" if len(shown) == 1 else f"neighbours in rounds 0 to {shown[-1]}")
     for worker in range(min(topology.workers, MOST_LISTED_WORKERS)):
-        lists = [_shorten(topology.neighbors(worker, round)) for round in shown]
+        lists = [_shorten(topology.neighbors(worker, round_number)) for round_number in shown]
         yield f"  worker {worker}  {' | '.join(lists)}"
     if topology.workers > MOST_LISTED_WORKERS:
         yield f"  ... and {topology.workers - MOST_LISTED_WORKERS} more"
-    for round in shown if topology.workers <= MOST_MATRIX_WORKERS else ():
-        yield from ("", f"mixing matrix W, round {round}" if len(shown) > 1 else "mixing matrix W")
-        for row in topology.mixing_matrix(round):
+    for round_number in shown if topology.workers <= MOST_MATRIX_WORKERS else ():
+        yield from ("", f"mixing matrix W, round {round_number}" if len(shown) > 1 else "mixing matrix W")
+        for row in topology.mixing_matrix(round_number):
             yield "  " + "  ".join(f"{entry:.3f}" if entry > 1e-12 else "    ." for entry in row)
     yield ""
     if topology.workers <= MOST_RATED_WORKERS:
@@ -119,7 +119,7 @@ def _messages(topology: Topology, rounds: int) -> list[int]:
     steps = topology.period or max(1, SAMPLED_STEPS // rounds)
     length = topology.period or steps * rounds
     workers = range(topology.workers)
-    degrees = [[topology.degree(worker, round) for worker in workers] for round in range(length)]
+    degrees = [[topology.degree(worker, round_number) for worker in workers] for round_number in range(length)]
     return [
         sum(degrees[(step * rounds + extra) % length][worker] for extra in range(rounds))
         for step in range(steps)

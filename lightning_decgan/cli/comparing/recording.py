@@ -9,9 +9,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, NoReturn
-
-from typing_extensions import override
+from typing import Any, NoReturn, override
 
 from lightning_decgan.callbacks.batches import StopAfterBatches, find_callback, training_batches
 from lightning_decgan.callbacks.emulated_clock import EmulatedClock

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 from matplotlib import style
@@ -15,7 +15,7 @@ from matplotlib.ticker import LogLocator, MaxNLocator
 
 from lightning_decgan.cli.drawing.pictures import inline_svg
 
-Series: TypeAlias = Mapping[int, float] | Mapping[float, float]
+type Series = Mapping[int, float] | Mapping[float, float]
 """The values of one run, in the order of their steps, seconds or bytes."""
 
 COLORS = "#3d85cf", "#dd7430", "#35a069", "#9d6fc7", "#b8921c", "#d1568f", "#2fb0bd", "#8d6e63"

@@ -42,7 +42,7 @@ def plot_topology(topology: Topology, path: Path) -> Path:
 def draw_topology(topology: Topology, numbers: Sequence[int]) -> Figure:
     """Return the drawing of `plot_topology` without its title. `numbers` are the labels of the workers."""
     rounds = min(MOST_ROUNDS, topology.period or MOST_ROUNDS)
-    graphs = [topology.graph(round) for round in range(rounds)]
+    graphs = [topology.graph(round_number) for round_number in range(rounds)]
     edges = [{edge: float(graph.edges[edge]["weight"]) for edge in graph.edges} for graph in graphs]
     weights = {round(weight, 9) for round_edges in edges for weight in round_edges.values()}
     facts = [f"spectral gap {topology.spectral_gap():.3f}", f"rounds to 1e-2: {topology.rounds_for(1e-2)}"]

@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from PIL import Image
@@ -24,8 +24,6 @@ from lightning_decgan.data.folder.rendering import Look, colours, has_alpha, squ
 from lightning_decgan.data.folder.sources import Source
 from lightning_decgan.data.folder.tables import TABLES
 from lightning_decgan.data.images import with_progress
-
-T = TypeVar("T")
 
 FACTS = np.dtype(
     [
@@ -163,7 +161,7 @@ def opened(source: Source, row: int, image_size: int) -> Iterator[Picture]:
         raise UnreadableError("cannot be opened", getattr(error, "strerror", None) or str(error)) from error
 
 
-def in_threads(read: Callable[[int], T], rows: np.ndarray, root: Path, sizes: np.ndarray) -> Iterable[T]:
+def in_threads[T](read: Callable[[int], T], rows: np.ndarray, root: Path, sizes: np.ndarray) -> Iterable[T]:
     """Read files side by side, with progress. The results come in order, and few are in memory at a time."""
     is_tiny = len(rows) and sizes[rows].mean() < _TINY_FILE_BYTES
     threads = 1 if is_tiny else min(os.cpu_count() or 1, 8)  # with tiny files they would fight for the interpreter

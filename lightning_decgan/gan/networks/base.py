@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import override
 
 from torch import Tensor, nn
-from typing_extensions import override
 
 from lightning_decgan.gan.networks.layers import LabelledSequential, ProjectionHead
 from lightning_decgan.utils.checks import check_integer

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
+from typing import override
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.parametrize import register_parametrization
-from typing_extensions import override
 
 
 class LabelledModule(nn.Module):
@@ -21,9 +21,10 @@ class LabelledSequential(nn.Sequential):
 
     @override
     def forward(self, input: Tensor, labels: Tensor | None = None) -> Tensor:
+        features = input
         for layer in self:
-            input = layer(input, labels) if isinstance(layer, LabelledModule) else layer(input)
-        return input
+            features = layer(features, labels) if isinstance(layer, LabelledModule) else layer(features)
+        return features
 
 
 class ConditionalBatchNorm2d(LabelledModule):

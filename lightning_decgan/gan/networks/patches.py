@@ -9,11 +9,11 @@ Source: patches: Isola et al. 2017, "Image-to-Image Translation with Conditional
 from __future__ import annotations
 
 import itertools
+from typing import override
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from typing_extensions import override
 
 from lightning_decgan.gan.networks.base import ImageDiscriminator, halved_sizes
 from lightning_decgan.gan.networks.dcgan import initialize, stage_widths

@@ -7,10 +7,11 @@ a processor can afford.
 
 from __future__ import annotations
 
+from typing import override
+
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from typing_extensions import override
 
 from lightning_decgan.gan.networks.dcgan import DCGANDiscriminator
 from lightning_decgan.gan.networks.layers import LabelledSequential, ProjectionHead, normalize_spectra

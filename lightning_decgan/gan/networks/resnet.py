@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import itertools
 import math
+from typing import override
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from typing_extensions import override
 
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator, draw_weights
 from lightning_decgan.gan.networks.layers import (

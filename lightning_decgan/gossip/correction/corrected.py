@@ -9,10 +9,9 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Container
-from typing import Any
+from typing import Any, override
 
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_decgan.gossip.correction.correction import Correction, CorrectionOffer
 from lightning_decgan.gossip.correction.ledger import Stamp

@@ -31,9 +31,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from concurrent.futures import wait
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from lightning_decgan.gossip.compression import Exact
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
@@ -225,7 +223,7 @@ class AsynchronousExchange(Exchange):
         self._messenger.wake()
 
     @override
-    def _idle_rounds(self, link: Link, round: int) -> float:
+    def _idle_rounds(self, link: Link, round_number: int) -> float:
         """Return for how many steps of its slower end a link has been idle.
 
         A link with an open swap is never idle, because the other end may still apply that swap.
@@ -235,10 +233,10 @@ class AsynchronousExchange(Exchange):
         if link.neighbor in self._open or not weights.keys() >= {*ends}:
             return 0.0
         own_pace, their_pace = (weights[worker].pace for worker in ends)
-        return (round - link.last) * min(1.0, their_pace / own_pace)
+        return (round_number - link.last) * min(1.0, their_pace / own_pace)
 
     @override
-    def _partners(self, round: int) -> Iterable[Link]:
+    def _partners(self, round_number: int) -> Iterable[Link]:
         return (self._link(neighbor, self._plans) for neighbor in self._planned)
 
     @override

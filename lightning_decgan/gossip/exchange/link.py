@@ -85,11 +85,13 @@ class Link:
         auto: the link's codec with `compression="auto"`; otherwise None.
     """
 
-    def __init__(self, neighbor: int, vector: FlatVector, make_codec: Callable[[], Codec | None], round: int) -> None:
+    def __init__(
+        self, neighbor: int, vector: FlatVector, make_codec: Callable[[], Codec | None], round_number: int
+    ) -> None:
         self.neighbor = neighbor
         self._vector = vector
         self._make_codec = make_codec
-        self.last = round
+        self.last = round_number
         self.gap = 0.0
         self.posted = Posted(0, Head(version=0, norm=0.0, stake=0.0))
         self.ahead: Posted | None = None

@@ -43,7 +43,7 @@ class Neighborhood:
             self.update()
         return len(self.workers) == 1
 
-    def weights(self, round: int) -> dict[int, float]:
+    def weights(self, round_number: int) -> dict[int, float]:
         """Return the mixing weight `W[worker, j]` of each neighbour j in a round."""
         # A topology sorts its members by number. The i-th worker in `workers` takes the role of its i-th member.
         workers = self.workers
@@ -51,5 +51,5 @@ class Neighborhood:
         if self.worker not in workers:
             return {}
         own_role = roles[workers.index(self.worker)]
-        weights = self.topology.weights(own_role, round)
+        weights = self.topology.weights(own_role, round_number)
         return {workers[roles.index(role)]: weight for role, weight in weights.items()}

@@ -192,17 +192,22 @@ class Exchange:
         for codebook in self._vector.codebooks.values():
             codebook.write()
 
-    def _partners(self, round: int) -> Iterable[Link]:
+    def _partners(self, round_number: int) -> Iterable[Link]:
         """Update the members now, and return a lazy iterator over the links to the neighbours of a round."""
-        self._follow_members(round)
-        return (self._link(neighbor, round) for neighbor in self._fitting(self.neighborhood.weights(round), round))
+        self._follow_members(round_number)
+        return (
+            self._link(neighbor, round_number)
+            for neighbor in self._fitting(self.neighborhood.weights(round_number), round_number)
+        )
 
-    def _fitting(self, neighbors: Collection[int], round: int) -> list[int]:
+    def _fitting(self, neighbors: Collection[int], round_number: int) -> list[int]:
         """Return the neighbours whose next fragments fit into one snapshot: at least one, and the idlest first."""
         if not isinstance(self.snapshot, Fragments):
             return [*neighbors]
         # Ties are broken by number, so both ends of the run's idlest link choose it.
-        links = sorted((self._link(neighbor, round) for neighbor in sorted(neighbors)), key=lambda link: link.last)
+        links = sorted(
+            (self._link(neighbor, round_number) for neighbor in sorted(neighbors)), key=lambda link: link.last
+        )
         totals = itertools.accumulate(link.next_span.blocks for link in links)
         count = sum(total <= self.budget.most_blocks(self.snapshot.blocks) for total in totals)
         fitting = {link.neighbor for link in links[: max(count, 1)]}
@@ -254,17 +259,17 @@ class Exchange:
                 del tally.distances[distances_before:]
         return self._finish(tally, has_snapshot=True)
 
-    def _mix_round(self, round: int, point: Buffer, tally: Tally, tamper: Tamper | None) -> None:
+    def _mix_round(self, round_number: int, point: Buffer, tally: Tally, tamper: Tamper | None) -> None:
         """Swap `point`, s_i, with each neighbour j of a round, and add `W[i, j] (s_j - s_i)` to the increments."""
-        weights = self.neighborhood.weights(round)
+        weights = self.neighborhood.weights(round_number)
         # The fragments of a round are sized to fit together. After a change of members that takes a few swaps.
         self._round_links = max(self._round_links, len(weights))
-        neighbors = self._messenger.begin(round, self._fitting(weights, round))
-        links = [self._link(neighbor, round) for neighbor in neighbors]
+        neighbors = self._messenger.begin(round_number, self._fitting(weights, round_number))
+        links = [self._link(neighbor, round_number) for neighbor in neighbors]
         if links:
             norm = self._check(point, tally.step, tamper)
             for link in links:
-                self._post(link, round, point, Head(self._version, norm, stake=weights[link.neighbor]))
+                self._post(link, round_number, point, Head(self._version, norm, stake=weights[link.neighbor]))
         self._free_snapshot()
 
         began = time.perf_counter()
@@ -277,15 +282,15 @@ class Exchange:
             weight = weights[link.neighbor]
             # Ends that see different members may have different weights.
             if arrived is not None and Head(*arrived.head).stake == weight:
-                link.last = round
+                link.last = round_number
                 self._add(link, arrived, point, weight, tally)
 
-    def _follow_members(self, round: int) -> None:
+    def _follow_members(self, round_number: int) -> None:
         """Update the neighbourhood, and drop the links that are idle or whose neighbour has gone."""
         has_changed = self.neighborhood.update()
         members = self.neighborhood.workers
         # A link may take as much memory as the model, so idle links are dropped.
-        kept = (link for link in self._links.values() if self._idle_rounds(link, round) <= _MOST_IDLE_ROUNDS)
+        kept = (link for link in self._links.values() if self._idle_rounds(link, round_number) <= _MOST_IDLE_ROUNDS)
         self._links = {link.neighbor: link for link in kept if link.neighbor in members}
         if has_changed:
             self._round_links = 1
@@ -293,9 +298,9 @@ class Exchange:
             for link in self._links.values():
                 link.outliers = OutlierFilter()
 
-    def _idle_rounds(self, link: Link, round: int) -> float:
+    def _idle_rounds(self, link: Link, round_number: int) -> float:
         """Return for how many rounds a link could have been used, and was not."""
-        return round - link.last
+        return round_number - link.last
 
     def _check(self, point: Buffer, step: int, tamper: Tamper | None) -> float:
         """Return the norm of what is about to be sent, and leave the run if the parameters stay non-finite."""
@@ -438,12 +443,12 @@ class Exchange:
         point = codecs[0].point()
         return {self._vector.names[index]: values for index, values in point.items()}
 
-    def _link(self, neighbor: int, round: int = 0) -> Link:
+    def _link(self, neighbor: int, round_number: int = 0) -> Link:
         """Return the link to a neighbour, creating it on first use."""
         if neighbor not in self._links:
             worker = self.neighborhood.worker
             make_codec = partial(_make_codec, self._compression, self._vector, worker, neighbor, self._seed)
-            self._links[neighbor] = Link(neighbor, self._vector, make_codec, round)
+            self._links[neighbor] = Link(neighbor, self._vector, make_codec, round_number)
         return self._links[neighbor]
 
     def state_dict(self) -> dict[str, Any]:

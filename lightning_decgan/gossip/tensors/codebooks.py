@@ -127,11 +127,11 @@ class Codebook:
         """Remember the rows that a swap sends. At own pace, newer ones may be written before its answer comes."""
         self._posted[swap] = self._sent
 
-    def note_swap(self, swap: object, round: int, weight: float, carried: list[slice], has_outer: bool) -> None:
+    def note_swap(self, swap: object, round_number: int, weight: float, carried: list[slice], has_outer: bool) -> None:
         """Record that a swap, which has `carried` these elements of the rows, is part of the next increments."""
         sent = self._posted.pop(swap, self._sent)  # the program may have replaced the layer during the swap
         if not has_outer or weight >= _USUAL_WEIGHT:  # what an outer step adds must not be divided by a small weight
-            self._swaps += [_Swap(round, weight, part.start, part.stop, sent) for part in carried]
+            self._swaps += [_Swap(round_number, weight, part.start, part.stop, sent) for part in carried]
 
     def _take_increments(self) -> tuple[Tensor, Tensor]:
         """Reset the rows, and return the distance from each to the neighbours' row, and their weight w in it."""
@@ -139,8 +139,8 @@ class Codebook:
         self.rows.copy_(self._sent.flatten())
         has_moved = increments != 0
         by_round = {swap.round: torch.zeros_like(increments) for swap in self._swaps}
-        for round, weight, start, stop, sent in self._swaps:
-            by_round[round][start:stop] += weight
+        for round_number, weight, start, stop, sent in self._swaps:
+            by_round[round_number][start:stop] += weight
             if sent is not self._sent:  # this swap has measured the distance from older rows
                 increments[start:stop] += (weight * (sent - self._sent).flatten() * has_moved)[start:stop]
         self._swaps = []

@@ -12,7 +12,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -27,8 +26,6 @@ _TIMED_BATCHES = 9  # the duration of a batch is the median of this many
 _FREE_PART = 0.75
 # The numbers in a bundle. On a device they limit its temporary memory; on the CPU they should stay in the cache.
 _BUNDLE_NUMBERS, _CPU_BUNDLE_NUMBERS = 1 << 23, 1 << 18
-
-_Item = TypeVar("_Item")
 
 
 def has_streams(device: torch.device) -> bool:
@@ -88,9 +85,9 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
     return tensor.to(device, non_blocking=True)
 
 
-def bundles(
-    items: Iterable[_Item], tensor_of: Callable[[_Item], Tensor], key: Callable[[_Item], Hashable] = lambda _: None
-) -> list[list[_Item]]:
+def bundles[Item](
+    items: Iterable[Item], tensor_of: Callable[[Item], Tensor], key: Callable[[Item], Hashable] = lambda _: None
+) -> list[list[Item]]:
     """Divide items into lists whose tensors one `torch._foreach_` call can process in a few launches.
 
     The items of a list have the same `key`, and their tensors the same device and dtype. Tensors that are not
@@ -100,10 +97,8 @@ def bundles(
         >>> bundles([torch.ones(1), torch.ones(1).int(), torch.zeros(1)], tensor_of=lambda tensor: tensor)
         [[tensor([1.]), tensor([0.])], [tensor([1], dtype=torch.int32)]]
     """
-    found: list[list[_Item]] = []
-    latest: dict[
-        Hashable, tuple[list[_Item], int]
-    ] = {}  # each kind's last bundle, and the numbers that it has room for
+    found: list[list[Item]] = []
+    latest: dict[Hashable, tuple[list[Item], int]] = {}  # each kind's last bundle, and the numbers that it has room for
     for item in items:
         tensor = tensor_of(item)
         kind = tensor.device, tensor.dtype, tensor.is_contiguous(), key(item)

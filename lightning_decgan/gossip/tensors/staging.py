@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_decgan.gossip.tensors.buffer import FlatBuffer
 from lightning_decgan.gossip.tensors.device import DeviceEvent, copy_with_offsets, on_stream

@@ -151,7 +151,7 @@ class Collectives:
         """Reset the gossip callbacks `before`, `after` and `explain_loss`."""
         self.explain_loss: Callable[[], None] = lambda: None
         self.before: Callable[[], int] = lambda: 0
-        self.after: Callable[[int], object] = lambda round: None
+        self.after: Callable[[int], object] = lambda round_number: None
 
     def only_among(self, leaders: Sequence[int]) -> AbstractContextManager[None]:
         """Return a context within which this thread's calls that name no group include only these workers."""
@@ -222,12 +222,12 @@ class Collectives:
             own_share = share if isinstance(share, Share) else share(Attempt(self, ("", ()), what, (mesh.worker,)))
             workers = (mesh.worker,) if self.world.participants is Participants.SOLO else self.world.workers
             return dict.fromkeys(workers if isinstance(group, str) else group, own_share)
-        round, began = self.before(), time.perf_counter()
+        round_number, began = self.before(), time.perf_counter()
         with mesh.changed:
             self._counts[series] += 1
             key = self._next_key(series)
             call = self._calls[key]
-            call.round = max(call.round, round)
+            call.round = max(call.round, round_number)
             call.what[mesh.worker] = what
             self._decline_skipped_calls()
         try:
@@ -431,9 +431,9 @@ class Collectives:
 
     def _send_result(self, worker: int, series: str) -> None:
         """Send a worker the result of the last finished call of a series, one message for each share."""
-        key, result, round = self._finished[series]
+        key, result, round_number = self._finished[series]
         for source, share in result.items():
-            head = {"key": key, "source": source, "value": share.value, "size": len(result), "round": round}
+            head = {"key": key, "source": source, "value": share.value, "size": len(result), "round": round_number}
             self.mesh.send(worker, "result", head, share.body.numpy(), _lane(share))
 
     def _hear_result(self, message: Message) -> None:

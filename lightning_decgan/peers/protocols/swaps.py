@@ -88,10 +88,10 @@ class Swaps:
             self._accepts_swaps = False
             self._refuse_unwanted()
 
-    def begin(self, round: int, neighbors: Iterable[int]) -> list[int]:
+    def begin(self, round_number: int, neighbors: Iterable[int]) -> list[int]:
         """Enter a round, and return those of `neighbors` that can take part in it."""
         with self._mesh.changed:
-            self._round = self._first + round
+            self._round = self._first + round_number
             boxes = {neighbor: self._mailbox(neighbor) for neighbor in neighbors}
             partners = [neighbor for neighbor, box in boxes.items() if box.connection and box.next <= self._round]
             self._partners = set(partners)

@@ -18,11 +18,10 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, override
 
 import numpy as np
 import psutil
-from typing_extensions import override
 
 from lightning_decgan.launch.activity import current_transfer
 from lightning_decgan.peers.errors import GivenUp, PeerError, WorkerFailed, name_of_failure
@@ -35,7 +34,6 @@ from lightning_decgan.peers.transport.switchboard import Switchboard
 from lightning_decgan.peers.transport.waits import Wait, waiting
 
 _log = logging.getLogger("lightning_decgan")
-_T = TypeVar("_T")
 
 NEWS_SECONDS = 10.0
 """How long a worker waits before it logs what it is waiting for."""
@@ -215,15 +213,15 @@ class Mesh(Dispatcher):
 
     # ---- waiting ----
 
-    def wait(
+    def wait[T](
         self,
-        ready: Callable[[], _T],
+        ready: Callable[[], T],
         missing: Callable[[], Iterable[int]],
         purpose: str,
         timeout: float | None = None,
         *,
         is_in_background: bool = False,
-    ) -> _T:
+    ) -> T:
         """Wait until `ready` returns a true value, and return it. Both functions are called with the lock held.
 
         Args:

@@ -19,14 +19,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from pickle import UnpicklingError
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 import torch
 from fsspec.core import url_to_fs
 from torch import Tensor
 from torch.utils._pytree import tree_map
-from typing_extensions import override
 
 from lightning_decgan.compat.lightning_api import (
     UNPICKLE_ALL,

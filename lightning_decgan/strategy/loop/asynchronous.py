@@ -16,9 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from lightning_decgan.engine.join_state import JoinStates
 from lightning_decgan.gossip.progress.clock import BatchRecord

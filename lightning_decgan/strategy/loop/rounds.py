@@ -14,9 +14,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data.samplers import take_turns
