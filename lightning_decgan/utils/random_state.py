@@ -41,6 +41,13 @@ class RandomState(NamedTuple):
         if self.of_device is not None:
             torch.get_device_module(self.device).set_rng_state(self.of_device, self.device)
 
+    def is_current(self) -> bool:
+        """Whether the generators are still in these states, so that nothing has been drawn since."""
+        now = self.capture(self.device)
+        if self.python != now.python or _as_lists(self.numpy) != _as_lists(now.numpy):
+            return False
+        return _as_lists([self.cpu, self.of_device]) == _as_lists([now.cpu, now.of_device])
+
     def for_checkpoint(self) -> dict[str, Any]:
         """Return the states as plain values and tensors."""
         version, words, gauss = self.python
@@ -62,10 +69,14 @@ class RandomState(NamedTuple):
         return cls(of_python, of_numpy, saved["torch"], torch.device("cuda"), of_gpu)
 
 
+def _as_lists(state: Any) -> Any:
+    return tree_map_only((np.ndarray, Tensor), lambda numbers: numbers.tolist(), state)
+
+
 def _plain_numpy(state: Any) -> Any:
     """Return NumPy's state as plain values. That of its default algorithm is a list, as in NumPy's first form."""
     if state["bit_generator"] != "MT19937":
-        return tree_map_only(np.ndarray, np.ndarray.tolist, state)
+        return _as_lists(state)
     words = torch.from_numpy(state["state"]["key"].astype(np.int64))
     return ["MT19937", words, float(state["state"]["pos"]), float(state["has_gauss"]), float(state["gauss"])]
 
