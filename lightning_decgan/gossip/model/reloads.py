@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -21,13 +22,14 @@ from torch import Tensor
 from torch.linalg import vector_norm
 from torch.nn import Parameter
 
-from lightning_decgan.gossip.tensors.device import CPU, DeviceEvent, has_streams, move
+from lightning_decgan.gossip.tensors.device import CPU, DeviceEvent, has_streams, move, upload
 from lightning_decgan.gossip.tensors.views import as_real
 
 _SAMPLED = 32  # about this many numbers of each parameter are watched
 _RECENT, _OFTEN = 24, 4  # an edit is usual if one as large has followed 4 of the last 24 snapshots
 _TIMES_USUAL = 4.0  # a reload is more than this many times as large as a usual edit
 _PART_OF_UPDATE, _PART_OF_NORM = 0.1, 1e-5  # an edit below these fractions of the update and the weights is harmless
+_MOST_SAMPLES = 32  # that are kept before they are added up
 _HUGE = 1e15  # stands for numbers that are larger or not finite; its square still fits into float32
 
 
@@ -41,15 +43,15 @@ class Reloads:
     def release(self) -> None:
         """Drop the views of the parameters, which would keep their memory on a device that they leave."""
         self._addresses: list[int] = []
-        self._views: list[Tensor] = []
-        self._arrays: list[np.ndarray] = []  # the same, if all are of float32 in main memory
+        self._read: Callable[[], Tensor] | None = None  # returns a sample of the parameters at these addresses
 
     def forget(self) -> None:
         """Start anew from the next sample."""
         self.release()
-        self._last: Tensor | None = None  # the latest sample
-        self._edit: Tensor | None = None  # the program's change of the sample in this step
-        self._update: Tensor | None = None  # all other change of it
+        # From one sample to the next lie an update and an edit in turn. They are added up when an answer is needed.
+        self._samples: list[Tensor] = []
+        self._changes: Tensor | None = None  # this step's updates and edits before the first sample, in two rows
+        self._has_edit = False  # whether the program has had a chance to edit in this step
         self._depth = 0  # the number of updates in progress: one optimizer may wrap another
         self._sizes = deque[float](maxlen=_RECENT)  # the largest edit after each snapshot
         self._has_new_snapshot = True
@@ -59,14 +61,14 @@ class Reloads:
     def begin_update(self) -> None:
         """Note that an optimizer or gossip is about to change the weights."""
         if not self._depth:
-            self._edit = self._with_change(self._edit)
+            self._record(is_edit=True)
         self._depth += 1
 
     def end_update(self) -> None:
         """Note that it has finished."""
         self._depth = max(self._depth - 1, 0)
         if not self._depth:
-            self._update = self._with_change(self._update)
+            self._record(is_edit=False)
 
     @contextmanager
     def updating(self) -> Iterator[None]:
@@ -89,13 +91,16 @@ class Reloads:
         """
         self._depth = 0  # an optimizer's step may have failed
         self.begin_update()
-        sizes, self._edit, self._update = self._measure(), None, None
-        if sizes is None:
+        measured = self._measure()
+        self._samples, self._changes, self._has_edit = self._samples[-1:], None, False
+        if measured is None:
             return None
+        size, limit = measured
+        sizes = torch.stack(measured)
         on_host = sizes.to(CPU, non_blocking=has_streams(sizes.device))
         self._unread = on_host, DeviceEvent(sizes.device), self._has_new_snapshot
         self._has_new_snapshot = False
-        return sizes[0] > sizes[1]
+        return size > limit
 
     def take_result(self) -> bool:
         """Wait for the device, and return whether the last `end_step` has found a reload. It is reported once."""
@@ -112,53 +117,92 @@ class Reloads:
         """Whether the edit up to the last `begin_update` is a reload. The program may still undo it."""
         if (sizes := self._measure()) is None:
             return False
-        size, limit = move(sizes, CPU).tolist()
+        size, limit = move(torch.stack(sizes), CPU).tolist()
         self._largest_asked = max(self._largest_asked, size)
         return size > limit
 
     def state_dict(self) -> dict[str, Any]:
         """Return what a resumed run needs to decide as this one does. Call `take_result` first."""
-        samples = [None if each is None else move(each, CPU) for each in (self._last, self._edit, self._update)]
+        samples: list[Tensor | None] = [None] * 3
+        if self._samples:
+            last, (update, edit) = (move(each, CPU).clone() for each in self._add_up())
+            samples = [last, edit if self._has_edit else None, update]
         return {"samples": samples, "sizes": [*self._sizes], "has_new_snapshot": self._has_new_snapshot}
 
     def load_state_dict(self, state: Mapping[str, Any], device: torch.device) -> None:
         """Restore `state_dict`."""
-        self._last, self._edit, self._update = (None if each is None else each.to(device) for each in state["samples"])
+        last, edit, update = state["samples"]
+        self._samples, self._changes, self._has_edit = [], None, edit is not None
+        if last is not None:
+            changes = [torch.zeros_like(last) if each is None else each for each in (update, edit)]
+            self._samples, self._changes = [last.to(device)], torch.stack(changes).to(device)
         self._sizes, self._has_new_snapshot = deque(state["sizes"], _RECENT), state["has_new_snapshot"]
 
-    def _measure(self) -> Tensor | None:
-        """Return two numbers: the size of the edit, and the size above which it is a reload."""
-        if self._edit is None:
+    def _measure(self) -> tuple[Tensor, Tensor] | None:
+        """Return the size of the edit, and the size above which it is a reload."""
+        if not self._has_edit:
             return None
+        last, changes = self._add_up()
+        update, edit = vector_norm(changes, dim=1)
         usual = min(sorted(self._sizes)[-_OFTEN:], default=torch.inf)
-        limit = _PART_OF_NORM * vector_norm(self._last) + _TIMES_USUAL * usual
-        if self._update is not None:
-            limit = limit + _PART_OF_UPDATE * vector_norm(self._update)
-        return torch.stack([vector_norm(self._edit), limit])
+        limit = (_TIMES_USUAL * usual + _PART_OF_UPDATE * update).add_(vector_norm(last), alpha=_PART_OF_NORM)
+        return edit, limit
 
-    def _with_change(self, total: Tensor | None) -> Tensor | None:
-        """Take a sample, and return `total` plus the change since the last one."""
-        before, now = self._last, self._sample()
-        self._last = now
-        if before is None or now is None or (before.shape, before.device) != (now.shape, now.device):
-            self._edit = self._update = None
-            return None
-        return now - before if total is None else total + (now - before)
+    def _add_up(self) -> tuple[Tensor, Tensor]:
+        """Add the changes between the samples to `_changes`, all at once; returns the last sample and those sums."""
+        if len(self._samples) % 2 == 0:  # the last update has no edit after it
+            self._samples.append(self._samples[-1])
+        samples = _join(self._samples).float().nan_to_num_(_HUGE).clamp_(-_HUGE, _HUGE)
+        samples = samples.view(len(self._samples), len(self._samples[0]))
+        changes = (samples[1:] - samples[:-1]).unflatten(0, (len(samples) // 2, 2)).sum(0)
+        self._changes = changes if self._changes is None else self._changes + changes
+        self._samples = [self._samples[-1]]
+        return samples[-1], self._changes
+
+    def _record(self, is_edit: bool) -> None:
+        """Take a sample, whose change since the last one is an edit or an update."""
+        now, samples = self._sample(), self._samples
+        last = samples[-1] if samples else None
+        if last is None or now is None or (last.shape, last.device) != (now.shape, now.device):
+            self._samples, self._changes, self._has_edit = [] if now is None else [now], None, False
+            return
+        if is_edit != (len(samples) % 2 == 0):  # the other kind of change is next, and there was none
+            samples.append(last)
+        samples.append(now)
+        self._has_edit |= is_edit
+        if len(samples) > _MOST_SAMPLES:
+            self._add_up()
 
     def _sample(self) -> Tensor | None:
         tensors = self._tensors()
         addresses = [*map(Tensor.data_ptr, tensors)]
         if addresses != self._addresses:  # as after `parameter.data = ...`
             self._addresses = addresses
-            self._views = [_thin_view(tensor) for tensor in tensors if isinstance(tensor, Parameter)]
-            is_plain = all(type(view) is Tensor and view.is_cpu and view.dtype == torch.float32 for view in self._views)
-            self._arrays = [view.numpy() for view in self._views] if is_plain else []
-        if not self._views:
-            return None
-        if self._arrays:  # NumPy joins many small pieces five times as fast
-            return torch.from_numpy(np.concatenate(self._arrays)).nan_to_num_(_HUGE).clamp_(-_HUGE, _HUGE)
-        with torch.autocast("cpu", enabled=False):  # it refuses to join the other kind of half precision
-            return torch.cat(self._views).float().nan_to_num_(_HUGE).clamp_(-_HUGE, _HUGE)
+            views = [_thin_view(tensor) for tensor in tensors if isinstance(tensor, Parameter)]
+            self._read = _reader(views) if views else None
+        return None if self._read is None else self._read()
+
+
+def _reader(views: list[Tensor]) -> Callable[[], Tensor]:
+    """Return a function that joins the present values of these views, in a few operations however many they are."""
+    if all(type(view) is Tensor and view.is_cpu and view.dtype == torch.float32 for view in views):
+        arrays = [view.numpy() for view in views]  # NumPy joins many small pieces five times as fast
+        return lambda: torch.from_numpy(np.concatenate(arrays))
+    dtypes = dict.fromkeys(view.dtype for view in views)
+    if len(dtypes) == 1:
+        return partial(_join, views)
+    # Given several dtypes at once, a GPU would copy each view by itself.
+    by_dtype = [[view for view in views if view.dtype == dtype] for dtype in dtypes]
+    places = np.concatenate([np.full(len(view), [*dtypes].index(view.dtype)) for view in views])
+    order = upload(torch.from_numpy(places.argsort(kind="stable").argsort()), views[0].device)
+    return lambda: torch.cat([_join(alike).float() for alike in by_dtype]).index_select(0, order)
+
+
+def _join(views: list[Tensor]) -> Tensor:
+    if not views[0].is_cpu:
+        return torch.cat(views)
+    with torch.autocast("cpu", enabled=False):  # it refuses to join the other kind of half precision
+        return torch.cat(views)
 
 
 def _thin_view(parameter: Tensor) -> Tensor:

@@ -47,14 +47,14 @@ class RareRows:
     @torch.compiler.disable
     def begin_step(self, group: dict[str, Any], profile: OptimizerProfile, workers: float) -> Callable[[], None]:
         """Prepare the step of a parameter group that gets the factor for N `workers`; returns what to call after it."""
-        embeddings = {layer._parameters.get("weight") for layer in self._layers}
+        embeddings = {id(layer._parameters.get("weight")) for layer in self._layers}
         decay = sum(group.get(name) or 0.0 for name in DECAY_NAMES)
         # Other optimizers mix the rows, and a decay that is added to the gradient trains all rows in every step.
         if profile.state_names.isdisjoint(DIVISORS) or (decay and not profile.has_decoupled_decay):
             embeddings = set()
         moves = []
         for weight in group["params"] if embeddings else ():
-            if weight in embeddings and weight.grad is not None:
+            if id(weight) in embeddings and weight.grad is not None:
                 rows, factors = self._see_gradient(weight, weight.grad, _memory_steps(group, profile), workers)
                 start = weight.data[rows] * (1 - decay * group["lr"])  # the decay is no part of the move
                 moves.append((weight, rows, start, factors))
@@ -109,4 +109,7 @@ def _memory_steps(group: Mapping[str, Any], profile: OptimizerProfile) -> float:
 @torch.compiler.disable
 def _stretch(moves: list[tuple[Tensor, Any, Tensor, Tensor]]) -> None:
     for weight, rows, start, factors in moves:
-        weight.data[rows] = start.lerp_(weight.data[rows], factors[:, None].to(start.dtype))
+        values = weight.data[rows]  # a view of all rows, or a copy of those that a sparse gradient has
+        torch.lerp(start, values, factors[:, None].to(start.dtype), out=values)
+        if isinstance(rows, Tensor):
+            weight.data[rows] = values

@@ -86,12 +86,16 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def bundles[Item](
-    items: Iterable[Item], tensor_of: Callable[[Item], Tensor], key: Callable[[Item], Hashable] = lambda _: None
+    items: Iterable[Item],
+    tensor_of: Callable[[Item], Tensor],
+    key: Callable[[Item], Hashable] = lambda _: None,
+    device_numbers: int = _BUNDLE_NUMBERS,
 ) -> list[list[Item]]:
     """Divide items into lists whose tensors one `torch._foreach_` call can process in a few launches.
 
     The items of a list have the same `key`, and their tensors the same device and dtype. Tensors that are not
     contiguous are kept apart, since a single one can make torch launch an operation for each tensor of its list.
+    On a GPU, a list of several tensors has at most `device_numbers` numbers.
 
     Example:
         >>> bundles([torch.ones(1), torch.ones(1).int(), torch.zeros(1)], tensor_of=lambda tensor: tensor)
@@ -104,7 +108,7 @@ def bundles[Item](
         kind = tensor.device, tensor.dtype, tensor.is_contiguous(), key(item)
         bundle, room = latest.get(kind, ([], -1))
         if tensor.numel() > room:
-            bundle, room = [], _CPU_BUNDLE_NUMBERS if tensor.is_cpu else _BUNDLE_NUMBERS
+            bundle, room = [], _CPU_BUNDLE_NUMBERS if tensor.is_cpu else device_numbers
             found.append(bundle)
         bundle.append(item)
         latest[kind] = bundle, room - tensor.numel()
