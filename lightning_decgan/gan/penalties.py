@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.gan.sampling import full_precision
+from lightning_decgan.gan.slopes import slopes_of
 from lightning_decgan.utils.checks import check_integer, check_number
 
 type Discriminator = Callable[[Tensor], Tensor]
@@ -94,7 +95,7 @@ def _slopes(discriminator: Discriminator, images: Tensor) -> Tensor:
     """The gradient of each logit with respect to its image, ``(n, pixels)``; it can be differentiated again."""
     images = images.detach().requires_grad_()
     with twice_differentiable(images):
-        (gradient,) = torch.autograd.grad(discriminator(images).sum(), images, create_graph=True)
+        (gradient,) = slopes_of([discriminator(images).sum()], [images])
     return full_precision(gradient).flatten(1)
 
 

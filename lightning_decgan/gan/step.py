@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 from lightning_decgan.gan.calls import call_discriminator
 from lightning_decgan.gan.penalties import mean_square, twice_differentiable
 from lightning_decgan.gan.sampling import full_precision
+from lightning_decgan.gan.slopes import slopes_of
 
 type Losses = dict[str, Tensor]
 """Detached scalars: ``d_loss`` (without the penalty), ``g_loss``, ``penalty``, and mean logits ``d_real``, ``d_fake``.
@@ -452,7 +453,7 @@ def _penalized_objective(
                 logits = _discriminate_together(game, *points, labels).split(len(real))
             else:
                 logits = tuple(game.discriminate(each, labels) for each in points)
-        slopes = torch.autograd.grad([each.sum() for each in logits], points, create_graph=True)
+        slopes = slopes_of([each.sum() for each in logits], points)
         d_loss = adversarial_loss(game, "discriminator_loss", *logits)
         penalty = sum(weight * mean_square(slope) for weight, slope in zip(weights, slopes, strict=True) if weight)
     losses = {"d_loss": d_loss, "penalty": penalty, "d_real": logits[0], "d_fake": logits[1]}
