@@ -10,7 +10,7 @@ added; and whatever is written into a live parameter moves its anchor along.
 """
 
 import copy
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, overload
 
@@ -54,7 +54,7 @@ class OptimisticOptimizer(Optimizer):
     """What the optimistic optimizers share; a subclass says what its update `u_k` is.
 
     As in `torch.optim`, a parameter whose gradient is None keeps its value and its state, and state has the parameter's
-    dtype. Sparse gradients and CUDA graphs are refused.
+    dtype. Sparse gradients are refused, and so is a step within a CUDA graph of the caller's.
     """
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -126,15 +126,32 @@ class OptimisticOptimizer(Optimizer):
                     f" shape {tuple(parameter.shape)}"
                 )
         for group in self.param_groups:
-            for parameters in _buckets(group):
+            for parameters in self._buckets(group):
                 states = [self.state[parameter] for parameter in parameters]
-                bucket = Bucket(parameters, states, _as_real(parameters), _as_real(_gradients(parameters)))
+                bucket = Bucket(parameters, states, _as_real(parameters), _as_real([*map(_gradient, parameters)]))
                 if group["maximize"]:
                     bucket.gradients = torch._foreach_neg(bucket.gradients)
                 if group["weight_decay"] and not group.get("decoupled_weight_decay", False):
                     bucket.gradients = torch._foreach_add(bucket.gradients, bucket.points, alpha=group["weight_decay"])
                 self._move(bucket, self._updates(group, bucket))
         return loss
+
+    def _buckets(self, group: dict[str, Any]) -> Iterable[list[Tensor]]:
+        """The parameters with gradients, by device and dtype where lists are faster, or one at a time."""
+        parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
+        by_lists = group["foreach"]
+        if by_lists is None:
+            by_lists = all(is_plain(each) and each.device.type in ("cuda", "xpu") for each in parameters)
+        if not by_lists:
+            return [[parameter] for parameter in parameters]
+        alike: dict[Hashable, list[Tensor]] = {}
+        for parameter in parameters:
+            alike.setdefault(self._kind_of(parameter), []).append(parameter)
+        return alike.values()
+
+    def _kind_of(self, parameter: Tensor) -> Hashable:
+        """What the parameters of a bucket have in common."""
+        return parameter.device, parameter.dtype
 
     def _move(self, bucket: Bucket, updates: TensorList) -> None:
         """Take the optimistic step, `Z += u_{k-1} - 2 u_k`, where `updates` is u_k."""
@@ -160,21 +177,10 @@ def _as_real(tensors: list[Tensor]) -> list[Tensor]:
     return tensors
 
 
-def _gradients(parameters: list[Tensor]) -> list[Tensor]:
-    """Gradients in the parameters' dtype, with autograd's lazy conjugations and negations carried out."""
-    return [p.grad.resolve_conj().resolve_neg().to(p.dtype) for p in parameters if p.grad is not None]
-
-
-def _buckets(group: dict[str, Any]) -> Iterator[list[Tensor]]:
-    """The parameters with gradients, by device and dtype where lists are faster, or one at a time."""
-    parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
-    by_lists = group["foreach"]
-    if by_lists is None:
-        by_lists = all(is_plain(parameter) and parameter.device.type in ("cuda", "xpu") for parameter in parameters)
-    if not by_lists:
-        yield from ([parameter] for parameter in parameters)
-        return
-    alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
-    for parameter in parameters:
-        alike.setdefault((parameter.device, parameter.dtype), []).append(parameter)
-    yield from alike.values()
+def _gradient(parameter: Tensor) -> Tensor:
+    """The gradient in the parameter's dtype, with autograd's lazy conjugations and negations carried out."""
+    gradient = parameter.grad
+    assert gradient is not None
+    if gradient.dtype == parameter.dtype and not (gradient.is_conj() or gradient.is_neg()):
+        return gradient
+    return gradient.resolve_conj().resolve_neg().to(parameter.dtype)

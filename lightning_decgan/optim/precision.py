@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
@@ -11,25 +11,27 @@ from torch import Tensor
 TF32_SPACING = 2.0**-10
 """The distance from 1 to the next number in TF32, and in float16."""
 
+_LOST_BITS = {torch.finfo(torch.bfloat16).eps: 0xFFFF, TF32_SPACING: 0x1FFF}  # those of a float32, by the spacing
 
-def spacing_of(gradient: Tensor) -> float:
-    """Return the distance from 1 to the next number in the half precision that a float32 gradient was rounded to.
+
+def spacings_of(gradients: Sequence[Tensor]) -> list[float]:
+    """Return the distance from 1 to the next number in the half precision that each float32 gradient was rounded to.
 
     It is 0 if the gradient was not rounded. The dtype does not tell, because autocast converts gradients back to
-    float32. The host waits for this.
+    float32. The gradients share a device and a dtype, and the host waits once for all of them.
 
     Example:
         >>> third = torch.tensor([1 / 3])
-        >>> spacing_of(third), spacing_of(third.bfloat16().float())
-        (0.0, 0.0078125)
+        >>> spacings_of([third, third.bfloat16().float()])
+        [0.0, 0.0078125]
     """
-    if gradient.dtype != torch.float32:
-        return 0.0
-    bits = gradient.view(torch.int32)
-    for spacing, lost_bits in ((torch.finfo(torch.bfloat16).eps, 0xFFFF), (TF32_SPACING, 0x1FFF)):
-        if not (bits & lost_bits).any():
-            return spacing
-    return 0.0
+    if not gradients or gradients[0].dtype != torch.float32:
+        return [0.0] * len(gradients)
+    uses_bits = [(each.view(torch.int32) & bits).any() for each in gradients for bits in _LOST_BITS.values()]
+    return [
+        next((spacing for spacing, is_used in zip(_LOST_BITS, row, strict=True) if not is_used), 0.0)
+        for row in torch.stack(uses_bits).view(len(gradients), -1).tolist()
+    ]
 
 
 def without_autocast(device: torch.device) -> AbstractContextManager[object]:

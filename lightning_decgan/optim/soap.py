@@ -1,21 +1,29 @@
-"""Optimistic SOAP."""
+"""Optimistic SOAP.
+
+A step has two parts. `_prepare` does what needs the host: it counts, creates state, and renews the bases when they are
+due. `_compute_updates` only launches kernels on tensors that keep their addresses, so a CUDA graph can replay it.
+"""
 
 from __future__ import annotations
 
 import copy
 import math
-from typing import Any, TypedDict
+from collections.abc import Hashable, Iterable, Sequence
+from functools import partial
+from itertools import chain, islice
+from typing import Any, NamedTuple, TypedDict
 
 import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 from torch.utils._pytree import tree_map_only
 
-from lightning_decgan.optim.eigenbases import eigenbasis, new_covariances, rotate, rotate_back, rotate_variances
+from lightning_decgan.optim.eigenbases import Bases, eigenbases, new_covariances
 from lightning_decgan.optim.optimistic import Bucket, OptimisticOptimizer, TensorList
-from lightning_decgan.optim.precision import TF32_SPACING, spacing_of, without_autocast, without_tf32
+from lightning_decgan.optim.precision import TF32_SPACING, spacings_of, without_autocast, without_tf32
 from lightning_decgan.utils.casting import convert
 from lightning_decgan.utils.checks import check_integer
+from lightning_decgan.utils.graphs import Graphs
 from lightning_decgan.utils.local_state import LOCAL_KEY, without_local_state
 
 _EARLY_REFRESHES = 3, 6, 11  # the first bases come from a single gradient, so they are replaced soon
@@ -53,6 +61,15 @@ class _Local(TypedDict):
     scale: float
     spacing: float
     noise: Tensor | None
+
+
+class _Settings(NamedTuple):
+    """The numbers of `_compute_updates` that seldom change. A CUDA graph holds them as constants."""
+
+    first_beta: float
+    second_beta: float
+    eps: float
+    covariance_beta: float | None  # None if the covariances do not take this step's gradients
 
 
 _AT_FIRST: Any = {"scale": 1.0, "spacing": 0.0, "noise": None}
@@ -102,8 +119,8 @@ class OptimisticSOAP(OptimisticOptimizer):
         refresh_every_steps: Steps between two decompositions of the covariances.
         max_side: Longer sides are not rotated, which bounds memory and time. With 1 this is optimistic Adam. It is read
             at a parameter's first step.
-        foreach: Update parameters by lists (more memory, fewer kernels) or one by one. The results are the same bit
-            for bit.
+        foreach: Update parameters by lists (more memory, fewer kernels) or one by one. On a CPU the results are the
+            same bit for bit. On a GPU, lists also rotate and decompose the tensors of one shape together.
         maximize: Ascend instead of descend.
         decoupled_weight_decay: Weight decay as in AdamW instead of L2.
 
@@ -124,6 +141,8 @@ class OptimisticSOAP(OptimisticOptimizer):
         N. Vyas et al., "SOAP: Improving and Stabilizing Shampoo using Adam", arXiv:2409.11321. The optimistic step:
         C. Daskalakis, A. Ilyas, V. Syrgkanis, H. Zeng, "Training GANs with Optimism", ICLR 2018, arXiv:1711.00141.
     """
+
+    graphs: Graphs | None = None  # replays the steps on a GPU; `DecentralizedGANModule` sets it for a fit
 
     def __init__(
         self,
@@ -159,6 +178,8 @@ class OptimisticSOAP(OptimisticOptimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the state of an optimizer of this class. Of Adam's, it takes the settings and learns its own moments."""
+        if self.graphs is not None:
+            self.graphs.clear()  # they would keep the old state in memory
         super().load_state_dict(without_local_state(state_dict))  # torch would round that to the parameter's dtype
         indices = (index for group in state_dict["param_groups"] for index in group["params"])
         parameters = (parameter for group in self.param_groups for parameter in group["params"])
@@ -171,38 +192,73 @@ class OptimisticSOAP(OptimisticOptimizer):
             if saved := state_dict["state"].get(index, {}).get(LOCAL_KEY):
                 state[LOCAL_KEY] = _AT_FIRST | _copy_for(parameter, saved)  # version 0.10.0 lacked these
 
+    def _kind_of(self, parameter: Tensor) -> Hashable:
+        """The parameters of a bucket also share their count of steps, and with it the schedule and bias corrections."""
+        state = self.state[parameter]
+        local = state.get(LOCAL_KEY)
+        count = (local["step"], local["is_late"]) if local else (0, bool(state))
+        return super()._kind_of(parameter), count
+
     @torch.compiler.disable  # steps differ by their count, and each kind would be compiled anew
     def _updates(self, group: dict[str, Any], bucket: Bucket) -> TensorList:
+        device, dtype = bucket.points[0].device, bucket.points[0].dtype
+        gradients = _in_dtype(bucket.gradients, _precision_for(bucket.points[0]))
         # A GAN's `training_step` takes its steps under autocast.
-        with without_autocast(bucket.points[0].device), without_tf32() as allows_tf32:
-            gradients = [gradient.to(_precision_for(gradient)) for gradient in bucket.gradients]
-            locals_ = [_count_step(*each, group, allows_tf32) for each in zip(gradients, bucket.states, strict=True)]
-            rotated = [_observe(*each, group) for each in zip(_scaled(gradients, locals_), locals_, strict=True)]
-            directions = _adam(rotated, locals_, group)
-            updates = [rotate_back(each, local["bases"]) for each, local in zip(directions, locals_, strict=True)]
+        with without_autocast(device), without_tf32() as allows_tf32:
+            locals_ = _prepare(gradients, bucket.states, group, allows_tf32)
+            settings = _settings(locals_[0]["step"], group)
+            compute = partial(_compute_updates, locals_, settings)
+            inputs = *_root_and_rate(locals_[0], group), *gradients
+            if self.graphs is None:
+                updates = compute(*inputs)
+            else:
+                key = settings, *[(id(local), local["scale"], local["spacing"]) for local in locals_]
+                uses = [tensor for local in locals_ for tensor in _tensors_of(local)]
+                updates = self.graphs.run(key, compute, *inputs, device=device, uses=uses)
         if group["weight_decay"] and group["decoupled_weight_decay"]:
             torch._foreach_add_(updates, bucket.points, alpha=float(group["lr"]) * group["weight_decay"])
-        return [update.to(point.dtype) for update, point in zip(updates, bucket.points, strict=True)]
+        return _in_dtype(updates, dtype)
 
 
-def _count_step(gradient: Tensor, state: dict[str, Any], group: dict[str, Any], allows_tf32: bool) -> _Local:
-    """Count a step. If new bases are due, adapt the state to the gradient's size and precision, and compute them."""
-    if LOCAL_KEY not in state:
-        state[LOCAL_KEY] = _begin(gradient, group, is_late=bool(state))
-    local: _Local = state[LOCAL_KEY]
-    local["step"] += 1
-    steps = local["step"]
-    if not gradient.numel() or (steps not in _EARLY_REFRESHES and (steps - 1) % group["refresh_every_steps"]):
-        return local
-    _rescale(local, gradient, group["eps"])
-    if local["bases"] and gradient.any():  # zeros fit every precision
-        is_tf32 = allows_tf32 and gradient.dtype == torch.float32
-        local["spacing"] = max(spacing_of(gradient), _OF_PRODUCTS if is_tf32 else 0.0)
-    if steps == 1:
-        unrotated = [None] * len(local["bases"])
-        rotate(gradient * local["scale"], unrotated, local["covariances"], group["covariance_beta"])
-    _refresh(local)
-    return local
+def _prepare(
+    gradients: TensorList, states: list[dict[str, Any]], group: dict[str, Any], allows_tf32: bool
+) -> list[_Local]:
+    """Count a step, and return the local states, with new bases if these are due."""
+    locals_: list[_Local] = []
+    for gradient, state in zip(gradients, states, strict=True):
+        if LOCAL_KEY not in state:
+            state[LOCAL_KEY] = _begin(gradient, group, is_late=bool(state))
+        state[LOCAL_KEY]["step"] += 1
+        locals_.append(state[LOCAL_KEY])
+    steps = locals_[0]["step"]
+    if steps in _EARLY_REFRESHES or (steps - 1) % group["refresh_every_steps"] == 0:
+        filled = [index for index, gradient in enumerate(gradients) if gradient.numel()]
+        if filled:
+            _refresh(_pick(gradients, filled), _pick(locals_, filled), group, allows_tf32)
+    if group["betas"][0]:
+        for local in locals_:
+            if local["exp_avg"] is None:
+                local["exp_avg"] = torch.zeros_like(local["exp_avg_sq"])
+    return locals_
+
+
+def _settings(steps: int, group: dict[str, Any]) -> _Settings:
+    takes_gradients = steps > 1 and (steps <= _YOUNG_STEPS or steps % _COVARIANCE_STEPS == 0)
+    first_beta, second_beta = map(float, group["betas"])
+    return _Settings(first_beta, second_beta, group["eps"], group["covariance_beta"] if takes_gradients else None)
+
+
+def _root_and_rate(local: _Local, group: dict[str, Any]) -> tuple[Tensor, Tensor]:
+    """Return the root of the second moment's bias correction, and the learning rate with both corrections.
+
+    They are written on the device without a wait. Momentum that begins in the middle of a run gets no correction: it
+    rises from zero, and does not jump to the size of a single gradient.
+    """
+    first_beta, second_beta = map(float, group["betas"])
+    root = math.sqrt(1 - second_beta ** local["step"])
+    correction = 1 if local["is_late"] else 1 - first_beta ** local["step"]
+    like = local["exp_avg_sq"]
+    return like.new_full((), root), like.new_full((), float(group["lr"]) * root / correction)
 
 
 def _begin(gradient: Tensor, group: dict[str, Any], is_late: bool) -> _Local:
@@ -215,12 +271,37 @@ def _begin(gradient: Tensor, group: dict[str, Any], is_late: bool) -> _Local:
     return local
 
 
-def _rescale(local: _Local, gradient: Tensor, eps: float) -> None:
-    """Choose the `scale` at which the squares of this gradient and of the state fit their dtype, and convert them."""
-    squares = [each for each in (local["exp_avg_sq"], local["noise"], *local["covariances"]) if each is not None]
-    peak, *square_peaks = torch.stack([gradient.abs().max(), *(each.max() for each in squares)]).tolist()
-    size = max(peak, math.sqrt(max(square_peaks)) / local["scale"], eps)
-    largest = torch.finfo(gradient.dtype).max
+def _refresh(gradients: list[Tensor], locals_: list[_Local], group: dict[str, Any], allows_tf32: bool) -> None:
+    """Adapt the states to the gradients' size and precision, and give them new bases. The host waits for this."""
+    squares = [_squares_of(local) for local in locals_]
+    found = iter(torch.stack(torch._foreach_norm([*gradients, *chain(*squares)], math.inf)).tolist())
+    peaks = [*islice(found, len(gradients))]
+    for local, peak, own in zip(locals_, peaks, squares, strict=True):
+        size = max(peak, math.sqrt(max(islice(found, len(own)))) / local["scale"], group["eps"])
+        _rescale(local, size)
+
+    telling = [index for index, peak in enumerate(peaks) if peak and locals_[index]["bases"]]  # zeros fit any precision
+    least = _OF_PRODUCTS if allows_tf32 and gradients[0].dtype == torch.float32 else 0.0
+    for index, spacing in zip(telling, spacings_of(_pick(gradients, telling)), strict=True):
+        locals_[index]["spacing"] = max(spacing, least)
+
+    if locals_[0]["step"] == 1:
+        unrotated = Bases(gradients, [[None] * len(local["bases"]) for local in locals_])
+        scaled = torch._foreach_mul(gradients, [local["scale"] for local in locals_])
+        unrotated.rotate(scaled, [local["covariances"] for local in locals_], group["covariance_beta"])
+    new_bases = iter(eigenbases([each for local in locals_ for each in local["covariances"] if each is not None]))
+    for local in locals_:
+        _change_bases(local, [None if each is None else next(new_bases) for each in local["covariances"]])
+        if not local["spacing"]:
+            local["noise"] = None
+        elif local["noise"] is None:  # zeros in the layout that coordinates have
+            zeros = [torch.zeros_like(local["exp_avg_sq"])]
+            (local["noise"],) = Bases(zeros, [local["bases"]]).rotate(zeros)
+
+
+def _rescale(local: _Local, size: float) -> None:
+    """Choose the `scale` at which the squares of gradients of this size fit their dtype, and convert the state."""
+    largest = torch.finfo(local["exp_avg_sq"].dtype).max
     scale = 1.0
     if 0 < size < largest**-_ORDINARY or largest**_ORDINARY < size < math.inf:
         scale = math.frexp(size)[0] / size
@@ -230,14 +311,57 @@ def _rescale(local: _Local, gradient: Tensor, eps: float) -> None:
     if (change := scale / local["scale"]) == 1:
         return
     local["scale"] = scale
-    for square in squares:
+    for square in _squares_of(local):
         square.mul_(change).mul_(change)
     if local["exp_avg"] is not None:
         local["exp_avg"].mul_(change)
 
 
-def _scaled(gradients: list[Tensor], locals_: list[_Local]) -> TensorList:
-    """Return each gradient times its `scale`, or times less if its squares would overflow. The host does not wait."""
+def _change_bases(local: _Local, new_bases: list[Tensor | None]) -> None:
+    """Write new bases into a state. Where a decomposition has failed, the new basis is None and the old one stays."""
+    turns: list[Tensor | None] = []
+    for covariance, basis, new in zip(local["covariances"], local["bases"], new_bases, strict=True):
+        if covariance is None or basis is None:
+            turns.append(None)
+            continue
+        if new is None:
+            covariance.zero_()  # a NaN would otherwise stay in it for good
+            new = basis
+        turns.append(None if local["exp_avg"] is None else basis.T @ new)
+        basis.copy_(new)
+    if (first := local["exp_avg"]) is None or not turns:
+        return
+    # Momentum that lands where the second moment is nearly zero would give a huge step, so both go the same way.
+    turn = Bases([first], [turns])
+    local["exp_avg"] = _replace(first, *turn.rotate([first]))
+    local["exp_avg_sq"] = _replace(local["exp_avg_sq"], *turn.rotate_variances([local["exp_avg_sq"]]))
+    if (noise := local["noise"]) is not None:
+        local["noise"] = _replace(noise, *turn.rotate_variances([noise]))
+
+
+def _replace(old: Tensor, new: Tensor) -> Tensor:
+    """Return the new numbers in their layout, and at the old address if that fits, so that a CUDA graph stays valid."""
+    return old.copy_(new) if old.is_contiguous() == new.is_contiguous() else new
+
+
+def _compute_updates(
+    locals_: list[_Local], settings: _Settings, root: Tensor, rate: Tensor, *gradients: Tensor
+) -> list[Tensor]:
+    """Advance the states' tensors by these gradients, and return the updates. The host does not wait."""
+    scaled = _scaled(gradients, locals_)
+    bases = Bases(scaled, [local["bases"] for local in locals_])
+    _follow_noise(scaled, locals_, settings.second_beta)
+    if settings.covariance_beta is None:
+        rotated = bases.rotate(scaled)
+    else:
+        rotated = bases.rotate(scaled, [local["covariances"] for local in locals_], settings.covariance_beta)
+    directions = _adam(rotated, locals_, settings, root)
+    torch._foreach_mul_(directions, rate)
+    return bases.rotate_back(directions)
+
+
+def _scaled(gradients: TensorList, locals_: list[_Local]) -> TensorList:
+    """Return each gradient times its `scale`, or times less if its squares would overflow."""
     filled = [gradient if gradient.numel() else gradient.new_zeros(1) for gradient in gradients]
     peaks = torch.stack(torch._foreach_norm(filled, math.inf))
     limits = torch.finfo(peaks.dtype).max ** _LARGEST / peaks
@@ -245,79 +369,67 @@ def _scaled(gradients: list[Tensor], locals_: list[_Local]) -> TensorList:
     return torch._foreach_mul(gradients, [factors[local["scale"]][index] for index, local in enumerate(locals_)])
 
 
-def _observe(gradient: Tensor, local: _Local, group: dict[str, Any]) -> Tensor:
-    """Bring the covariances and the noise up to date, and return the gradient's coordinates in the bases."""
-    if local["spacing"]:
-        variances = rotate_variances((_SPACINGS * local["spacing"] * gradient).square_(), local["bases"])
-        before = torch.zeros_like(variances) if local["noise"] is None else local["noise"]
-        local["noise"] = before.lerp_(variances, 1 - float(group["betas"][1]))
-    else:
-        local["noise"] = None
-    steps = local["step"]
-    if steps > 1 and (steps <= _YOUNG_STEPS or steps % _COVARIANCE_STEPS == 0):
-        return rotate(gradient, local["bases"], local["covariances"], group["covariance_beta"])
-    return rotate(gradient, local["bases"])
-
-
-def _refresh(local: _Local) -> None:
-    """Replace the bases by the present eigenvectors of the covariances, in the order of their eigenvalues."""
-    old_bases = [*local["bases"]]
-    for side, covariance in enumerate(local["covariances"]):
-        if covariance is None:
-            continue
-        if (basis := eigenbasis(covariance)) is None:
-            covariance.zero_()  # a NaN would otherwise stay in it for good
-        else:
-            local["bases"][side] = basis
-    if local["exp_avg"] is None:
+def _follow_noise(gradients: TensorList, locals_: list[_Local], beta: float) -> None:
+    """Move each state's noise, if it has one, towards the variances of this gradient's rounding errors."""
+    noises = _noises(locals_)
+    if not noises:
         return
-    # Momentum that lands where the second moment is nearly zero would give a huge step, so both go the same way.
-    pairs = zip(old_bases, local["bases"], strict=True)
-    turns = [None if old is None or new is None else old.T @ new for old, new in pairs]
-    local["exp_avg"] = rotate(local["exp_avg"], turns)
-    local["exp_avg_sq"] = rotate_variances(local["exp_avg_sq"], turns)
-    if local["noise"] is not None:
-        local["noise"] = rotate_variances(local["noise"], turns)
+    noisy = _pick(locals_, noises)
+    errors = torch._foreach_mul(_pick(gradients, noises), [_SPACINGS * local["spacing"] for local in noisy])
+    torch._foreach_mul_(errors, errors)
+    variances = Bases(errors, [local["bases"] for local in noisy]).rotate_variances(errors)
+    torch._foreach_lerp_([*noises.values()], variances, 1 - beta)
 
 
-def _adam(gradients: list[Tensor], locals_: list[_Local], group: dict[str, Any]) -> list[Tensor]:
-    """Advance the moments by these rotated gradients, and return Adam's updates in the same coordinates."""
-    first_beta, second_beta = map(float, group["betas"])
+def _adam(gradients: list[Tensor], locals_: list[_Local], settings: _Settings, root: Tensor) -> TensorList:
+    """Advance the moments by these rotated gradients, and return their quotients in the same coordinates."""
     seconds = [local["exp_avg_sq"] for local in locals_]
-    torch._foreach_mul_(seconds, second_beta)
-    torch._foreach_addcmul_(seconds, gradients, gradients, 1 - second_beta)
+    torch._foreach_mul_(seconds, settings.second_beta)
+    torch._foreach_addcmul_(seconds, gradients, gradients, 1 - settings.second_beta)
     firsts = gradients
-    if first_beta:
-        firsts = [_first_moment(local) for local in locals_]
-        torch._foreach_lerp_(firsts, gradients, 1 - first_beta)
+    if settings.first_beta:
+        firsts = [moment for local in locals_ if (moment := local["exp_avg"]) is not None]
+        torch._foreach_lerp_(firsts, gradients, 1 - settings.first_beta)
 
-    # The bias corrections. Momentum that begins in the middle of a run gets none: it rises from zero, and does not jump
-    # to the size of a single gradient.
-    roots = [math.sqrt(1 - second_beta ** local["step"]) for local in locals_]
-    corrections = [1 if local["is_late"] else 1 - first_beta ** local["step"] for local in locals_]
     numbers = torch.finfo(gradients[0].dtype)
-    noise = _ROUNDING_ERRORS * numbers.eps
+    rounding = _ROUNDING_ERRORS * numbers.eps
     floors = torch._foreach_norm(gradients)
-    torch._foreach_mul_(floors, [noise * bool(local["bases"]) for local in locals_])
+    torch._foreach_mul_(floors, [rounding * bool(local["bases"]) for local in locals_])
     least = math.sqrt(numbers.tiny)  # the square of a smaller number is missing from the second moment
-    torch._foreach_add_(floors, [max(group["eps"] * local["scale"], least) for local in locals_])
-    torch._foreach_mul_(floors, roots)
+    torch._foreach_add_(floors, [max(settings.eps * local["scale"], least) for local in locals_])
+    torch._foreach_mul_(floors, root)
     divisors = torch._foreach_sqrt(seconds)
     torch._foreach_add_(divisors, floors)
-    for divisor, local in zip(divisors, locals_, strict=True):
-        if local["noise"] is not None:  # the fourth power stops noise, and hardly slows a direction that is above it
-            divisor.addcmul_(divisor, local["noise"].sqrt().div_(divisor).pow_(4))
-    updates = torch._foreach_div(firsts, divisors)
-    rate = float(group["lr"])
-    torch._foreach_mul_(updates, [rate * root / each for root, each in zip(roots, corrections, strict=True)])
-    return [*updates]
+    if noises := _noises(locals_):
+        damped = _pick(divisors, noises)
+        ratios = torch._foreach_sqrt([*noises.values()])
+        torch._foreach_div_(ratios, damped)
+        torch._foreach_pow_(ratios, 4)  # the fourth power stops noise, and hardly slows a direction that is above it
+        torch._foreach_addcmul_(damped, damped, ratios)
+    return torch._foreach_div(firsts, divisors)
 
 
-def _first_moment(local: _Local) -> Tensor:
-    moment = local["exp_avg"]
-    if moment is None:
-        moment = local["exp_avg"] = torch.zeros_like(local["exp_avg_sq"])
-    return moment
+def _noises(locals_: list[_Local]) -> dict[int, Tensor]:
+    """Return the noise of each state that has one, by the state's index."""
+    return {index: noise for index, local in enumerate(locals_) if (noise := local["noise"]) is not None}
+
+
+def _squares_of(local: _Local) -> list[Tensor]:
+    """Return the tensors of a state that grow with the square of the gradients."""
+    return [each for each in (local["exp_avg_sq"], local["noise"], *local["covariances"]) if each is not None]
+
+
+def _tensors_of(local: _Local) -> list[Tensor]:
+    return _squares_of(local) + [each for each in (local["exp_avg"], *local["bases"]) if each is not None]
+
+
+def _pick[Item](items: Sequence[Item], indices: Iterable[int]) -> list[Item]:
+    return [items[index] for index in indices]
+
+
+def _in_dtype(tensors: TensorList, dtype: torch.dtype) -> TensorList:
+    """Convert tensors that share a dtype."""
+    return tensors if tensors[0].dtype == dtype else [tensor.to(dtype) for tensor in tensors]
 
 
 def _precision_for(tensor: Tensor) -> torch.dtype:

@@ -108,9 +108,8 @@ class Graphs:
             self._capture(self._recorder, kind, function, inputs)
         if kind.replay is None:
             return function(*inputs)
-        for fixed, given in zip(kind.inputs, inputs, strict=True):
-            if fixed is not None and given is not None:
-                fixed.copy_(given)
+        if given := [each for each in inputs if each is not None]:
+            torch._foreach_copy_([each for each in kind.inputs if each is not None], given)
         kind.replay()
         self.replays += 1
         return kind.result

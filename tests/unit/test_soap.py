@@ -9,8 +9,11 @@ import torch
 from torch.nn import Parameter
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from lightning_decgan.optim import OptimisticAdam, OptimisticSOAP, soap
+from lightning_decgan.optim import OptimisticAdam, OptimisticSOAP, eigenbases, soap
+from lightning_decgan.utils.graphs import Graphs
 from lightning_decgan.utils.local_state import LOCAL_KEY, without_local_state
+from tests.replaying import replaying_on_the_cpu
+from tests.unit.soap_runs import EVENTS, eventful_run
 
 SETTINGS = {
     "default": {"betas": (0.0, 0.99)},
@@ -54,7 +57,7 @@ def update_sizes(optimizer, gradients):
 @pytest.mark.parametrize("shape", [(5, 3), (4, 3, 2, 2)])
 @pytest.mark.parametrize("name", SETTINGS)
 def test_with_fixed_unit_bases_it_is_optimistic_adam(name, shape, monkeypatch):
-    monkeypatch.setattr(soap, "eigenbasis", lambda covariance: torch.eye(len(covariance), dtype=torch.float64))
+    monkeypatch.setattr(soap, "eigenbases", lambda covariances: [torch.eye(len(each)).double() for each in covariances])
     found, expected = (
         path(cls([Parameter(normal(*shape))], eps=1e-3, **SETTINGS[name]), noisy_field, 50)
         for cls in (OptimisticSOAP, OptimisticAdam)
@@ -340,3 +343,28 @@ def test_a_state_of_the_last_release_goes_on_as_it_would_have():
     second = OptimisticSOAP([Parameter(normal(6, 4))])
     second.load_state_dict(stored)
     assert update_sizes(second, gradients[4:]) == update_sizes(first, gradients[4:])
+
+
+@pytest.mark.parametrize("first_beta", [0.0, 0.5])
+def test_tensors_of_one_shape_take_the_same_steps_in_a_stack(first_beta, monkeypatch):
+    alone = eventful_run("cpu", torch.float64, first_beta)
+    monkeypatch.setattr(eigenbases, "_is_accelerated", lambda tensor: True)
+    torch.testing.assert_close(eventful_run("cpu", torch.float64, first_beta), alone, rtol=0, atol=1e-9)
+
+
+def test_a_failed_decomposition_in_a_stack_costs_the_others_nothing(monkeypatch):
+    monkeypatch.setattr(eigenbases, "_is_accelerated", lambda tensor: True)
+    good = normal(4, 9).cov()
+    basis, failed = eigenbases.eigenbases([good, good * math.nan])
+    assert failed is None
+    torch.testing.assert_close(basis.T @ good @ basis, torch.linalg.eigvalsh(good).diag())
+
+
+@pytest.mark.parametrize("event", EVENTS)
+def test_replayed_steps_equal_ordinary_ones_whatever_happens_between_them(event, monkeypatch):
+    monkeypatch.setattr(eigenbases, "_is_accelerated", lambda tensor: True)
+    graphs = Graphs("the step")
+    with replaying_on_the_cpu():
+        replayed = eventful_run("cpu", torch.float32, 0.5, event, graphs)
+    assert torch.equal(replayed, eventful_run("cpu", torch.float32, 0.5, event))
+    assert (graphs.obstacle, graphs.replays >= 10) == ("", True)
