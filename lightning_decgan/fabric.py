@@ -51,7 +51,7 @@ from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_mach
 from lightning_decgan.strategy.checkpoints.format import WholeFiles, damaged
 from lightning_decgan.strategy.checkpoints.sending import follow_plugin
 from lightning_decgan.strategy.data import own_data
-from lightning_decgan.strategy.data.samplers import sampler_of, take_turns
+from lightning_decgan.strategy.data.samplers import allow_default_device, sampler_of, take_turns
 from lightning_decgan.strategy.startup import start
 from lightning_decgan.strategy.startup.devices import own_device
 from lightning_decgan.utils.checks import check_choice
@@ -259,6 +259,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
 
     @override
     def process_dataloader(self, dataloader: DataLoader) -> DataLoader:
+        allow_default_device(dataloader)
         """Tell the other workers about the first loader, which is assumed to be the training loader.
 
         They get its size and perhaps hashes of some samples. From these they find out which workers have the same data,

@@ -67,12 +67,12 @@ def find_callback(trainer: Trainer, kind: type[Callback]) -> Any:
 def gather_rows(trainer: Trainer, values: list[int] | list[float]) -> Tensor:
     """One row of equally many numbers from each worker; all must call it."""
     if hasattr(trainer.strategy, "gather_values"):  # of those who are there, as workers come and go
-        return torch.tensor(trainer.strategy.gather_values(values), dtype=torch.float64)
+        return torch.tensor(trainer.strategy.gather_values(values), dtype=torch.float64, device="cpu")
     device = trainer.strategy.root_device
     # float32 would lose bytes above 16 million; MPS has no float64
     dtype = torch.float32 if device.type == "mps" else torch.float64
-    table = torch.zeros(trainer.world_size, len(values), dtype=dtype)
-    table[trainer.global_rank] = torch.tensor(values, dtype=dtype)
+    table = torch.zeros(trainer.world_size, len(values), dtype=dtype, device="cpu")
+    table[trainer.global_rank] = torch.tensor(values, dtype=dtype, device="cpu")
     return trainer.strategy.reduce(table.to(device), reduce_op="sum").cpu()
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Iterator, Mapping, Sized
 from dataclasses import replace
 from typing import Any
 
@@ -293,7 +293,7 @@ class FidelityCallback(Callback):
             if conditions is not None:
                 self._real_labels.append(conditions.cpu() if gan._takes_input else conditions)  # inputs may be large
 
-    def _filling_batches(self, trainer: Trainer) -> DataLoader:
+    def _filling_batches(self, trainer: Trainer) -> Iterator[Any]:
         """Return this worker's share of the training images that fill the real ones up. They are spread evenly."""
         held_back = _first_loader(trainer)
         images = trainer.datamodule.train_dataset  # type: ignore[attr-defined]
@@ -302,9 +302,11 @@ class FidelityCallback(Callback):
         if not self._scores_apart:
             rows = rows[trainer.global_rank :: trainer.world_size]
         # Without a generator of its own, a loader would draw one of the training's random numbers.
-        return DataLoader(
+        loader = DataLoader(
             Subset(images, rows), self.batch_size, collate_fn=held_back.collate_fn, generator=torch.Generator()
         )
+        with torch.device("cpu"):  # it draws its seed on the default device, which must be its generator's
+            return iter(loader)
 
     def _own_samples(self, trainer: Trainer) -> tuple[int, int]:
         """The range of generated images that this worker draws. A slower worker draws as few as it validates on."""

@@ -357,7 +357,7 @@ class SampleGrid(Callback):
                 grid = image_grid(draw(pl_module, len(self._conditions), None, self._conditions), self.columns)
             elif 0 < len(names) <= MOST_NAMED_ROWS:
                 columns = min(self.columns, math.ceil(self.samples / len(names)))
-                labels = torch.tensor([*names] * columns) if pl_module.class_table is not None else None
+                labels = torch.tensor([*names] * columns, device="cpu") if pl_module.class_table is not None else None
                 images = draw(pl_module, columns * len(names), None, labels).unflatten(0, (columns, -1)).transpose(0, 1)
                 grid = with_row_names(image_grid(images.flatten(0, 1), columns), [*names.values()])
             else:

@@ -218,7 +218,7 @@ def _check_model(config: DictConfig, model: Module, datamodule: Any) -> None:
         if isinstance(model.discriminator, ProjectedDiscriminator):
             # A download happens here too, once for all workers.
             with as_usage_error(ValueError, ImportError, prefix="model.discriminator: "):
-                feature_maps(torch.zeros(1, 3, 32, 32), model.discriminator.weights)
+                feature_maps(torch.zeros(1, 3, 32, 32, device="cpu"), model.discriminator.weights)
         with as_usage_error(ValueError, prefix="model and data do not fit: "):
             # What is yet to be fetched does not know its classes.
             model.check_data(datamodule, with_classes=not getattr(datamodule, "download", False))

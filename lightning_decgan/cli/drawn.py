@@ -104,4 +104,4 @@ def _some(labels: Tensor | int | None, first: int, count: int) -> Tensor | int |
     """Return the classes of `count` samples from `first` on. Beyond the last sample, its class is repeated."""
     if not isinstance(labels, Tensor):
         return labels
-    return labels[torch.arange(first, first + count).clamp_(max=len(labels) - 1)]
+    return labels[torch.arange(first, first + count, device="cpu").clamp_(max=len(labels) - 1)]

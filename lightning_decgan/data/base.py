@@ -7,13 +7,14 @@ import os
 import unicodedata
 import warnings
 from abc import ABC, abstractmethod
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, Sampler, Subset
+from torch.utils.data import DataLoader, RandomSampler, Sampler, Subset
 
 from lightning_decgan.compat.lightning_api import EVAL_DATALOADERS, LightningDataModule
 from lightning_decgan.data.groups import Grouping, learn_groups
@@ -174,8 +175,8 @@ class ImageDataModule(LightningDataModule, ABC):
         """The labels of the images of a part in order, ``(n,)``, after :meth:`setup`."""
         images = self.part(name)
         if name in ("all", "test"):
-            return torch.as_tensor(images.labels)
-        return torch.as_tensor(self._images.labels)[images.indices]
+            return torch.as_tensor(images.labels, device="cpu")
+        return torch.as_tensor(self._images.labels, device="cpu")[images.indices]
 
     def shards(self, workers: int) -> list[Shard]:
         """Which images of ``train_dataset`` each of N workers trains on; with ``partition="iid"`` it is all of them.
@@ -208,7 +209,7 @@ class ImageDataModule(LightningDataModule, ABC):
     def split_digest(self) -> str:
         """Digest of what decides which images are held back: their labels, names and twins, fraction and seed."""
         digest = hashlib.sha256(repr((len(self._images), self.validation_fraction, self.seed)).encode())
-        digest.update(torch.as_tensor(self._images.labels).numpy().data)
+        digest.update(torch.as_tensor(self._images.labels, device="cpu").numpy().data)
         digest.update("\0".join(getattr(self._images, "paths", ())).encode(errors="surrogateescape"))
         if (twins := getattr(self._images, "twins", None)) is not None:
             digest.update(twins.data)
@@ -250,10 +251,11 @@ class ImageDataModule(LightningDataModule, ABC):
 
     def _loader(self, images: Any, *, train: bool = False, sampler: Sampler[int] | None = None) -> DataLoader:
         rank = 0 if self.trainer is None else int(self.trainer.global_rank)
+        if train and sampler is None:
+            sampler = _RandomOrder(images)
         return DataLoader(
             images,
             batch_size=self.batch_size,
-            shuffle=train and sampler is None,
             sampler=sampler,
             drop_last=train,
             num_workers=self.num_workers,
@@ -311,9 +313,18 @@ class ImageDataModule(LightningDataModule, ABC):
     def _evaluation_loader(self, images: Any, limit: float) -> DataLoader:
         """Folders are read class by class, so the first batches would lack most classes if they were in order."""
         if isinstance(limit, int) or limit < 1:  # for Lightning, 1 is one batch and 1.0 is all of them
-            order = torch.randperm(len(images), generator=torch.Generator().manual_seed(self.seed))
+            order = torch.randperm(len(images), generator=torch.Generator().manual_seed(self.seed), device="cpu")
             images = Subset(images, order.tolist())
         return self._loader(images)
+
+
+class _RandomOrder(RandomSampler):
+    """Shuffles on the CPU. torch's own sampler fails if a GPU is the default device."""
+
+    def __iter__(self) -> Iterator[int]:
+        with torch.device("cpu"):
+            order = [*super().__iter__()]
+        yield from order
 
 
 def names_of_classes(datamodule: object) -> tuple[str, ...]:

@@ -40,8 +40,8 @@ class Grouping:
 
     def __init__(self, images: Tensor, groups: int) -> None:
         points = _thumbnails(images)
-        self._centers = points[torch.linspace(0, len(points) - 1, groups).long()]
-        self._handicaps = torch.zeros(groups, dtype=points.dtype)
+        self._centers = points[torch.linspace(0, len(points) - 1, groups, device="cpu").long()]
+        self._handicaps = torch.zeros(groups, dtype=points.dtype, device="cpu")
         for _ in range(_PASSES):
             distances = self._distances(points)
             step = 0.1 * distances.amin(1).mean()

@@ -18,7 +18,7 @@ def hold_back(images: Any, count: int, seed: int) -> np.ndarray:
     ``twins``, for each image the index of its original, twins stay together; a few images less may then be held back.
     """
     if (paths := getattr(images, "paths", None)) is None:
-        order = torch.randperm(len(images), generator=torch.Generator().manual_seed(seed)).numpy()
+        order = torch.randperm(len(images), generator=torch.Generator().manual_seed(seed), device="cpu").numpy()
     else:
         keys = (hashlib.sha256(os.fsencode(f"{seed}/{path}")).digest() for path in paths)
         order = np.fromiter(keys, "S32", len(paths)).argsort(kind="stable")

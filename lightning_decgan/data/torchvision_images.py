@@ -224,7 +224,7 @@ def _open(name: str, arguments: str) -> Any:
 def read_labels(dataset: Any, choice: bool | str) -> Tensor:
     """The labels of all images, ``(n,)`` ``int64``; images are read only if the data set keeps its labels nowhere."""
     if not choice:
-        return torch.zeros(len(dataset), dtype=torch.int64)
+        return torch.zeros(len(dataset), dtype=torch.int64, device="cpu")
     names = list(getattr(dataset, "attr_names", []))
     if isinstance(choice, str) or names:
         if choice not in names:
@@ -232,7 +232,7 @@ def read_labels(dataset: Any, choice: bool | str) -> Tensor:
             raise ValueError(f"labels must be {valid} for this data set, found {choice!r}")
         return dataset.attr[:, names.index(choice)]
     if hasattr(dataset, "dbs"):  # LSUN has a database for each category
-        return torch.repeat_interleave(torch.tensor([len(database) for database in dataset.dbs]))
+        return torch.repeat_interleave(torch.tensor([len(database) for database in dataset.dbs], device="cpu"))
     for attribute in ("targets", "labels", "_labels", "y"):
         if hasattr(dataset, attribute):
             labels = np.asarray(getattr(dataset, attribute))

@@ -75,7 +75,7 @@ def check_classes(num_classes: int | None, data: object) -> None:
 
 def slots_of(labels: Tensor, slots: Sequence[int]) -> Tensor:
     """The slot of each label, in turn if there are fewer slots than labels: a site may be a single class."""
-    return torch.tensor(slots).to(labels.device, non_blocking=True)[labels % len(slots)]
+    return torch.tensor(slots, device="cpu").to(labels.device, non_blocking=True)[labels % len(slots)]
 
 
 def _ends_in_tanh(game: Game, latent: Tensor, labels: Tensor | None) -> bool:

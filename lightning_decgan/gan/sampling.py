@@ -88,7 +88,7 @@ def taking_turns(labels: Tensor) -> Tensor:
     """
     if labels.ndim != 1:
         return labels
-    turns = torch.arange(len(labels)) - torch.searchsorted(labels, labels)
+    turns = torch.arange(len(labels), device=labels.device) - torch.searchsorted(labels, labels)
     return labels[turns.argsort(stable=True)]
 
 
@@ -218,10 +218,11 @@ class Sampling:
             if labels is not None:
                 raise ValueError("labels must be None: the generator has no classes (num_classes)")
             return None
-        classes = torch.as_tensor(self.classes_in_turn(n) if labels is None else labels)
+        classes = torch.as_tensor(self.classes_in_turn(n) if labels is None else labels, device=None)
         classes = classes.expand(n) if classes.ndim == 0 else classes
         if classes.ndim > 1 and len(classes) == n and self._has_own_labels:
             return classes.to(self._sampling_device)
-        if classes.shape != (n,) or not bool(torch.isin(classes, torch.arange(self.num_classes).to(classes)).all()):
+        valid = torch.arange(self.num_classes, device="cpu").to(classes)
+        if classes.shape != (n,) or not bool(torch.isin(classes, valid).all()):
             raise ValueError(f"labels must be {n} classes from 0 to {self.num_classes - 1}, found {labels!r}")
         return classes.to(self._sampling_device)

@@ -109,7 +109,7 @@ def _try(gan: Game, call: Callable[..., Tensor], real: Tensor, labels: Tensor | 
         samples = real.detach().clone().requires_grad_().clone()  # the network may change them in place
         with saved_tensors_hooks(lambda _: None, lambda _: real):
             return call(samples, None if labels is None else labels.clone())
-    return torch.empty(0)
+    return torch.empty(0, device="cpu")
 
 
 def _operation(node: Node) -> str:

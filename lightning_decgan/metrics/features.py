@@ -125,7 +125,7 @@ class _AllLayers(nn.Module):
         self.layers = nn.ModuleList(layers)
         count = 2 * sum(layer.out_channels for layer in layers if isinstance(layer, nn.Conv2d))
         self.standardize = nn.BatchNorm1d(count, affine=False)
-        self.register_buffer("mix", nn.init.orthogonal_(torch.empty(count, num_features)))
+        self.register_buffer("mix", nn.init.orthogonal_(torch.empty(count, num_features, device=None)))
 
     def forward(self, maps: Tensor) -> Tensor:
         pooled = []
@@ -194,7 +194,8 @@ def train_classifier_features(
         epochs = min(max(round(images_seen / len(train)), least_epochs), 30)
     options = [groups] * bool(groups) + ["mirror"] * bool(mirror)
     key = digest(_VERSION, datamodule.fingerprint(), epochs, seed, torch.device(device).type, *options)
-    with one_thread(), torch.random.fork_rng(devices=[]):  # more threads only slow so small a network down
+    # More threads only slow so small a network down. All random numbers are the CPU's, whatever the default device is.
+    with one_thread(), torch.random.fork_rng(devices=[]), torch.device("cpu"):
         torch.random.default_generator.manual_seed(seed)  # torch.manual_seed would seed accelerators as well
         network = ClassifierFeatures(
             datamodule.channels, datamodule.image_size, classes, name=name, all_layers=all_layers
@@ -229,7 +230,7 @@ def _train(
     batches = (batch for _ in range(epochs) for batch in loader)
     for images, labels in with_progress(batches, epochs * len(loader), f"training {network.name} {_ONCE}"):
         if mirror:
-            images = torch.where(torch.rand(len(images), 1, 1, 1) < 0.5, images.flip(3), images)
+            images = torch.where(torch.rand(len(images), 1, 1, 1, device="cpu") < 0.5, images.flip(3), images)
         loss = functional.cross_entropy(network.head(network(images.to(device))), labels.to(device))
         optimizer.zero_grad()
         loss.backward()
@@ -239,7 +240,10 @@ def _train(
     for images, labels in DataLoader(validation, 512, num_workers=workers, collate_fn=collate):
         logits = network.head(extract(network, images.to(device), real=True))
         correct += int((logits.argmax(dim=1).cpu() == labels).sum())
-    return {**network.cpu().state_dict(), "accuracy": torch.tensor(correct / len(validation), dtype=torch.float64)}
+    return {
+        **network.cpu().state_dict(),
+        "accuracy": torch.tensor(correct / len(validation), dtype=torch.float64, device="cpu"),
+    }
 
 
 def real_features(
@@ -282,7 +286,7 @@ def _cached_features(
 ) -> Tensor:
     dataset = datamodule.part(part)
     title = f"{part}-mirrored" if flip else part
-    device = next(network.parameters(), torch.empty(0)).device
+    device = next(network.parameters(), torch.empty(0, device="cpu")).device
 
     def features_of(images: Tensor) -> Tensor:
         images = images.flip(3) if flip else images

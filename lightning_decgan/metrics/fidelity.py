@@ -121,13 +121,13 @@ def score(
         # A probability that is 0 in double precision would give 0 * inf.
         logits = logits.log_softmax(dim=1).clamp_min(-600)
     compute = {"torchmetrics": _by_torchmetrics, "torch-fidelity": _by_torch_fidelity}[scorer]
-    with torch.random.fork_rng(devices=[]):
+    with torch.random.fork_rng(devices=[]), torch.device("cpu"):
         torch.random.default_generator.manual_seed(settings.seed)
         # In double precision, on the CPU: a distance is a small difference of large sums.
         real, fake = real.cpu().double(), fake.cpu().double()
         scores = compute(real, fake, logits, settings)
-    if has_precision:
-        scores |= _precision_and_recall(real, fake, settings)
+        if has_precision:
+            scores |= _precision_and_recall(real, fake, settings)
     return scores | {"frechet_distance": max(scores["frechet_distance"], 0.0)}  # by rounding below 0; NaN stays
 
 

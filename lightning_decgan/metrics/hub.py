@@ -20,8 +20,8 @@ class _HubModel(nn.Module):
     def __init__(self, model: nn.Module, side: int, mean: tuple[float, ...], deviation: tuple[float, ...]) -> None:
         super().__init__()
         self.model, self._side = model, side
-        self.register_buffer("mean", torch.tensor(mean).view(3, 1, 1))
-        self.register_buffer("deviation", torch.tensor(deviation).view(3, 1, 1))
+        self.register_buffer("mean", torch.tensor(mean, device=None).view(3, 1, 1))
+        self.register_buffer("deviation", torch.tensor(deviation, device=None).view(3, 1, 1))
 
     def forward(self, pixels: Tensor) -> tuple[Tensor]:
         """Maps uint8 images (n, 3, h, w) to their features."""

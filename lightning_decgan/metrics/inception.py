@@ -61,7 +61,7 @@ class ExtractorFeatures(nn.Module):
         if head is not None:
             self.head = head
         self.is_inception = is_inception
-        self.num_features = self(torch.zeros(1, 3, 32, 32)).shape[1]
+        self.num_features = self(torch.zeros(1, 3, 32, 32, device=None)).shape[1]
 
     def forward(self, images: Tensor) -> Tensor:
         """Return the features of images ``(n, 1 or 3, h, w)`` in [-1, 1]."""

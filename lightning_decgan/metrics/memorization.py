@@ -83,7 +83,8 @@ def check_memorization(
     from sklearn.neighbors import NearestNeighbors
 
     search = NearestNeighbors(n_neighbors=neighbors).fit(training)
-    rows = torch.randperm(len(held_out), generator=torch.Generator().manual_seed(seed))[: len(generated)].sort().values
+    order = torch.randperm(len(held_out), generator=torch.Generator().manual_seed(seed), device="cpu")
+    rows = order[: len(generated)].sort().values
     distances, nearest = map(torch.from_numpy, search.kneighbors(generated))
     held_out_distances, held_out_nearest = map(torch.from_numpy, search.kneighbors(held_out[rows]))
     return Memorization(distances, nearest, held_out_distances, held_out_nearest, rows, len(training))

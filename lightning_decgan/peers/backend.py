@@ -290,7 +290,7 @@ class _Group(ProcessGroup):
                 self._early_broadcasts.append(recorded)
                 return value
             if recorded:
-                value = torch.tensor(recorded, dtype=torch.uint8).view(value.dtype)
+                value = torch.tensor(recorded, dtype=torch.uint8, device="cpu").view(value.dtype)
         is_small = value.nbytes <= _MOST_RECORDED_BYTES
         self._early_broadcasts.append(value.view(torch.uint8).tolist() if is_small else checksum(value))
         return value
@@ -330,7 +330,7 @@ class _Group(ProcessGroup):
             return []
         rows = torch.cat(values).view(-1, *own.shape[1:])
         padding = -len(rows) % len(values)  # up to the next multiple of the number of ranks
-        padded = rows[torch.arange(len(rows) + padding) % len(rows)]
+        padded = rows[torch.arange(len(rows) + padding, device="cpu") % len(rows)]
         return [*padded.chunk(len(values))]
 
     all_gather_single = _allgather_base  # its name since torch 2.13
@@ -395,7 +395,7 @@ class _Group(ProcessGroup):
     def alltoall(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], opts: Any = None) -> Work:
         pieces = [as_bytes(value).cpu() for value in inputs]
         # Every worker gets all pieces, after a header of their offsets, and picks its own piece.
-        offsets = torch.tensor([0, *map(len, pieces)]).cumsum(0)
+        offsets = torch.tensor([0, *map(len, pieces)], device="cpu").cumsum(0)
         header_bytes = offsets.nbytes
         shares = self._gather("all_to_all", torch.cat([offsets.view(torch.uint8), *pieces]))
         for output, share in zip(outputs, shares, strict=True):

@@ -77,7 +77,7 @@ class TrainedModel:
 
     def labels_of_site(self, site: str, samples: int) -> Tensor:
         """The classes of one site in turn; raises a UsageError if there is no such site."""
-        return torch.tensor(self.table("--site", site).draw(samples, site))
+        return torch.tensor(self.table("--site", site).draw(samples, site), device="cpu")
 
     def table(self, flag: str, site: str | None = None) -> ClassTable:
         """The table of classes, which this flag needs; raises a UsageError if there is none, or it lacks the site."""
@@ -98,8 +98,8 @@ class TrainedModel:
             has_labels = self.model.num_classes is not None and data.groups is None  # groups are of one size
             return taking_turns(in_proportion(data.labels(part), samples)) if has_labels else None
         if names and not any(site.groups for site in table.trained(self.site)):
-            return torch.tensor([*map(self.label, names)])[in_proportion(data.labels(part), samples)]
-        return torch.tensor(table.draw(samples, self.site))
+            return torch.tensor([*map(self.label, names)], device="cpu")[in_proportion(data.labels(part), samples)]
+        return torch.tensor(table.draw(samples, self.site), device="cpu")
 
     def label(self, name: str | None) -> int | None:
         """The number of a class, from its name or that number; None stays None: all classes in turn.
@@ -273,8 +273,8 @@ class TrainedClasses(nn.Module):
         shares = table.shares()
         self.generator, self.latent_dim, self.num_classes = generator, generator.latent_dim, len(shares)
         self.class_names = [table.names[slot] for slot in shares]
-        self.register_buffer("slots", torch.tensor([*shares]))
-        self.register_buffer("class_shares", torch.tensor([*shares.values()]))
+        self.register_buffer("slots", torch.tensor([*shares], device=None))
+        self.register_buffer("class_shares", torch.tensor([*shares.values()], device=None))
 
     def forward(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
         """Images of these classes; without any, of classes that are drawn at random by their shares."""

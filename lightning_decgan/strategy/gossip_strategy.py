@@ -53,6 +53,7 @@ from lightning_decgan.strategy.checkpoints import best_model, loading, sending
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.data import resume
+from lightning_decgan.strategy.data.samplers import allow_default_device
 from lightning_decgan.strategy.evaluation.scored_sites import ScoredSites
 from lightning_decgan.strategy.evaluation.setup import EVALUATIONS, Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
@@ -620,6 +621,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def process_dataloader(self, dataloader: object) -> object:
+        allow_default_device(dataloader)
         if self.steps is not None and not self.trainer.training:
             if self.is_outside:
                 self.evaluations.validates_as = (0, 1)  # the only one of one worker

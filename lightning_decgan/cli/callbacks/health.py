@@ -109,7 +109,7 @@ class Health(Callback):
 
 def _real_images(data: ImageDataModule, has_classes: bool) -> Tensor:
     """Return training images that are mixed as the samples are: a few from each of a few classes or groups."""
-    rows = torch.arange(len(data.train_dataset))
+    rows = torch.arange(len(data.train_dataset), device="cpu")
     if has_classes and data.groups is None:
         rows = rows[data.labels("train") < _CLASSES]
     count = min(len(rows), _SAMPLES_A_CLASS * min(max(data.groups or 0, _CLASSES), _MOST_GROUPS))

@@ -40,7 +40,9 @@ class OwnCurves(Callback):
         if trainer.is_global_zero or not trainer.loggers:
             return
         _, logged = internals.last_logged(trainer)
-        values = {name: float(value) for name, value in logged.items() if torch.as_tensor(value).numel() == 1}
+        values = {
+            name: float(value) for name, value in logged.items() if torch.as_tensor(value, device=None).numel() == 1
+        }
         # Lightning keeps a validation's values until the next validation.
         new = {name: value for name, value in values.items() if value != self._last.get(name)}
         self._last = values

@@ -44,8 +44,8 @@ class SaveAndStop(Callback):
         super().__init__()
         self.path = path
         self._made_by = os.getpid()
-        self._batches = torch.full((MOST_WORKERS,), -1).share_memory_()
-        self._last_batch = torch.full((1,), -1).share_memory_()
+        self._batches = torch.full((MOST_WORKERS,), -1, device="cpu").share_memory_()
+        self._last_batch = torch.full((1,), -1, device="cpu").share_memory_()
 
     def ask(self) -> bool:
         """Names a batch that no worker has finished; False if training has not begun."""

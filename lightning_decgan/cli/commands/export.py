@@ -112,8 +112,8 @@ def run_exported(path: Path, *inputs: Tensor, trust_targets: bool = False) -> Te
 def _inputs(generator: Any, latent_shape: Sequence[int], count: int) -> tuple[Tensor, ...]:
     import torch
 
-    latent = torch.randn(count, *latent_shape)
-    return (latent, torch.arange(count) % generator.num_classes) if generator.num_classes else (latent,)
+    latent = torch.randn(count, *latent_shape, device="cpu")
+    return (latent, torch.arange(count, device="cpu") % generator.num_classes) if generator.num_classes else (latent,)
 
 
 def _program(generator: Any, latent_shape: Sequence[int]) -> ExportedProgram:

@@ -200,7 +200,7 @@ def _why_no_resnet() -> str:
     from lightning_decgan.gan.networks.pretrained import feature_maps
 
     try:
-        feature_maps(torch.zeros(1, 3, 32, 32), None)
+        feature_maps(torch.zeros(1, 3, 32, 32, device="cpu"), None)
     except ValueError as error:
         return one_line(error.__cause__ or error)
     return ""

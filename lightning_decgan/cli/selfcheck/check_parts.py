@@ -74,7 +74,7 @@ def describe(device: torch.device) -> str:
 def exchange(device: torch.device, bits: int) -> str:
     """Exchange messages of this width between the device and the CPU, and compare with two ends on the CPU."""
     generator = torch.Generator().manual_seed(0)
-    starts = [[torch.randn(shape, generator=generator) for shape in _SHAPES] for _ in range(2)]
+    starts = [[torch.randn(shape, generator=generator, device="cpu") for shape in _SHAPES] for _ in range(2)]
     before = torch.stack([*map(_flat, starts)])
     expected, found = (_swap_twice(starts, (first, _CPU), bits) for first in (_CPU, device))
     error = float((found - expected).norm() / (expected - before).norm())
@@ -96,7 +96,7 @@ def _swap_twice(starts: list[list[Tensor]], devices: tuple[torch.device, torch.d
     for codec in codecs:  # as if it had measured a line with room for just this size
         codec.load_state_dict({"first": 0, "size": [*size], "wish": [room_bytes, size.blocks, 1.0]})
     for number in range(2):
-        messages = [torch.empty(codec.message_bytes, dtype=torch.uint8) for codec in codecs]
+        messages = [torch.empty(codec.message_bytes, dtype=torch.uint8, device="cpu") for codec in codecs]
         for vector, codec, message in zip(vectors, codecs, messages, strict=True):
             _require(codec.size == size, f"message {number} has {codec.size} in the place of {size}")
             snapshot = Fragments(vector)
@@ -143,9 +143,9 @@ def time_steps(device: torch.device) -> str:
             _step(model, optimizer, batch)
             after_step()
         next(model.parameters()).sum().item()  # waits for the device
-        return float(_gather(torch.tensor([time.perf_counter() - began])).max()) / steps
+        return float(_gather(torch.tensor([time.perf_counter() - began], device="cpu")).max()) / steps
 
-    batch = torch.randn(_LEAST_BATCH, _TIMED_WIDTH).to(device)
+    batch = torch.randn(_LEAST_BATCH, _TIMED_WIDTH, device="cpu").to(device)
     seconds_a_step(2)  # the first ones load kernels and take memory
     while (seconds := seconds_a_step(2)) < _WANTED_STEP_SECONDS and len(batch) < _MOST_BATCH:
         batch = batch.repeat(2, 1)
@@ -182,7 +182,8 @@ def group(device: torch.device) -> str:
         members, library = node.engine.group.size, node.engine.group.library
         _require(members == node.world_size, "the two devices are not alike, so each would gossip by itself")
         while node.progress < _LAST_STEP:
-            batches = torch.randn(members, 16, 64, generator=torch.Generator().manual_seed(node.progress)).to(device)
+            generator = torch.Generator().manual_seed(node.progress)
+            batches = torch.randn(members, 16, 64, generator=generator, device="cpu").to(device)
             _step(model, optimizer, batches[node.rank])
             _step(whole, whole_optimizer, batches)
             node.step()
@@ -206,7 +207,7 @@ def _train(device: torch.device, file: Path, is_resumed: bool) -> tuple[int, Ten
         first_step = node.progress
         while node.progress < _LAST_STEP:
             generator = torch.Generator().manual_seed(node.progress * node.world_size + node.rank)
-            _step(model, optimizer, torch.randn(16, 64, generator=generator).to(device))
+            _step(model, optimizer, torch.randn(16, 64, generator=generator, device="cpu").to(device))
             node.step()
             if node.progress == _SAVED_STEP:
                 torch.save(node.state_dict(), file)

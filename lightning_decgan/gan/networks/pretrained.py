@@ -100,7 +100,7 @@ def _mixer(features: int, device: torch.device, dtype: torch.dtype) -> Tensor:
 def _layers(file: str | None, device: torch.device, dtype: torch.dtype) -> dict[str, list[Tensor]]:
     """Weight and bias of each convolution, with its batch normalisation folded in."""
     found = _read(file)
-    layers = {"images": [torch.tensor(each).view(3, 1, 1) for each in (_MEAN, _DEVIATION)]}
+    layers = {"images": [torch.tensor(each, device="cpu").view(3, 1, 1) for each in (_MEAN, _DEVIATION)]}
     try:
         for name, norm in _NORMS.items():
             gain = found[f"{norm}.weight"] * (found[f"{norm}.running_var"] + 1e-5).rsqrt()

@@ -71,7 +71,7 @@ class _Int8Codec(Codec):
         sections = real_sections(vector.outline())
         self._key = seed, *edge
         self._noise = _noise(seed)
-        self._scratch = torch.zeros(CHUNK_ELEMENTS // block, block, dtype=torch.float32)
+        self._scratch = torch.zeros(CHUNK_ELEMENTS // block, block, dtype=torch.float32, device="cpu")
         # A message holds the codes and then the scales of each section.
         self._pieces = [
             piece
@@ -85,7 +85,7 @@ class _Int8Codec(Codec):
         # Both ends add the same noise: equal snapshots get equal codes.
         generator = seeded("int8", *self._key, number)
         for values, replica, codes, scales in self._chunks(real_sections(snapshot), self._own, message):
-            start = int(torch.randint(_LEVELS, (), generator=generator))
+            start = int(torch.randint(_LEVELS, (), generator=generator, device="cpu"))
             change = self._scratch[: len(scales)]
             change[-1:].zero_()  # the last block may extend beyond the last number
             torch.sub(values, replica, out=change.view(-1)[: len(values)])
@@ -153,5 +153,5 @@ def _noise(seed: int) -> Tensor:
     Fresh noise for each parameter would cost more than the rest of a round. A chunk takes a stretch that begins at a
     random place: so every parameter meets every level equally often, and rounding is right on average.
     """
-    levels = torch.randperm(_LEVELS, generator=seeded("int8 noise", seed))
+    levels = torch.randperm(_LEVELS, generator=seeded("int8 noise", seed), device="cpu")
     return ((levels.float() + 0.5) / _LEVELS - 0.5).repeat(2)

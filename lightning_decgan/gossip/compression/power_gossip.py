@@ -70,7 +70,7 @@ class _Matrix:
         self.sizes = (len(tensor), tensor[0].numel() * (2 if tensor.is_complex() else 1))
         self.dtype = torch.float64 if tensor.dtype in (torch.float64, torch.complex128) else torch.float32
         self.is_left = False
-        self.basis = torch.empty(0)
+        self.basis = torch.empty(0, device="cpu")
 
     def direction_length(self, is_left: bool) -> int:
         """Return the length of a direction in a left step or in a right step."""
@@ -98,7 +98,7 @@ class _Matrix:
         """Write the low-rank approximation of the difference, built from its `image` and the directions."""
         left, right = (self.basis, image) if self.is_left else (image, self.basis)
         target = self.of(difference)
-        product = target if target.dtype == self.dtype else torch.empty(self.sizes, dtype=self.dtype)
+        product = target if target.dtype == self.dtype else torch.empty(self.sizes, dtype=self.dtype, device="cpu")
         torch.mm(left[:1].t(), right[:1], out=product)
         for column, row in zip(left[1:], right[1:], strict=True):
             product.addmm_(column.unsqueeze(1), row.unsqueeze(0))
@@ -180,7 +180,9 @@ class _PowerCodec(Codec):
     def _random_basis(self, matrix: _Matrix, is_left: bool) -> Tensor:
         """Return random directions that are the same at both ends."""
         generator = seeded("power gossip", *self._key, matrix.index, self._odd)
-        rows = torch.randn(self._rank, matrix.direction_length(is_left), generator=generator, dtype=torch.float64)
+        rows = torch.randn(
+            self._rank, matrix.direction_length(is_left), generator=generator, dtype=torch.float64, device="cpu"
+        )
         return orthonormal_rows(rows).to(matrix.dtype)
 
     def _image_pieces(self, next_step: bool = False) -> list[tuple[torch.dtype, int]]:

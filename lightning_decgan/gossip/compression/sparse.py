@@ -133,7 +133,7 @@ class _SparseCodec(Codec):
         _, magnitudes, lows, highs = split_message(message, self._pieces)
         by_tensor = np.split(np.abs(errors), np.searchsorted(coordinates, self._ends[:-1]))
         means, masks = zip(*map(_common_magnitude, by_tensor), strict=True)
-        magnitudes.copy_(torch.tensor(means, dtype=torch.float32))
+        magnitudes.copy_(torch.tensor(means, dtype=torch.float32, device="cpu"))
         is_sent = np.concatenate(masks)
         coordinates, errors = coordinates[is_sent], errors[is_sent]
         lows.numpy()[: len(coordinates)] = (coordinates << 1 & 0xFF) | (errors < 0)  # 7 low bits and the sign
@@ -225,7 +225,7 @@ class _SparseCodec(Codec):
         if self._public is None:
             norm = self._whole.decode(number, sent[_HEADER_BYTES:], received[_HEADER_BYTES:], difference, weight)
             ends = [split_message(message[_HEADER_BYTES:], self._whole.pieces) for message in (low, high)]
-            public = torch.empty(sum(self._section_sizes), dtype=torch.float32)
+            public = torch.empty(sum(self._section_sizes), dtype=torch.float32, device="cpu")
             for flats in zip(public.split(self._section_sizes), *ends, strict=True):
                 for flat, one, other in zip(*(flat.split(CHUNK_ELEMENTS) for flat in flats), strict=True):
                     flat.copy_(one).add_(other).mul_(0.5)
@@ -243,7 +243,8 @@ class _SparseCodec(Codec):
             self._public.index_add_(0, coordinates, 0.5 * values)
             first = 0
             for target in real_sections(difference):
-                inside = slice(*torch.searchsorted(coordinates, torch.tensor([first, first + len(target)])))
+                bounds = torch.tensor([first, first + len(target)], device="cpu")
+                inside = slice(*torch.searchsorted(coordinates, bounds))
                 indices = coordinates[inside] - first
                 change = (factor * values[inside]).to(target.dtype)
                 before = target.index_select(0, indices)

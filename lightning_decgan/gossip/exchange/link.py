@@ -21,7 +21,7 @@ from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 if TYPE_CHECKING:
     from lightning_decgan.gossip.compression import Codec
 
-_NOTHING = torch.empty(0, dtype=torch.uint8)
+_NOTHING = torch.empty(0, dtype=torch.uint8, device="cpu")
 
 
 class Head(NamedTuple):

@@ -55,7 +55,7 @@ def _gather_ahead(metric: Any, group: Any, gather: Callable[..., list[Tensor]]) 
         lists: list[Any] = [theirs.get(name) for theirs in everybodys]
         if any(entries is None for entries in lists):
             continue
-        placeholder, state = torch.empty(0), getattr(metric, name)
+        placeholder, state = torch.empty(0, device="cpu"), getattr(metric, name)
         device = next((entry.device for entry in own[name] or ()), metric.device)
         gathered[id(placeholder)] = [entry.to(device) for entry in real_features.in_turn(lists)]
         if isinstance(state, Tensor):

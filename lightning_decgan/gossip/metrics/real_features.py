@@ -50,7 +50,7 @@ def gather(metric: Any, states: _States, gather_lists: Callable[[_States], list[
     added = kept and _added(metric, kept.own, own)
     if kept is None or added is None:  # this is the first sync, or the program has replaced the real features
         kept, added = _Kept(0, {}, {name: [] for name in own}), own
-    everybodys = gather_lists(states | added | {_SYNCS: [torch.tensor(kept.syncs)]})
+    everybodys = gather_lists(states | added | {_SYNCS: [torch.tensor(kept.syncs, device="cpu")]})
     syncs = [int(theirs[_SYNCS][0]) for theirs in everybodys]
     newest = max(syncs)
     before = kept.total

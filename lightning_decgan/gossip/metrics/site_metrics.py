@@ -106,7 +106,9 @@ class SiteMetrics:
         reports = self._collectives.gather_values(f"the value of {type(metric).__name__}", [weight, scores]).values()
         for key in scores:
             if found := [(count, theirs[key]) for count, theirs in reports if count and key in theirs]:
-                weights, values = (torch.tensor(column, dtype=torch.float64) for column in zip(*found, strict=True))
+                weights, values = (
+                    torch.tensor(column, dtype=torch.float64, device="cpu") for column in zip(*found, strict=True)
+                )
                 mean = torch.tensordot(weights / weights.sum(), values, dims=1)
                 leaves[key] = mean.to(leaves[key]) if isinstance(leaves[key], Tensor) else float(mean)
         return tree_unflatten(leaves.values(), structure)

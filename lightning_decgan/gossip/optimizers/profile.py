@@ -189,6 +189,7 @@ def _without_traces(device: torch.device) -> Iterator[None]:
     """Keep a trial from using up the program's random numbers, calling its global hooks, compiling and printing."""
     with (
         restored_random_state(device),
+        torch.device("cpu"),  # an optimizer may make its counters on the default device
         torch.compiler.set_stance("force_eager"),
         torch.autocast("cuda" if device.type == "cuda" else "cpu", enabled=False),
         warnings.catch_warnings(action="ignore"),

@@ -40,7 +40,7 @@ from lightning_decgan.utils.casting import convert, flattened
 from lightning_decgan.utils.masks import from_mask, to_mask
 from lightning_decgan.utils.temporary import changed
 
-_EMPTY = torch.empty(0, dtype=torch.uint8)
+_EMPTY = torch.empty(0, dtype=torch.uint8, device="cpu")
 _URGENT_BYTES = 1 << 16  # shares up to this size overtake gossip; for larger tensors, each worker reduces one shard
 _MOST_POSTED = 256  # a worker waits if it is this many calls ahead of their roots
 _SCATTER_PHASE, _RESULT_PHASE = 0, 1

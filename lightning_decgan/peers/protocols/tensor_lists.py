@@ -25,7 +25,7 @@ def gather_lists(
     """Return the lists of all workers in rank order: this worker's as they are, and the others' in main memory."""
     outline = {name: None if tensors is None else [*map(_describe, tensors)] for name, tensors in own.items()}
     pieces = [as_bytes(tensor.cpu()) for tensors in own.values() for tensor in tensors or ()]
-    body = torch.cat([torch.empty(0, dtype=torch.uint8), *pieces])
+    body = torch.cat([torch.empty(0, dtype=torch.uint8, device="cpu"), *pieces])
     shares = collectives.gather(what, Share(outline, body), group)
     return [own if worker == collectives.mesh.worker else _unpack(worker, *share) for worker, share in shares.items()]
 
@@ -42,6 +42,9 @@ def _unpack(worker: int, outline: Mapping[str, Any], body: Tensor) -> TensorList
     tensors = []
     for (dtype, shape), part in zip(forms, body.split(sizes) if sizes else (), strict=True):
         # A copy begins at an address that suits every dtype.
-        tensors.append(part.clone().view(dtype).view(shape) if len(part) else torch.empty(shape, dtype=dtype))
+        if len(part):
+            tensors.append(part.clone().view(dtype).view(shape))
+        else:
+            tensors.append(torch.empty(shape, dtype=dtype, device="cpu"))
     remaining = iter(tensors)
     return {name: entries and [next(remaining) for _ in entries] for name, entries in outline.items()}

@@ -53,7 +53,7 @@ def shard_4(shard: Mapping[str, Any]) -> dict[str, Any]:
 
 def _random_state(state: Mapping[str, Any]) -> dict[str, Any]:
     version, internal, gauss = state["python"]
-    return {**state, "python": [version, torch.tensor(internal), gauss]}
+    return {**state, "python": [version, torch.tensor(internal, device="cpu"), gauss]}
 
 
 def _gossip(state: Mapping[str, Any]) -> dict[str, Any]:

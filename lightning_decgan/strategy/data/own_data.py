@@ -51,7 +51,7 @@ def _read_digests(loader: DataLoader) -> list[str]:
     if not loader.num_workers:
         return _digest_rows(loader.dataset)
     # The process gets the user's own data set, because `worker_init_fn` may ask `get_worker_info()` for it.
-    (digests,) = DataLoader(
+    reader = DataLoader(
         loader.dataset,
         batch_size=None,
         sampler=[0],
@@ -61,6 +61,8 @@ def _read_digests(loader: DataLoader) -> list[str]:
         num_workers=1,
         multiprocessing_context=loader.multiprocessing_context,
     )
+    with torch.device("cpu"):  # the loader draws its seed on the default device, which must be its generator's
+        (digests,) = reader
     return [*digests]
 
 
@@ -116,7 +118,7 @@ def _parts(value: Any, depth: int) -> Iterator[Tensor | str | bytes]:
     elif isinstance(value, int | float) or hasattr(value, "__array_interface__"):
         array = np.asarray(value)
         is_numeric = array.dtype.kind in "biuf"  # booleans, signed and unsigned integers, floats
-        yield torch.tensor(array.astype(np.float64)) if is_numeric else str(array.tolist())
+        yield torch.tensor(array.astype(np.float64), device="cpu") if is_numeric else str(array.tolist())
     elif depth:
         named = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
         items = value if isinstance(value, list | tuple) else named.values()
@@ -128,7 +130,7 @@ def _outline(numbers: Tensor) -> list[Any]:
     """Return a tensor's number of elements, its rounded norm, and its rough direction."""
     flat = numbers.detach().cpu().to_dense().flatten().double().nan_to_num()
     norm = float(flat.norm())
-    positions = torch.arange(len(flat), dtype=torch.float64)
+    positions = torch.arange(len(flat), dtype=torch.float64, device="cpu")
     # These signs look random, but are the same with every version of torch.
     signs = (torch.cos(positions.square() * (1 + direction) / math.e).sign() for direction in range(_DIRECTIONS))
     projections = [round(_LEVELS * float(flat @ sign_vector) / (norm or 1.0)) for sign_vector in signs]

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import torch
 from torch.utils.data import DistributedSampler
 
 from lightning_decgan.compat.patches import patch, patch_class
@@ -50,14 +51,14 @@ def give_share(sampler: Any, share: Share | None, keeps_order: bool = False) -> 
 
         def __iter__(self: Any) -> Iterator[int]:
             if self.share is None:
-                return cls.__iter__(self)
+                return _draw_on_cpu(cls, self)
             epoch, order = self.kept_order or (None, [])
             if epoch != self.epoch:
                 # Act as the only replica for a moment, to draw the order of all samples.
                 attributes = dict(vars(self))
                 size = len(self.dataset)
                 vars(self).update(num_replicas=1, rank=0, num_samples=size, total_size=size)
-                order = list(cls.__iter__(self))
+                order = list(_draw_on_cpu(cls, self))
                 vars(self).update(attributes, kept_order=(self.epoch, order) if self.kept_order else None)
             return (order[position % len(order)] for position in sharding.places(self.share))
 
@@ -74,6 +75,23 @@ def give_share(sampler: Any, share: Share | None, keeps_order: bool = False) -> 
         sampler.kept_order = sampler.kept_order or (None, [])
     else:
         sampler.kept_order = None
+
+
+def _draw_on_cpu(cls: Any, sampler: Any) -> Iterator[int]:
+    with torch.device("cpu"):
+        return cls.__iter__(sampler)
+
+
+def allow_default_device(loader: Any) -> None:
+    """Let a loader's `DistributedSampler` shuffle although a GPU is the default device.
+
+    By itself it fails then, because it draws on the default device from a generator of the CPU.
+    """
+    sampler: Any = getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
+    if torch.get_default_device().type == "cpu" or not isinstance(sampler, DistributedSampler):
+        return
+    if type(sampler).__iter__.__module__.startswith(_KNOWN) and not hasattr(sampler, "share"):
+        give_share(sampler, None)
 
 
 def take_turns(sampler: Any) -> None:

@@ -197,7 +197,7 @@ class ScoredSites:
     def _start_anew(self) -> Iterator[str]:
         """Make the callbacks and schedulers that wait for a better score forget their best one, and name them."""
         for stopper in self._stoppers():
-            stopper.best_score, stopper.wait_count = torch.tensor(worst_score(stopper.mode)), 0
+            stopper.best_score, stopper.wait_count = torch.tensor(worst_score(stopper.mode), device="cpu"), 0
             yield f"EarlyStopping(monitor={stopper.monitor!r}) starts anew"
         for scheduler in self._schedulers():
             scheduler.best, scheduler.num_bad_epochs = worst_score(scheduler.mode), 0

@@ -122,7 +122,7 @@ def from_json(text: str) -> dict[str, Any]:
     """Undo `to_json`."""
 
     def build(fields: dict[str, Any]) -> Tensor:
-        content = torch.tensor(fields["bytes"], dtype=torch.uint8)
+        content = torch.tensor(fields["bytes"], dtype=torch.uint8, device="cpu")
         return content.view(getattr(torch, fields["dtype"])).reshape(fields["shape"])
 
     return dict(json.loads(text or "[]", object_hook=build))

@@ -201,7 +201,9 @@ def _load(result: dict[str, Any], run: Run, adapter: TrainerAdapter, folder: str
     with adapter.refusing_lack():
         adapter.state_transfer.check_after_first_step()  # no step will build what is lacking
     load_unsaved(run.module, result["unsaved"])
-    trainer.callback_metrics.update({name: torch.tensor(value) for name, value in result["logged"].items()})
+    trainer.callback_metrics.update(
+        {name: torch.tensor(value, device="cpu") for name, value in result["logged"].items()}
+    )
     for number, (saver, files) in enumerate(zip(savers_of(trainer), result["checkpoints"], strict=False)):
         for attribute in (attribute for attribute in PATHS if attribute in files):
             if isinstance(files[attribute], str):
