@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import override
 
+import torch
 from torch import Tensor, nn
 
-from lightning_decgan.gan.networks.layers import LabelledSequential, ProjectionHead
+from lightning_decgan.gan.networks.layers import LabelledModule, LabelledSequential, ProjectionHead
+from lightning_decgan.gan.networks.memory_format import channels_last, may_put_channels_last
 from lightning_decgan.utils.checks import check_integer
 
 
 class _ImageNetwork(nn.Module):
+    _channels_last_on_a_cpu = False
+
     def __init__(self, channels: int, image_size: int, num_classes: int | None) -> None:
         super().__init__()
         self.channels = check_integer("channels", channels, 1)
@@ -32,7 +36,6 @@ class ImageGenerator(_ImageNetwork):
     A subclass sets ``layers``. Without ``num_classes`` it is called without classes.
 
     Example:
-        >>> import torch
         >>> class Flat(ImageGenerator):
         ...     def __init__(self):
         ...         super().__init__(latent_dim=2, channels=1, image_size=4, num_classes=None)
@@ -50,7 +53,19 @@ class ImageGenerator(_ImageNetwork):
     @override
     def forward(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
         self._check_labels(labels)
-        return self.layers(latent, labels).contiguous()
+        return self._draw(latent, labels)
+
+    def _draw(self, latent: Tensor, conditions: Tensor | None) -> Tensor:
+        """Run the layers. Where it pays, the first feature maps get their channels last, and the others follow."""
+        if not may_put_channels_last(self, latent, self._channels_last_on_a_cpu):
+            return self.layers(latent, conditions).contiguous()
+        maps = latent
+        for layer in self.layers:
+            was_flat = maps.ndim != 4
+            maps = layer(maps, conditions) if isinstance(layer, LabelledModule) else layer(maps)
+            if was_flat and maps.ndim == 4:
+                maps = maps.contiguous(memory_format=torch.channels_last)
+        return maps.contiguous()
 
 
 class ImageDiscriminator(_ImageNetwork):
@@ -65,6 +80,8 @@ class ImageDiscriminator(_ImageNetwork):
     @override
     def forward(self, images: Tensor, labels: Tensor | None = None) -> Tensor:
         self._check_input(images, labels)
+        if may_put_channels_last(self, images, self._channels_last_on_a_cpu):
+            images = channels_last(images)
         return self.head(self.layers(images), labels)
 
     def _check_input(self, images: Tensor, labels: Tensor | None) -> None:

@@ -19,7 +19,6 @@ from torch import Tensor, nn
 
 from lightning_decgan.gan.networks.base import ImageDiscriminator, ImageGenerator, draw_weights, halved_sizes
 from lightning_decgan.gan.networks.layers import (
-    LabelledModule,
     LabelledSequential,
     Modulation,
     ProjectionHead,
@@ -28,7 +27,6 @@ from lightning_decgan.gan.networks.layers import (
     batch_norm,
     normalize_spectra,
 )
-from lightning_decgan.gan.networks.memory_format import channels_last, may_put_channels_last
 from lightning_decgan.utils.checks import check_integer
 
 _STYLE_FEATURES = 64
@@ -52,6 +50,8 @@ class DCGANGenerator(ImageGenerator):
         >>> DCGANGenerator(latent_dim=16, channels=3, image_size=28)(torch.randn(2, 16)).shape
         torch.Size([2, 3, 28, 28])
     """
+
+    _channels_last_on_a_cpu = True
 
     def __init__(
         self,
@@ -92,15 +92,7 @@ class DCGANGenerator(ImageGenerator):
     def forward(self, latent: Tensor, labels: Tensor | None = None) -> Tensor:
         self._check_labels(labels)
         styles = getattr(self, "styles", None)  # a generator that an earlier release has pickled lacks it
-        conditions = labels if styles is None else styles(latent, labels)
-        if not may_put_channels_last(self, latent):
-            return self.layers(latent, conditions).contiguous()
-        maps = latent
-        for layer in self.layers:
-            maps = layer(maps, conditions) if isinstance(layer, LabelledModule) else layer(maps)
-            if isinstance(layer, nn.Unflatten) and maps.ndim == 4:
-                maps = maps.contiguous(memory_format=torch.channels_last)
-        return maps.contiguous()
+        return self._draw(latent, labels if styles is None else styles(latent, labels))
 
 
 class DCGANDiscriminator(ImageDiscriminator):
@@ -118,6 +110,8 @@ class DCGANDiscriminator(ImageDiscriminator):
         >>> DCGANDiscriminator(channels=3, image_size=28)(torch.randn(2, 3, 28, 28)).shape
         torch.Size([2])
     """
+
+    _channels_last_on_a_cpu = True
 
     def __init__(
         self,
@@ -140,13 +134,6 @@ class DCGANDiscriminator(ImageDiscriminator):
         self.apply(initialize)
         if spectral_norm:
             normalize_spectra(self)
-
-    @override
-    def forward(self, images: Tensor, labels: Tensor | None = None) -> Tensor:
-        self._check_input(images, labels)
-        if may_put_channels_last(self, images):
-            images = channels_last(images)
-        return self.head(self.layers(images), labels)
 
 
 _ToMaps = nn.Unflatten  # generators that 0.9.0 has pickled name this class

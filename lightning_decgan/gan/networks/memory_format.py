@@ -1,4 +1,4 @@
-"""Puts the channels of feature maps last in memory, which makes a training step on a CPU about a tenth faster.
+"""Puts the channels of feature maps last in memory, which makes a training step faster: on a CPU by about a tenth.
 
 `Tensor.view` fails on that layout, and it spreads to the gradients of inputs and weights. So a network uses it only
 within the package's own training step, and only while it has no layer or hook that the user has written.
@@ -30,9 +30,14 @@ def allowing_channels_last(is_allowed: bool) -> Iterator[None]:
         _is_allowed.reset(token)
 
 
-def may_put_channels_last(network: nn.Module, inputs: Tensor) -> bool:
-    """Whether the layout pays in this call of a network, and only torch and this package would see it."""
-    if torch.compiler.is_compiling() or not (_is_allowed.get() and inputs.is_cpu):  # the compiler chooses for itself
+def may_put_channels_last(network: nn.Module, inputs: Tensor, on_a_cpu: bool = True) -> bool:
+    """Whether the layout pays in this call of a network, and only torch and this package would see it.
+
+    Without `on_a_cpu`, the network uses it on a GPU only.
+    """
+    if torch.compiler.is_compiling() or not _is_allowed.get():  # the compiler chooses for itself
+        return False
+    if not (inputs.is_cuda or (inputs.is_cpu and on_a_cpu)):
         return False
     has_global_hooks = any(getattr(torch_module, f"_global{hooks}") for hooks in _HOOKS)
     return not has_global_hooks and all(map(_is_unchanged, network.modules()))
