@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, RandomSampler, Sampler, Subset
 
 from lightning_decgan.compat.lightning_api import EVAL_DATALOADERS, LightningDataModule
 from lightning_decgan.data.groups import Grouping, learn_groups
+from lightning_decgan.data.on_device import DeviceBatches, LazySubset, fits_on
 from lightning_decgan.data.partition import (
     Partition,
     Shard,
@@ -30,6 +31,8 @@ from lightning_decgan.data.processes import start_loader_process
 from lightning_decgan.data.split import hold_back
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.checks import check_integer, check_number
+
+_ON_THE_HOST = "on_before_batch_transfer", "transfer_batch_to_device"
 
 
 class ImageDataModule(LightningDataModule, ABC):
@@ -48,6 +51,9 @@ class ImageDataModule(LightningDataModule, ABC):
     All workers have the same number of batches an epoch, whatever the partition. With ``decgan run``, whose workers
     come and go, only ``"iid"`` is possible. With the other partitions, the gossip strategy corrects the workers'
     gradients for their different images (its argument ``site_correction``).
+
+    Training images that are in memory are copied to an NVIDIA GPU once, if they take at most a tenth of its free
+    memory and ``num_workers`` is 0.
 
     Attributes:
         name: Names the data in tables and cached files.
@@ -253,18 +259,31 @@ class ImageDataModule(LightningDataModule, ABC):
         rank = 0 if self.trainer is None else int(self.trainer.global_rank)
         if train and sampler is None:
             sampler = _RandomOrder(images)
+        collate: Any = None if self._grouping is None else self._grouping.collate
+        device = None if self.trainer is None else self.trainer.strategy.root_device
+        # Pinned memory belongs to a GPU, which a run on the CPU must not touch.
+        pins = device is not None and device.type == "cuda"
+        if train and device is not None and self._only_trainer_sees_batches() and fits_on(device, images):
+            images = LazySubset(images.dataset, images.indices)
+            collate, pins = DeviceBatches(images.dataset, device, self._grouping), False
         return DataLoader(
             images,
             batch_size=self.batch_size,
             sampler=sampler,
             drop_last=train,
             num_workers=self.num_workers,
-            collate_fn=None if self._grouping is None else self._grouping.collate,
+            collate_fn=collate,
             persistent_workers=self.num_workers > 0,
             worker_init_fn=partial(start_loader_process, rank=rank) if self.num_workers else None,
-            # Pinned memory belongs to a GPU, which a run on the CPU must not touch.
-            pin_memory=self.trainer is not None and self.trainer.strategy.root_device.type == "cuda",
+            pin_memory=pins,
         )
+
+    def _only_trainer_sees_batches(self) -> bool:
+        """Whether a training batch goes to the device without passing a loader process or the user's code."""
+        owners = self, getattr(self.trainer, "lightning_module", self)
+        methods = [self.train_dataloader, *(getattr(each, name, None) for each in owners for name in _ON_THE_HOST)]
+        packages = {str(getattr(method, "__module__", "")).partition(".")[0] for method in methods}
+        return not self.num_workers and packages <= {"lightning_decgan", "lightning", "pytorch_lightning"}
 
     def train_dataloader(self) -> DataLoader:
         """Shuffled batches of exactly ``batch_size`` training images."""

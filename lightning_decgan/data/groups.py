@@ -56,7 +56,12 @@ class Grouping:
 
     def __call__(self, images: Tensor) -> Tensor:
         """The groups of images, ``(n,)`` ``int64``."""
-        return (self._distances(_thumbnails(images)) + self._handicaps).argmin(1)
+        return (self._distances(_thumbnails(images)) + self._handicaps.to(images.device)).argmin(1)
+
+    @property
+    def version(self) -> int:
+        """A number that grows whenever other groups are loaded."""
+        return self._centers._version + self._handicaps._version
 
     def collate(self, samples: list[Any]) -> tuple[Tensor, Tensor]:
         """A batch for a DataLoader, with the groups of the images in the place of their labels."""
@@ -64,7 +69,7 @@ class Grouping:
         return images, self(images)
 
     def _distances(self, points: Tensor) -> Tensor:
-        return torch.cdist(points, self._centers).square()
+        return torch.cdist(points, self._centers.to(points.device)).square()
 
 
 def _thumbnails(images: Tensor) -> Tensor:

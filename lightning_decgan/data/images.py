@@ -39,7 +39,7 @@ class InMemoryImages(Dataset[tuple[Tensor, Tensor]]):
     def __len__(self) -> int:
         return len(self.images)
 
-    def __getitem__(self, index: int | list[int]) -> tuple[Tensor, Tensor]:
+    def __getitem__(self, index: int | list[int] | Tensor) -> tuple[Tensor, Tensor]:
         images = self.images[index]
         return images / 127.5 - 1 if images.dtype == torch.uint8 else images, self.labels[index]
 
