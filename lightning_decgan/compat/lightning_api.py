@@ -150,6 +150,18 @@ def set_rank_zero(rank: int) -> None:
         vars(decorator)["rank"] = rank
 
 
+def replace_logged(trainer: Any, name: str, value: Any) -> bool:
+    """Give a new tensor to a name that `training_step` has logged for single steps, and return whether there is one.
+
+    Loggers and `callback_metrics` see it as after `self.log`, whose checks take longer than a replayed step can afford.
+    """
+    metric = trainer._results.get(f"training_step.{name}")
+    if metric is None or metric.has_reset or metric.meta.on_epoch or metric.value.dtype != value.dtype:
+        return False
+    metric.value = metric._forward_cache = value
+    return True
+
+
 def show_in_progress_bar(trainer: Any, values: dict[str, float]) -> None:
     """Show numbers in the progress bar. With `prog_bar=True`, Lightning would wait for the device in every step."""
     trainer._logger_connector._progress_bar_metrics.update(values)

@@ -19,7 +19,7 @@ from lightning_decgan.utils.temporary import changed
 MEASURE_EVERY = 4
 """An average that measures its own BatchNorm statistics draws a batch after so many of its updates."""
 
-_LEAST_MOMENTUM = 0.04  # so the statistics remember about 100 updates,
+LEAST_MOMENTUM = 0.04  # so the statistics remember about 100 updates,
 _LEAST_DECAY = 0.99  # and an average that changes faster than that cannot have its own
 
 
@@ -80,10 +80,14 @@ def can_measure_statistics(network: nn.Module, decay: float) -> bool:
     return bool(norms) and all(isinstance(layer, nn.BatchNorm2d) and layer.training for layer in norms)
 
 
+def momentum_after(updates: int) -> float:
+    """The momentum with which an average measures its statistics. A young one forgets sooner."""
+    return max(1 / (1 + updates / 16), LEAST_MOMENTUM)
+
+
 @torch.no_grad()
-def measure_statistics(average: nn.Module, updates: int, *arguments: Tensor) -> None:
-    """Move an average's BatchNorm statistics towards those of a batch that it draws. A young one forgets sooner."""
-    momentum = max(1 / (1 + updates / 16), _LEAST_MOMENTUM)
+def measure_statistics(average: nn.Module, momentum: float, *arguments: Tensor) -> None:
+    """Move an average's BatchNorm statistics towards those of a batch that it draws."""
     with evaluating(average), ExitStack() as measuring:
         for layer in average.modules():
             if isinstance(layer, nn.BatchNorm2d):

@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 import inspect
 import math
-import re
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -20,26 +19,37 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from lightning_decgan.compat.lightning_api import LightningModule, OptimizerLRScheduler, show_in_progress_bar
+from lightning_decgan.compat.lightning_api import (
+    LightningModule,
+    OptimizerLRScheduler,
+    replace_logged,
+    show_in_progress_bar,
+)
 from lightning_decgan.data import ImageDataModule, ImageFolderDataModule
 from lightning_decgan.gan.augment import DiffAugment, mirror_half
+from lightning_decgan.gan.capture import Capture
 from lightning_decgan.gan.checks import check_networks, check_range, each_of, treats_samples_independently
 from lightning_decgan.gan.ema import (
+    LEAST_MOMENTUM,
     MEASURE_EVERY,
     averaged_copy,
     can_measure_statistics,
     measure_statistics,
+    momentum_after,
     precisely,
     update_average,
 )
 from lightning_decgan.gan.losses import LossSpec, get_loss
 from lightning_decgan.gan.networks.memory_format import allowing_channels_last
 from lightning_decgan.gan.objective import Objective
+from lightning_decgan.gan.origins import has_only_our_objective, runs_only_our_code
 from lightning_decgan.gan.penalties import LazyPenalty, Penalty
 from lightning_decgan.gan.replay import Replay
 from lightning_decgan.gan.sampling import is_seeded, seeded
 from lightning_decgan.gan.step import (
+    Batch,
     Losses,
+    Players,
     adversarial_loss,
     alternating_step,
     extragradient_step,
@@ -61,14 +71,6 @@ SCHEDULES = {
 
 # These betas did better than (0.5, 0.9) with the hinge loss, the default loss, WGAN-GP and R3GAN.
 DEFAULT_OPTIMIZER = functools.partial(OptimisticAdam, betas=(0.0, 0.99))
-
-_OURS = ("lightning_decgan", "lightning", "pytorch_lightning")
-_HOOKS_OF_LAYERS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
-_OUTSIDE_STEPS = re.compile(r"__|setup|configure_|\w+_dataloader|(on_)?(validation|test|predict|fit|train_epoch)_")
-_OF_THE_OBJECTIVE = (
-    *("generate", "discriminate", "discriminator_loss", "generator_loss", "paired_loss", "penalty"),
-    *("manual_backward", "backward", "on_before_backward"),
-)
 
 LOOK_EVERY = 50
 """Batches between two looks at the losses on a GPU, where looking waits for the device."""
@@ -128,6 +130,10 @@ class DecentralizedGANModule(LightningModule, Objective):
         keep_memory: On a CPU, keep what a step has freed for the next one
             (:func:`~lightning_decgan.malloc.keep_freed_memory`).
         compile_networks: Compile both networks by ``torch.compile``, which takes a minute or more at the start.
+        cuda_graphs: On an NVIDIA GPU, record the forward and backward passes once and replay them, which is several
+            times as fast for small networks. None does so if networks, losses and augmentation are this package's.
+            With True you promise that yours do the same in every step: their Python code then runs only in the first
+            few. Whatever cannot be captured runs as with False, and the log says why.
 
     Attributes:
         batches_seen: Training batches so far, also over a resume.
@@ -162,6 +168,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         "class_table",  # `decgan train` keeps it the same on all workers
         "class_replay",
         "_averaged_at",
+        "_capture",
         "_losses",
         "_last_finite",
         "_logit_shapes",
@@ -198,6 +205,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         keep_memory: bool = True,
         compile_networks: bool = False,
         mirror: bool = False,
+        cuda_graphs: bool | None = False,
     ) -> None:
         super().__init__()
         self.automatic_optimization = False
@@ -225,6 +233,10 @@ class DecentralizedGANModule(LightningModule, Objective):
         self.ema_decay, self.ema_warmup = ema_decay, ema_warmup
         self.terminate_on_nan, self.keep_memory = terminate_on_nan, keep_memory
         self.compile_networks = compile_networks
+        if cuda_graphs not in (None, False, True):
+            raise TypeError(f"cuda_graphs must be None, True or False, found {cuda_graphs!r}")
+        self.cuda_graphs = cuda_graphs
+        self._capture = Capture()
         self.generator_lr, self.discriminator_lr = float(generator_lr), float(discriminator_lr)
         self._make_optimizer, self._make_scheduler = get_optimizer(optimizer), lr_scheduler
         self._joint, self.joint = joint, bool(joint)
@@ -422,6 +434,11 @@ class DecentralizedGANModule(LightningModule, Objective):
             )
 
     @override
+    def on_train_end(self) -> None:
+        """Free the memory of the CUDA graphs."""
+        self._capture.close()
+
+    @override
     def on_fit_end(self) -> None:
         """Raise if there was nothing to train on, which Lightning takes for a finished run."""
         trainer = self.trainer
@@ -443,6 +460,7 @@ class DecentralizedGANModule(LightningModule, Objective):
             if self._joint is None:  # in each fit anew, as layers may be in another mode
                 self.joint = treats_samples_independently(self, real, labels)
             self._find_sigmoids(real, labels, warn=True)
+            self._capture.open(self)
             self._has_checked_range = True
         if self.mirror:
             real = mirror_half(real)
@@ -452,11 +470,12 @@ class DecentralizedGANModule(LightningModule, Objective):
         discriminator_optimizer = self._on_turn(optimizers[0], self.discriminator_every_steps)
         generator_optimizer = self._on_turn(optimizers[1], self.generator_every_steps)
         self._losses = {}
+        self._capture.follow_changes(self)
         if discriminator_optimizer is not None or generator_optimizer is not None:
             with self._own_random_numbers():  # a subclass may draw its latents in another way
                 latent = self.sample_latent(len(real))
             step = SCHEDULES[self.schedule]
-            with allowing_channels_last(self._has_only_our_objective()):
+            with allowing_channels_last(has_only_our_objective(self)):
                 self._losses = step(self, real, latent, discriminator_optimizer, generator_optimizer, labels)
             if generator_optimizer is not None:
                 self._update_ema_generator(latent, labels)
@@ -470,7 +489,14 @@ class DecentralizedGANModule(LightningModule, Objective):
             shown = {name: float(loss) for name, loss in self._losses.items() if name in ("d_loss", "g_loss")}
             show_in_progress_bar(self.trainer, shown)
         for name, loss in self._losses.items():
-            self.log(name, loss, batch_size=len(real))
+            if not (self._capture.is_active and replace_logged(self.trainer, name, loss)):
+                self.log(name, loss, batch_size=len(real))
+
+    @override
+    def _run_passes(self, batch: Batch, players: Players) -> Losses:
+        if self._capture.is_active:
+            return self._capture.run_passes(self, batch, players)
+        return super()._run_passes(batch, players)
 
     def gossip_lr_power(self, optimizer: Optimizer) -> float:
         """The power of the number of workers that scales an optimizer's steps under gossip.
@@ -484,21 +510,7 @@ class DecentralizedGANModule(LightningModule, Objective):
     @property
     def may_skip_steps(self) -> bool:
         """Whether no code of the user's runs in a step, so that a slower worker of a gossip run may skip steps."""
-        layers = [layer for layer in self.modules() if layer is not self]
-        hooks = [hook for layer in self.modules() for name in _HOOKS_OF_LAYERS for hook in vars(layer)[name].values()]
-        own_classes = [cls for cls in type(self).__mro__ if not _is_of_libraries(cls)]
-        methods = [each for cls in own_classes for name, each in vars(cls).items() if not _OUTSIDE_STEPS.match(name)]
-        optimizers = self.trainer.optimizers if self._trainer else []
-        parts = [*layers, *hooks, *optimizers, *filter(None, [self.augment])]
-        has_own_methods = any(callable(each) or isinstance(each, property) for each in methods)
-        return self._has_only_our_objective() and not has_own_methods and all(map(_is_of_libraries, parts))
-
-    def _has_only_our_objective(self) -> bool:
-        """Whether the losses, the penalties and the calls of the networks are all this package's."""
-        methods = [getattr(self, name) for name in _OF_THE_OBJECTIVE]
-        parts = [*methods, type(self.loss), *(each.function for each in self._penalties)]
-        packages = {str(getattr(part, "__module__", "")).partition(".")[0] for part in parts}
-        return packages <= {*_OURS}
+        return runs_only_our_code(self)
 
     def _update_ema_generator(self, latent: Tensor, labels: Tensor | None) -> None:
         """Let the averaged generator follow a step that was taken with these latents and labels."""
@@ -514,7 +526,12 @@ class DecentralizedGANModule(LightningModule, Objective):
             return
         if labels is not None and (more := self.more_labels(labels)) is not None:  # the mixture of the training
             latent, labels = torch.cat([latent, latent]), torch.cat([labels, more])
-        measure_statistics(self.ema_generator, updates, *self._arguments_for(self.ema_generator, latent, labels))
+        momentum, arguments = momentum_after(updates), self._arguments_for(self.ema_generator, latent, labels)
+        measure = functools.partial(measure_statistics, self.ema_generator, momentum)
+        if self._capture.is_active and momentum == LEAST_MOMENTUM:  # a graph would keep an earlier one
+            self._capture.run("statistics", measure, *arguments)
+        else:
+            measure(*arguments)
 
     def _turns_since_average(self) -> int:
         """The generator's steps since the average was last updated, with those that a slower worker has skipped."""
@@ -635,9 +652,3 @@ def _is_plain(value: object) -> bool:
     if isinstance(value, list | tuple):
         return all(isinstance(one, str) for one in value)
     return value is None or isinstance(value, str | int | float | np.generic)
-
-
-def _is_of_libraries(part: Any) -> bool:
-    """Whether a class, a function or an object's class comes from torch, Lightning or this package."""
-    package = str(getattr(part, "__module__", "")).partition(".")[0]
-    return package in (*_OURS, "torch", "lightning_fabric", "builtins", "abc", "typing")

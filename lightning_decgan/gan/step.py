@@ -144,6 +144,40 @@ class Game:
         """``loss.backward(...)``, with what the strategy and the precision add to it."""
         loss.backward(*args, **kwargs)
 
+    def _run_passes(self, batch: Batch, players: Players) -> Losses:
+        """Fill the gradients of the players that move. A subclass may replay the passes instead."""
+        return run_passes(self, batch, players, _backward)
+
+
+class Batch(NamedTuple):
+    """The tensors that are new in each step. ``more_labels`` is the result of :meth:`Game.more_labels`."""
+
+    real: Tensor
+    latent: Tensor
+    labels: Tensor | None
+    more_labels: Tensor | None
+
+
+class Players(NamedTuple):
+    """The optimizer of each player that moves, and None for one that does not."""
+
+    discriminator: Optimizer | None
+    generator: Optimizer | None
+
+    @property
+    def moving(self) -> list[Optimizer]:
+        """The optimizers that step."""
+        return [optimizer for optimizer in self if optimizer is not None]
+
+    @property
+    def trained(self) -> list[nn.Parameter]:
+        """The parameters that need a gradient."""
+        return [parameter for optimizer in self.moving for parameter in _trained(optimizer)]
+
+
+type Backward = Callable[[Game, Tensor, Players], None]
+"""Takes the gradients of a scalar for the players that move."""
+
 
 def simultaneous_step(
     game: Game,
@@ -173,9 +207,8 @@ def simultaneous_step(
     Source: Daskalakis et al. 2018, "Training GANs with Optimism" (arXiv:1711.00141); Liu et al. 2020
     (arXiv:1910.12999).
     """
-    fakes = _generate(game, real, latent, generator_optimizer, labels)
     scale = _loss_scale(game, real)
-    losses = _take_gradients(game, real, fakes, discriminator_optimizer, generator_optimizer, labels)
+    losses = game._run_passes(_batch(game, real, latent, labels), Players(discriminator_optimizer, generator_optimizer))
     _move(discriminator_optimizer, game.discriminator_clip_norm, game)
     if game.scaler is not None and generator_optimizer is not None:
         # Both gradients were scaled alike, but the discriminator's step may have changed the scale.
@@ -203,13 +236,14 @@ def alternating_step(
 
     Source: Goodfellow et al. 2014, "Generative Adversarial Nets" (arXiv:1406.2661), algorithm 1 with k = 1.
     """
-    fakes = _generate(game, real, latent, generator_optimizer, labels)
+    batch = _batch(game, real, latent, labels)
+    fakes = _generate(game, batch, generator_optimizer)
     losses: Losses = {}
     if discriminator_optimizer is not None:
-        losses = _take_gradients(game, real, fakes, discriminator_optimizer, None, labels)
+        losses = _take_gradients(game, batch, fakes, Players(discriminator_optimizer, None), _backward)
         _move(discriminator_optimizer, game.discriminator_clip_norm, game)
     if generator_optimizer is not None:
-        losses = _take_gradients(game, real, fakes, None, generator_optimizer, labels) | losses
+        losses = _take_gradients(game, batch, fakes, Players(None, generator_optimizer), _backward) | losses
         _move(generator_optimizer, game.generator_clip_norm, game)
     return losses
 
@@ -237,13 +271,28 @@ def extragradient_step(
     """
     if game.scaler is not None:
         raise ValueError("extragradient steps need a precision without loss scaling, found 16-bit mixed precision")
+    players = Players(discriminator_optimizer, generator_optimizer)
     losses: Losses = {}
     for move in ("extrapolate", "step"):
-        fakes = _generate(game, real, latent, generator_optimizer, labels)
-        losses = _take_gradients(game, real, fakes, discriminator_optimizer, generator_optimizer, labels) | losses
+        losses = game._run_passes(_batch(game, real, latent, labels), players) | losses
         _move(discriminator_optimizer, game.discriminator_clip_norm, game, move)
         _move(generator_optimizer, game.generator_clip_norm, game, move)
     return losses
+
+
+def run_passes(game: Game, batch: Batch, players: Players, backward: Backward) -> Losses:
+    """The forward and backward passes of both networks at one point. No optimizer steps."""
+    return _take_gradients(game, batch, _generate(game, batch, players.generator), players, backward)
+
+
+def _batch(game: Game, real: Tensor, latent: Tensor, labels: Tensor | None) -> Batch:
+    return Batch(real, latent, labels, None if labels is None else game.more_labels(labels))
+
+
+def _backward(game: Game, objective: Tensor, players: Players) -> None:
+    for optimizer in players.moving:
+        optimizer.zero_grad()
+    game.manual_backward(objective, inputs=players.trained)
 
 
 class _Fakes(NamedTuple):
@@ -253,10 +302,8 @@ class _Fakes(NamedTuple):
     more: tuple[Tensor, Tensor] | None = None
 
 
-def _generate(
-    game: Game, real: Tensor, latent: Tensor, generator_optimizer: Optimizer | None, labels: Tensor | None
-) -> _Fakes:
-    more_labels = None if labels is None else game.more_labels(labels)
+def _generate(game: Game, batch: Batch, generator_optimizer: Optimizer | None) -> _Fakes:
+    real, latent, labels, more_labels = batch
     with torch.set_grad_enabled(generator_optimizer is not None):
         if labels is None or more_labels is None:
             fakes = _Fakes(game.generate(latent, labels))
@@ -283,16 +330,10 @@ def _resting(network: nn.Module) -> Iterator[None]:
             parameter.requires_grad_(True)
 
 
-def _take_gradients(
-    game: Game,
-    real: Tensor,
-    fakes: _Fakes,
-    discriminator_optimizer: Optimizer | None,
-    generator_optimizer: Optimizer | None,
-    labels: Tensor | None,
-) -> Losses:
+def _take_gradients(game: Game, batch: Batch, fakes: _Fakes, players: Players, backward: Backward) -> Losses:
     """Fill the gradients of the players that move. ``fakes`` come with the generator's graph."""
-    fake = fakes.images
+    real, fake, labels = batch.real, fakes.images, batch.labels
+    discriminator_optimizer, generator_optimizer = players
     with _resting(game.discriminator) if discriminator_optimizer is None else nullcontext():
         torch.clear_autocast_cache()  # it may hold the weights of before the last step
         if generator_optimizer is None:
@@ -329,12 +370,8 @@ def _take_gradients(
         if generator_optimizer is not None and (paired := paired_loss(game, real, fake, labels)) is not None:
             objective, losses["paired_loss"] = objective + paired, paired
 
-        moving = [optimizer for optimizer in (discriminator_optimizer, generator_optimizer) if optimizer is not None]
-        for optimizer in moving:
-            optimizer.zero_grad()
-        trained = [parameter for optimizer in moving for parameter in _trained(optimizer)]
         with torch.autocast(real.device.type, enabled=False):  # it would round the backward of single precision to half
-            game.manual_backward(objective, inputs=trained)
+            backward(game, objective, players)
         return {name: loss.detach().mean() if loss.ndim else loss.detach() for name, loss in losses.items()}
 
 

@@ -39,6 +39,11 @@ class _Kind:
     result: Any = None
 
 
+def can_capture(device: torch.device) -> bool:
+    """Whether `Graphs` would capture on this device now."""
+    return Recorder.serves(device)
+
+
 class Graphs:
     """Runs functions on a GPU from CUDA graphs, with one graph for each kind of call.
 
@@ -91,7 +96,7 @@ class Graphs:
         Returns:
             The function's result. Its tensors may be overwritten by this object's next call, of whatever kind.
         """
-        if self.obstacle or not Recorder.serves(device):
+        if self.obstacle or not can_capture(device):
             return function(*inputs)
         autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
         layouts = [None if each is None else (each.shape, each.stride(), each.dtype) for each in inputs]

@@ -56,7 +56,7 @@ ALL_LAYERS = "callbacks.fidelity.features.all_layers"
 
 _LINKS = {f"${{{name}}}" for name in (*_LINKED, "generator.lr", "discriminator.lr")}
 _OF_THE_MACHINE = re.compile(
-    r"model\.(compile_networks|keep_memory|discriminator\.weights)"
+    r"model\.(compile_networks|cuda_graphs|keep_memory|discriminator\.weights)"
     r"|strategy\.(max_mbit|site_weight|site_per_worker|workers_per_device|start_method|\w*timeout|\w+_attributes)"
 )
 _OUTER_STEP = "lightning_decgan.gossip.OuterNesterov"
