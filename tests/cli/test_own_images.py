@@ -155,10 +155,10 @@ def test_small_images_are_drawn_by_resizing_with_any_optimizer(classes, words):
         ([], "Projected", "OptimisticSOAP", None),
         (["model.discriminator.width=4", "optim.betas=[0.5,0.9]"], "Projected", "OptimisticSOAP", None),
         (["model=patches"], "Patch", "OptimisticSOAP", None),
-        (["model=dcgan_resize", "optim=osoap"], "DCGAN", "OptimisticSOAP", None),
+        (["model=dcgan_resize", "optim=osoap"], "DCGAN", "OptimisticSOAP", 2),
         (["image_size=32"], "DCGAN", "OptimisticAdam", 2),
-        (["optim=adam"], "DCGAN", "Adam", 2),
-        (["optim.amsgrad=true"], "DCGAN", "OptimisticAdam", 2),
+        (["optim=adam"], "Projected", "Adam", None),
+        (["optim.amsgrad=true"], "Projected", "OptimisticAdam", None),
         (["model=projected", "optim.amsgrad=true"], "Projected", "OptimisticAdam", None),
         (["~model.discriminator.spectral_norm"], "DCGAN", "OptimisticAdam", 2),
         (["loss=wgan_gp"], "DCGAN", "OptimisticAdam", 2),
@@ -173,6 +173,16 @@ def test_photographs_get_the_best_networks_that_the_typed_options_go_with(
     (chosen, _), _ = gan.configure_optimizers()
     found = type(gan.discriminator).__name__, type(chosen).__name__, gan.num_classes
     assert found == (f"{discriminator}Discriminator", optimizer, groups)
+
+
+@pytest.mark.parametrize("gpus", [0, 1])
+@pytest.mark.parametrize("size", [32, 64, 128])
+def test_the_optimizer_changes_nothing_else(size, gpus):
+    adam, soap, default = (
+        choose(Folder(1000, 128, False, None), 2, gpus, size, optim=optim) | {"optim": None}
+        for optim in ("oadam", "osoap", "")
+    )
+    assert adam == soap == default
 
 
 def test_the_optimizer_of_the_users_own_defaults_is_not_replaced(photos, tmp_path):

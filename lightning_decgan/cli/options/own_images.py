@@ -84,6 +84,8 @@ class _Fixed:
             offered = dict(leaves(self.offer.options))
             of_the_run = {name: str(offered[name]) for name in ("image_size", "channels") if name in offered}
             others["optim"] = optim_option(offered.get("optim._target_"))
+            if isinstance(networks := self.offer.options.get("model"), Mapping):
+                others["model"] = similar_model(networks)
         return {name: _shown(option) for name, option in others.items()} | self.typed | of_the_run
 
     @property
@@ -181,8 +183,8 @@ def _choose_model(folder: Folder, fixed: _Fixed) -> tuple[str, list[str]]:
     image_size = _numbers_in(given).get("image_size") or size_for(folder.side_pixels)
     gpus = _count_gpus(given)
     model = default_model(folder, gpus, image_size, given)
-    # A run that is joined has its networks, and a file that the user names is refused later if it is wrong.
-    if model != "projected" or fixed.offer or "model.discriminator.weights" in given:
+    # A file that the user names is refused later if it is wrong.
+    if model != "projected" or "model.discriminator.weights" in given:
         return model, []
     if not (cause := _why_no_resnet()):
         return model, []

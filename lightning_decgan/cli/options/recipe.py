@@ -26,6 +26,7 @@ _OF_THE_DCGAN = (
     "model.loss",
     "model.penalty",
     "data.groups",
+    "--config-path",
 )
 _OF_ADAM = "model.optimizer", "optim._target_", "optim.amsgrad", "optim.fused"
 _IMAGES_SEEN_ON_GPUS = 2_000_000  # by all workers together, if the preset has no steps
@@ -72,10 +73,10 @@ def choose(
     image_size = image_size or size_for(folder.side_pixels)
     workers = workers or gpus or min(cores, 4)
     channels = 1 if folder.is_grey else 3
-    model = model or default_model(folder, gpus, image_size, {"optim": optim} if optim else {})
+    model = model or default_model(folder, gpus, image_size, {})
     preset = find_preset(model, device, image_size)
     optim = optim or preset.optim
-    needs_groups = SOAP not in (optim, preset.optim)  # without classes, the other networks learn little under Adam
+    needs_groups = preset.optim != SOAP  # without classes, the networks that are meant for Adam learn little
 
     def at_this_size(value: Any) -> Any:
         return value(image_size) if callable(value) else value
@@ -121,11 +122,13 @@ def size_for(side_pixels: int) -> int:
 
 
 def default_model(folder: Folder, gpus: int, image_size: int, typed: Mapping[str, str]) -> str:
-    """Return the networks that draw best after the same time, among those that the typed options go with."""
+    """Return the networks that draw best after the same time, among those that the typed options go with.
+
+    The optimizer has no say, so that runs with different optimizers can be compared.
+    """
     if image_size > _SMALL_PIXELS:
         return "r3gan" if gpus else "r3gan_small"
-    has_other_training = typed.get("optim", SOAP) != SOAP or typed.get("loss", "hinge") != "hinge"
-    if image_size <= _TINY_PIXELS or has_other_training or _has_any(typed, _OF_THE_DCGAN):
+    if image_size <= _TINY_PIXELS or typed.get("loss", "hinge") != "hinge" or _has_any(typed, _OF_THE_DCGAN):
         return "dcgan_resize"
     return model_without_download(gpus) if folder.is_grey else "projected"
 

@@ -144,7 +144,7 @@ def stored_recipe(checkpoint: str) -> dict[str, Any]:
     found = {name: stored[name] for name in _TUNED if name in stored}
     found |= {name: stored.get(name, off) for name, off in _OFF_UNLESS_STORED.items()}
     found["optim"] = optim_option(stored.get("model.optimizer._target_"))
-    if (model := similar_model(config["model"])) in ("projected", "patches"):  # any other is typed, or Adam's default
+    if (model := similar_model(config["model"])) in ("projected", "patches", "dcgan_resize"):  # the size tells R3GAN
         found["model"] = model
     if (rate := stored.get("model.generator_lr")) is not None and rate == stored.get("model.discriminator_lr"):
         found["lr"] = rate
