@@ -29,6 +29,7 @@ generator:
 discriminator:
   lr: ${lr}
 steps: 2000                 # batches a worker trains on
+patience: null              # validations without a better score after which the run ends sooner; null: it never does
 validate_every_steps: 500   # batches between two validations: scores, sample grid, checkpoint
 ckpt_path: null             # a checkpoint to go on from with other options; resume=RUN takes that run's options as well
 init_from: null             # a run or a checkpoint whose networks and weights this run begins with, at step 0

@@ -32,6 +32,7 @@ from lightning_decgan.cli.callbacks.absent_sites import AbsentSites
 from lightning_decgan.cli.callbacks.embed_config import EmbedConfig
 from lightning_decgan.cli.callbacks.forget_scores import ForgetScores
 from lightning_decgan.cli.callbacks.health import Health
+from lightning_decgan.cli.callbacks.levelling_off import StopWhenLevel
 from lightning_decgan.cli.callbacks.log_file import LogFile
 from lightning_decgan.cli.callbacks.own_curves import OwnCurves
 from lightning_decgan.cli.callbacks.sites import OwnResults, SharedClasses
@@ -90,6 +91,8 @@ def make_run(
     last = Path(config.run_dir, "checkpoints", "last.ckpt")
     callbacks = [*for_sites, *named.values(), EmbedConfig(config, changes.earlier_split if changes else "")]
     callbacks += [LogFile(), Health(Path(config.run_dir, TROUBLE)), SaveAndStop(last)]
+    if config.get("patience") and not is_open_run():
+        callbacks.append(StopWhenLevel(config.patience))
     callbacks += [ForgetScores()] * bool(changes and changes.has_other_images)
     callbacks += [OwnResults(last), OwnCurves(Path(config.run_dir, OWN_CURVES))] * is_open_run()
     saves = any(isinstance(callback, Checkpoint) for callback in callbacks)

@@ -19,6 +19,7 @@ from lightning_decgan.cli.options.spelling import is_referred_to
 from lightning_decgan.compat.lightning_api import DDPStrategy, Trainer
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.gan import DecentralizedGANModule
+from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.strategy import DecentralizedGossipStrategy
 
 
@@ -71,6 +72,8 @@ def without_effect(config: DictConfig, typed: Collection[str], trainer: Trainer)
 
     They are not refused, because a sweep such as `strategy=ddp,gossip topology=ring` needs them for some of its jobs.
     """
+    if "patience" in typed and config.patience and (is_open_run() or find_callback(trainer, FidelityCallback) is None):
+        yield f"patience has no effect {'in a run that others may join' if is_open_run() else 'without scores'}"
     for key in ("topology", "lr_scale"):
         if key in typed and not is_referred_to(key, config):
             yield f"{key} has no effect: {type(trainer.strategy).__name__} does not take it"

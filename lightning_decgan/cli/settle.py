@@ -219,7 +219,8 @@ def _check_values(config: DictConfig) -> None:
     """Refuse broken links, and numbers that would otherwise be noticed late or in another process."""
     with as_usage_error(OmegaConfBaseException):
         OmegaConf.to_container(config, resolve=True)
-    for key, least in (("seed", 0), ("workers", 1), ("steps", 1), ("validate_every_steps", 1), ("class_slots", 1)):
+    counts = "workers", "steps", "patience", "validate_every_steps", "class_slots"
+    for key, least in {"seed": 0, **dict.fromkeys(counts, 1)}.items():
         if config.get(key) is not None:
             with as_usage_error(TypeError, ValueError):
                 check_integer(key, config[key], least, 2**32 - 1 if key == "seed" else None)

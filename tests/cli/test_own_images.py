@@ -100,6 +100,17 @@ def test_on_a_gpu_larger_images_get_no_smaller_generator(classes, monkeypatch):
     assert 5e6 < small < large
 
 
+def test_a_run_on_a_gpu_may_end_sooner_unless_its_steps_were_typed_or_others_may_join(classes, monkeypatch):
+    def patience(*words):
+        return compose([f"data={classes}", *words]).patience
+
+    assert patience() is None
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 1)
+    assert (patience(), patience("steps=50"), patience("callbacks=no_scores")) == (10, None, None)
+    monkeypatch.setenv("DECGAN_INVITATIONS", "a file")
+    assert patience() is None
+
+
 def test_what_was_typed_decides_about_the_rest():
     folder = Folder(30_000, 1000, False, None)
     assert choose(folder, cores=2, gpus=0)["data.num_workers"] == 0

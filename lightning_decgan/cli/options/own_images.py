@@ -229,6 +229,8 @@ def _choose_options(folder: Folder, model: str, fixed: _Fixed) -> dict[str, Any]
     options = choose(folder, cores, _count_gpus(given), model=model, optim=given.get("optim", ""), **numbers)
     if given.get("loss", options["loss"]) != options["loss"]:  # the penalty's settings belong to the chosen loss
         options = {name: option for name, option in options.items() if not name.startswith("model.penalty")}
+    if fixed.callbacks in ("no_scores", "none", "early_stopping") or "steps" in given:
+        options.pop("patience", None)
     options |= fixed.required
     stored = {name: option for name, option in fixed.stored.items() if name != "num_classes" or not folder.classes}
     stored["steps"] = max(stored.get("steps", 0), options["steps"])  # a short trial goes on to the recipe's length

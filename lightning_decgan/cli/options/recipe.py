@@ -30,6 +30,7 @@ _OF_THE_DCGAN = (
 )
 _OF_ADAM = "model.optimizer", "optim._target_", "optim.amsgrad", "optim.fused"
 _IMAGES_SEEN_ON_GPUS = 2_000_000  # by all workers together, if the preset has no steps
+_PATIENCE_ON_GPUS = 10  # validations
 
 
 @dataclass(frozen=True)
@@ -86,6 +87,7 @@ def choose(
         if workers == 1 and not (gpus or preset.is_shared or is_open_run()):
             wanted *= 2  # the presets for CPUs were chosen for two workers, and one learns sooner with both batches
         batch_size = min(wanted, folder.images * 4 // 5 // workers)
+    may_end_sooner = bool(gpus and not steps and not is_open_run())  # a run that others may join waits for them
     steps = steps or preset.steps or _IMAGES_SEEN_ON_GPUS // images_a_step(batch_size, workers)
     passes = steps * images_a_step(batch_size, workers) / folder.images
     generator_width, discriminator_width = map(at_this_size, preset.widths)
@@ -101,6 +103,7 @@ def choose(
         **{name: at_this_size(value) for name, value in preset.options.items()},
         "batch_size": batch_size,
         "steps": steps,
+        **({"patience": _PATIENCE_ON_GPUS} if may_end_sooner else {}),
         **({"optim": SOAP} if optim == SOAP else {}),  # any other is typed, or the configuration's default
         "lr": preset.lr,
         "lr_schedule": preset.options.get("lr_schedule", "linear"),

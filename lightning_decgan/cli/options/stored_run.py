@@ -48,6 +48,8 @@ def register_resumed(checkpoint: str, line: CommandLine) -> list[str]:
     config.ckpt_path = os.path.abspath(checkpoint)
     config.pop("init_from", None)  # the checkpoint has newer weights, and that file may be gone
     config.run_dir = "${hydra:runtime.output_dir}"
+    if "steps" in line.typed:  # the user wants all of them
+        config.pop("patience", None)
     groups = []
     for name in line.typed:
         if name in _GROUPS_TO_RESUME_WITH:
