@@ -1,117 +1,244 @@
-"""Does gossip keep up when the host runs ahead of its device, as with a GPU? And what memory does it take there?
+"""What does gossip add to a step on a GPU, and how much of its line does it use?
 
-    python benchmarks/device.py    # needs g++
+    python benchmarks/device.py                                # needs one GPU, and torchvision
+    python benchmarks/device.py --models tiny --name trial     # a rehearsal, also on a CPU
 
-Two workers train on the stand-in for a GPU of `tests/standin`. A step is 100 ms of the device and 20 ms of the host.
-"Waits" is a script that reads a result after each batch, so that its host is never ahead. The stand-in's kernels run on
-the processor: an exchange takes it much longer than it would take a GPU, so only ratios of bytes say something.
+Worker 0 trains in bfloat16. Worker 1 has the same model and keeps pace, but computes no gradients.
 
-The second table is the most memory that gossip has taken on the device, beside the model, where time is no limit.
+- On one machine, both are ordinary workers. They share the GPU, so it does the gossip of both.
+- Otherwise they count as two machines, and `max_mbit` limits them. Messages of the real size pass both ways through the
+  encrypted connection. Worker 1 is on the CPU and too slow to fill them, so worker 0 decodes its own in their place.
+- On the "slow link", nothing is declared: an answer is held back until a link of that speed would have delivered it.
+
+A step is the median over stretches of 16, by the GPU's clock. "Settled" is the first step after which a message holds
+four fifths of what it holds at the end. Several cases start at a time, and take turns on the GPU.
 """
 
 from __future__ import annotations
 
-import argparse
+import itertools
+import os
+import statistics
+import tempfile
 import time
+from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
-from support.harness import Result, group, make_parser, markdown_table, measure_all, run_workers, write_report
+from filelock import FileLock
+from lightning.pytorch import Callback, LightningModule, Trainer
+from support.device_models import MODELS
+from support.harness import (
+    Result,
+    make_parser,
+    make_trainer,
+    markdown_table,
+    measure_all,
+    own_number,
+    run_workers,
+    write_report,
+)
+from torch.utils.data import DataLoader
 
-from lightning_decgan import Node, OuterNesterov, PowerGossip
-from tests import standin
+from lightning_decgan import DecentralizedGossipStrategy
+from lightning_decgan.gossip.compression import auto
+from lightning_decgan.gossip.tensors.device import DeviceEvent
+from lightning_decgan.gossip.tensors.fragments import Fragments
+from lightning_decgan.peers.protocols.swaps import Swaps
+from lightning_decgan.peers.transport import mesh
+from lightning_decgan.peers.transport.speed import Speed
 
-DEVICE_SECONDS, HOST_SECONDS, WARM_STEPS = 0.1, 0.02, 30
-COMPRESSIONS: dict[str, dict[str, Any]] = {
-    "exact": {"compression": "exact"},
-    "bfloat16": {"compression": "bfloat16"},
-    "int8": {"compression": "int8"},
-    "sparse": {"compression": "sparse"},
-    "PowerGossip": {"compression": PowerGossip(1)},
-    "auto": {"compression": "auto"},
-    "auto, 100 Mbit/s": {"max_mbit": 100},
-    "auto, outer step": {"compression": "auto", "outer": OuterNesterov()},
+FORMS: dict[str, dict[str, Any]] = {
+    "no gossip": {},
+    "one machine": {"is_local": True},
+    "one machine, exact": {"is_local": True, "settings": {"compression": "exact"}},
+    "1 Gbit/s": {"mbit": 1000},
+    "100 Mbit/s": {"mbit": 100},
+    "1 Gbit/s, decgan run": {"mbit": 1000, "is_open": True},
+    "1 Gbit/s, sites": {"mbit": 1000, "settings": {"data": "own"}},
+    "1 Gbit/s, slow link": {"mbit": 1000, "is_held_back": True},
+    "100 Mbit/s, slow link": {"mbit": 100, "is_held_back": True},
 }
+FORMS_OF_THE_LARGEST = "no gossip", "1 Gbit/s"
+STRETCH_STEPS, LATENCY_SECONDS, PATIENCE_SECONDS = 16, 0.0005, 1.0
 
 
-def make_model(millions: int) -> tuple[torch.nn.ParameterList, torch.optim.Optimizer]:
-    """Weights on the device, and an optimizer that has nothing to do."""
-    model = torch.nn.ParameterList(torch.ones(1000, 1000) for _ in range(millions)).to(standin.load())
-    return model, torch.optim.SGD(model.parameters(), lr=0.1)
+class Timer(Callback):
+    """Waits for this case's turn on the GPU, and records worker 0's steps. `progress` tells worker 1 of them."""
+
+    def __init__(self, warm_steps: int, timed_steps: int, turn: FileLock, progress: np.ndarray) -> None:
+        self._first, self._last = warm_steps, warm_steps + timed_steps
+        self._turn, self._progress = turn, progress
+        self._marks: list[tuple[DeviceEvent, int, int]] = []
+        self._parts: list[float] = []
+        self.found: Result = {}
+
+    def on_train_start(self, trainer: Trainer, module: LightningModule) -> None:
+        self._turn.acquire()
+        self._progress[0] = 0
+
+    def on_train_batch_start(self, trainer: Trainer, module: LightningModule, batch: object, step: int) -> None:
+        self._progress[0] = step
+        totals = getattr(trainer.strategy, "totals", None)
+        if step >= self._first and (step - self._first) % STRETCH_STEPS == 0:
+            self._marks.append((DeviceEvent(module.device), *((totals.bytes_sent, totals.swaps) if totals else (0, 0))))
+        if totals:
+            codecs = [link.auto for link in [*trainer.strategy.engine.gossiper.exchange._links.values()] if link.auto]
+            self._parts.append(codecs[0].size.blocks / codecs[0].blocks.count if codecs else 0.0)
+            self.found["bits"] = codecs[0].size.bits if codecs else 32
+        if step == self._last:
+            self._marks[-1][0].wait()
+            self._summarize(module)
+
+    def _summarize(self, module: LightningModule) -> None:
+        events, sent_bytes, swaps = zip(*self._marks, strict=True)
+        stretches = [later.seconds_since(earlier) for earlier, later in itertools.pairwise(events)]
+        self.found["ms"] = 1e3 * statistics.median(stretches) / STRETCH_STEPS
+        self.found["mbit"] = 8e-6 * (sent_bytes[-1] - sent_bytes[0]) / sum(stretches)
+        self.found["swaps"] = (swaps[-1] - swaps[0]) / (self._last - self._first)
+        self.found["gigabytes"] = torch.cuda.max_memory_allocated() / 1e9 if module.device.type == "cuda" else 0.0
+        if self._parts:
+            part = statistics.median(self._parts[self._first :])
+            self.found["part"] = part or 1.0
+            self.found["settled"] = next(step for step, each in enumerate(self._parts) if each >= 0.8 * part)
+
+    def on_train_batch_end(self, trainer: Trainer, module: LightningModule, *more: Any) -> None:
+        if more[-1] == self._last:
+            DeviceEvent(module.device).wait()
+            self._progress[0] += 1
+            self._turn.release()
+            self._ended = time.perf_counter()
+
+    def on_fit_end(self, trainer: Trainer, module: LightningModule) -> None:
+        self.found["mean_seconds"] = time.perf_counter() - self._ended
 
 
-def train(case: Result, steps: int) -> Result:
-    """What one worker sends in a step, how long a step takes, and how often its threads wait for the device."""
-    model, optimizer = make_model(16)
-    with Node(model, [optimizer], compression="auto", pace=case["pace"]) as node:
-        totals, own_waits, counts = node.engine.gossiper.totals, 0, []
-        while node.progress < WARM_STEPS + steps:
-            standin.compute(DEVICE_SECONDS)
-            time.sleep(HOST_SECONDS)
+def keep_pace(module: LightningModule, progress: np.ndarray) -> None:
+    """Make a module compute nothing, and end each step when worker 0 has ended it."""
+    steps = itertools.count()
+
+    def training_step(*_: object) -> torch.Tensor | None:
+        step = next(steps)
+        while progress[0] < 0:  # it is not this case's turn
+            time.sleep(0.01)
+        deadline = time.perf_counter() + PATIENCE_SECONDS  # worker 0 may be waiting for this one
+        while progress[0] <= step and time.perf_counter() < deadline:
+            time.sleep(0.0002)
+        if module.automatic_optimization:
+            return 0 * [*module.parameters()][-1].sum()
+        for optimizer in module.optimizers():
             optimizer.step()
-            if case["host"] == "waits":
-                standin.sleep_until_done()
-            before = standin.waits()
-            node.step()
-            own_waits += standin.waits() - before
-            counts.append((time.perf_counter(), totals.swaps, totals.bytes_sent, own_waits))
-    first, last = counts[WARM_STEPS], counts[-1]
-    names, counted = ("seconds", "swaps", "bytes", "waits"), len(counts) - 1 - WARM_STEPS
-    return {name: (end - start) / counted for name, start, end in zip(names, first, last, strict=True)}
+        return None
+
+    module.training_step = training_step
 
 
-def take_memory(compression: str, millions: int) -> Result:
-    """The most bytes on the device beside the model, over some steps that are long enough for any fragment."""
-    model, optimizer = make_model(millions)
-    model_bytes, settings = standin.used_bytes(), COMPRESSIONS[compression]
-    with Node(model, [optimizer], **settings) as node:
-        standin.take_peak_bytes()
-        for _ in range(12 if "auto" in compression and "outer" not in compression else 2):
-            standin.compute(2.0 if "auto" in compression else 0.0)
-            optimizer.step()
-            standin.sleep_until_done()  # with a host that runs ahead, fragments grow only after a dozen steps
-            node.step()
-        node.engine.gossiper.finish()
-        return {"model": model_bytes, "gossip": standin.take_peak_bytes() - model_bytes}
+def stand_for_a_machine(form: dict[str, Any]) -> None:
+    """Make this worker a machine of its own, where worker 1 only sends and receives the messages."""
+    mesh.machine_name = lambda: f"machine {own_number()}"
+    decode, post, take, posted = auto.AutoCodec.decode, Swaps.post, Swaps.take, [0.0]
+
+    def follow_worker_0(codec: auto.AutoCodec, number: int, sent: Any, received: Any, *_: Any) -> float:
+        request = auto._read_header(received).request
+        codec.their_interval = auto.Interval(request.interval_steps, request.interval_age)
+        codec._first = (codec._first + codec.size.blocks) % codec.blocks.count
+        codec._agree(request, request)
+        return 0.0
+
+    def post_on_the_link(swaps: Swaps, neighbor: int, head: Any, payload: torch.Tensor) -> Any:
+        posted[0] = time.perf_counter() + LATENCY_SECONDS + payload.nbytes / (form["mbit"] * 1e6 / 8)
+        return post(swaps, neighbor, head, payload)
+
+    def take_from_the_link(swaps: Swaps, neighbor: int) -> Any:
+        time.sleep(max(posted[0] - time.perf_counter(), 0))
+        return take(swaps, neighbor)
+
+    if own_number():
+        Fragments.take = auto.AutoCodec._encode = lambda *_: None
+        auto.AutoCodec.decode = follow_worker_0
+        return
+    auto.AutoCodec.decode = lambda codec, number, sent, _, *more: decode(codec, number, sent, sent, *more)
+    if form.get("is_held_back"):
+        Swaps.post, Swaps.take = post_on_the_link, take_from_the_link
+        mesh.Mesh.measure = lambda *_: Speed(form["mbit"] * 1e6 / 8, LATENCY_SECONDS)
 
 
-def measure(case: Result, options: argparse.Namespace) -> Result:
-    """One row, as the first worker has seen it."""
-    if "compression" in case:
-        return run_workers(2, take_memory, case["compression"], options.millions)[0]
-    return run_workers(2, train, case, options.steps)[0]
+def train(case: Result, folder: Path, extra_callbacks: tuple[Callback, ...] = ()) -> Result:
+    """Train as one of a case's workers."""
+    form, (make, warm_steps, timed_steps) = FORMS[case["form"]], MODELS[case["model"]]
+    settings = {**form.get("settings", {})}
+    if "mbit" in form:
+        stand_for_a_machine(form)
+        settings |= {"compression": "auto"} if form.get("is_held_back") else {"max_mbit": form["mbit"]}
+        os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", GROUP_RANK=str(own_number()))
+    has_gpu = (own_number() == 0 or "mbit" not in form) and torch.cuda.is_available()
+    more = {"accelerator": "cuda" if has_gpu else "cpu", "precision": "bf16-mixed", "use_distributed_sampler": False}
+    if form.get("is_local") and has_gpu:
+        settings["workers_per_device"], more["devices"] = 2, 1
+    with torch.device("cuda" if has_gpu else "meta" if own_number() else "cpu"):
+        module = make()
+    progress = np.memmap(folder / "progress", np.int64, "r+")
+    timer = Timer(warm_steps, timed_steps, FileLock(folder.parent / "turn"), progress)
+    if own_number():
+        module = module if has_gpu else _with_zeros(module)
+        keep_pace(module, progress)
+    strategy = DecentralizedGossipStrategy(world_timeout=900, **settings) if form else "auto"
+    if not form:
+        del os.environ["TORCHELASTIC_RUN_ID"]
+    trainer = make_trainer(strategy, max_epochs=1, callbacks=[] if own_number() else [timer, *extra_callbacks], **more)
+    trainer.fit(module, DataLoader(range(warm_steps + timed_steps + 1), collate_fn=list))
+    return timer.found
 
 
-def tables(results: list[Result]) -> str:
-    """The table of times, and that of memory."""
+def _with_zeros(module: LightningModule) -> LightningModule:
+    """Give memory to a module on the meta device. It gets worker 0's weights, so it need not draw its own."""
+    module.to_empty(device="cpu")
+    for tensor in module.state_dict().values():
+        tensor.zero_()
+    return module
+
+
+def measure(case: Result, folder: Path) -> Result:
+    """One row, as worker 0 has seen it."""
+    form, own_folder = FORMS[case["form"]], Path(tempfile.mkdtemp(dir=folder))
+    np.array([-1], np.int64).tofile(own_folder / "progress")
+    opening = {"is_open": True, "min_workers": 2} if form.get("is_open") else {}
+    return run_workers(2 if form else 1, train, case, own_folder, **opening, seconds=900)[0]
+
+
+def table(results: list[Result]) -> str:
+    """A row for each model and form, beside that model without gossip."""
+    alone = {each["model"]: each for each in results if each["form"] == "no gossip"}
     rows = []
-    for pace, its in group([each for each in results if "pace" in each], "pace").items():
-        waiting, ahead = (next(each for each in its if each["host"] == host) for host in ("waits", "runs ahead"))
-        rows.append(
-            [pace, f"{ahead['bytes'] / waiting['bytes']:.2f}", f"{ahead['swaps'] / waiting['swaps']:.2f}",
-             f"{ahead['swaps']:.2f}", f"{ahead['waits']:g}", f"{ahead['seconds'] / DEVICE_SECONDS:.2f}"]
-        )  # fmt: skip
-    heading = ["pace", "bytes, to a host that waits", "swaps, to it", "swaps in a step", "waits in a step"]
-    memory = [
-        [each["compression"], *(f"{each[name] / 1e6:.0f}" for name in ("model", "gossip")),
-         f"{each['gossip'] / each['model']:.2f}"]
-        for each in results if "compression" in each
-    ]  # fmt: skip
-    times = markdown_table([*heading, "a step, to no gossip"], rows)
-    return f"{times}\n\n{markdown_table(['compression', 'model (MB)', 'gossip (MB)', 'in models'], memory)}"
+    for each in results:
+        row = [each["model"], each["form"], f"{each['ms']:.1f}"]
+        if FORMS[each["form"]] and each["model"] in alone:
+            mbit, its_alone = FORMS[each["form"]].get("mbit"), alone[each["model"]]
+            row += [
+                f"{each['ms'] / its_alone['ms']:.3f}", f"{each['mbit'] / mbit:.2f}" if mbit else "",
+                f"{each['part']:.0%}", str(each["bits"]), f"{each['swaps']:.2f}", str(each["settled"]),
+                f"{each['gigabytes']:.2f}", f"{each['mean_seconds']:.1f}",
+            ]  # fmt: skip
+        else:
+            row += [*[""] * 6, f"{each['gigabytes']:.2f}", ""]
+        rows.append(row)
+    heading = ["model", "form", "step (ms)", "ratio", "share of the line", "a message holds", "bits"]
+    return markdown_table([*heading, "swaps a step", "settled", "GPU (GB)", "last mean (s)"], rows)
 
 
 def main() -> None:
-    """Measure, and write the tables."""
+    """Measure, and write the table."""
     parser = make_parser(__doc__, "device")
-    parser.add_argument("--steps", type=int, default=150)
-    parser.add_argument("--compressions", nargs="*", default=[*COMPRESSIONS], choices=COMPRESSIONS)
-    parser.add_argument("--millions", type=int, default=64, help="of parameters, for the table of memory")
+    parser.add_argument("--models", nargs="*", default=["gpt", "dcgan", "resnet", "billion"], choices=MODELS)
+    parser.add_argument("--forms", nargs="*", default=[*FORMS], choices=FORMS)
+    parser.add_argument("--together", type=int, default=4, help="how many cases start at a time")
     options = parser.parse_args()
-    standin.build()
-    cases: list[Result] = [{"pace": p, "host": host} for p in ("equal", "own") for host in ("waits", "runs ahead")]
-    cases += [{"compression": name} for name in options.compressions]
-    write_report(tables(measure_all(cases, lambda case: measure(case, options), options, "steps", "millions")), options)
+    cases = [{"model": model, "form": form} for model in options.models for form in options.forms]
+    cases = [case for case in cases if case["model"] != "billion" or case["form"] in FORMS_OF_THE_LARGEST]
+    with tempfile.TemporaryDirectory() as folder:
+        results = measure_all(cases, lambda case: measure(case, Path(folder)), options, together=options.together)
+    write_report(table(results), options)
 
 
 if __name__ == "__main__":
