@@ -169,6 +169,15 @@ def test_max_mbit_neither_limits_nor_counts_messages_within_a_machine(spec) -> N
     assert 0.3e6 < 8 * sum(size for neighbor, size in last if neighbor != 1) / (2 * STEP) < 0.5e6
 
 
+@pytest.mark.parametrize("latency_seconds", [0.0, 0.04, 0.3])
+@pytest.mark.parametrize("times_as_fast", [1.1, 2, 100])
+def test_messages_that_follow_each_other_at_once_use_max_mbit_and_no_more(latency_seconds, times_as_fast) -> None:
+    line = Line(times_as_fast * 1e6, latency_seconds, STEP)
+    size_bytes = line.allowed_bytes(1e6)
+    seconds = max(STEP, latency_seconds + size_bytes / line.bytes_a_second)
+    assert 0.95e6 < size_bytes / seconds < 1e6 or (size_bytes > line.room_bytes and size_bytes / seconds < 1e6)
+
+
 def test_max_mbit_must_be_positive() -> None:
     with pytest.raises(ValueError, match=r"max_mbit must be .* found 0"):
         Auto(max_mbit=0)
@@ -271,10 +280,11 @@ def test_on_a_device_a_small_message_is_not_charged_for_reading_a_large_one(monk
     codec = Auto().codec(FlatVector([("x", torch.zeros(1).expand(10**8))]), (0, 1), 0, 0)
     its = budget.Budget(EventLog(0), rounds=1, device_bytes=10**9)
     its.step_seconds, its.has_rounds = 0.3, False
-    its.count_post(codec)
-    its.end_exchange(0.0, busy_seconds=0.05, decoded_blocks=100_000)
+    for _ in range(3):
+        its.count_post(codec)
+        its.end_exchange(0.0, busy_seconds=0.08, decoded_blocks=100_000)
     its.follow(codec, 1, Speed(math.inf, 0.0), 0)
-    assert codec._request.blocks == pytest.approx(200_000, abs=1)
+    assert codec._request.blocks == pytest.approx(125_000, abs=1)
 
 
 def test_an_exchange_that_is_limited_by_its_time_sends_four_bits_although_eight_would_fit(monkeypatch) -> None:

@@ -3,6 +3,7 @@
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -17,14 +18,17 @@ from lightning_decgan.callbacks import GossipMonitor
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator
 from lightning_decgan.gossip import FlatVector
 from lightning_decgan.gossip.compression import Auto
+from lightning_decgan.gossip.compression.line import Size
 from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.budget import Budget
 from lightning_decgan.gossip.model import memory
+from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.tensors import device
 from lightning_decgan.gossip.tensors.fragments import Fragments, Span
 from lightning_decgan.gossip.workers.weighting import Stopwatch
 from lightning_decgan.peers.transport.speed import Speed
+from lightning_decgan.utils.temporary import changed
 from tests import standin
 from tests.distributed.models import make_trainer
 from tests.distributed.workers import run_cases, run_workers
@@ -225,13 +229,59 @@ def swap_largest_fragment(mbit):
     return standin.take_peak_bytes() - model_bytes, standin.used_bytes() - model_bytes, size.blocks * 1024, size.bits
 
 
-@pytest.mark.parametrize(("mbit", "bits"), [(50, 1), (1000, 4), (1e5, 32)])
+@pytest.mark.parametrize(("mbit", "bits"), [(55, 1), (1000, 4), (1e5, 32)])
 def test_fragments_take_no_more_memory_on_the_device_than_is_stated(mbit, bits):
     standin.build()
     peak_bytes, kept_bytes, fragment_bytes, found_bits = run_workers(1, swap_largest_fragment, mbit)[0]
-    assert (fragment_bytes, found_bits) == (128e6, bits)
+    assert (fragment_bytes, found_bits) == (128 << 20, bits)
     assert fragment_bytes <= peak_bytes <= memory.device_bytes(256_000_000, has_fragments=True)
     assert kept_bytes < 1e5
+
+
+def count_an_exchange(tensors, dtype, bits):
+    """The launches of each part of an exchange, with a forecast, and the waits of its codec."""
+    where = standin.load()
+    weights = nn.ParameterList(torch.randn(77_040 // tensors, 3, 1, 1) for _ in range(tensors)).to(where, dtype)
+    weights.to(memory_format=torch.channels_last)
+    optimizer, momentum = torch.optim.AdamW(weights, fused=True), Momentum()
+    for _ in range(2):
+        momentum.end_batch()
+        for weight in weights:
+            weight.grad = torch.ones_like(weight)
+        momentum.see_step(optimizer)
+        optimizer.step()
+    vector = FlatVector(weights.named_parameters())
+    codec, fragments, counts = Auto().codec(vector, (0, 1), 0, 0), Fragments(vector), {}
+    size = Size(codec.blocks.count // 2, bits)
+    wait = device.DeviceEvent.wait
+
+    def count(name, function, *arguments):
+        waits, before = [], standin.kernels()
+        with changed(device.DeviceEvent, wait=lambda event: (waits.append(event), wait(event))):
+            function(*arguments)
+        counts[name] = standin.kernels() - before, len(waits)
+
+    for number in range(2):  # the first makes tables
+        codec.load_state_dict({"first": 1, "size": [*size], "wish": [size.bytes, size.blocks, 1.0]})
+        message = torch.zeros(codec.message_bytes, dtype=torch.uint8)
+        count("snapshot", fragments.take, [codec.span])
+        count("forecast", fragments.take, [codec.span], {codec.span: partial(momentum.advance, 5)})
+        count("encode", codec.encode, number, fragments, message)
+        count("decode", codec.decode, number, message, message, fragments)
+        count("increments", fragments.add_to_vector)
+    return counts
+
+
+def count_exchanges():
+    kinds = (torch.float32, 1), (torch.bfloat16, 4)
+    return [[count_an_exchange(tensors, *kind) for tensors in (12, 120)] for kind in kinds]
+
+
+def test_an_exchange_waits_once_each_way_and_its_launches_do_not_grow_with_the_tensors():
+    standin.build()
+    for few, many in run_workers(1, count_exchanges)[0]:
+        assert few == many
+        assert [waits for _, waits in many.values()] == [0, 0, 1, 1, 0]
 
 
 def swap_whole_snapshots():

@@ -13,18 +13,18 @@ from torch import Tensor
 
 from lightning_decgan.gossip.compression.base import Codec, check_state
 from lightning_decgan.gossip.compression.levels import quantize, unpack
-from lightning_decgan.gossip.compression.line import Line, Size, choose, choose_streamed
+from lightning_decgan.gossip.compression.line import Interval, Line, Size, choose, choose_streamed
 from lightning_decgan.gossip.model.origin import Origin
-from lightning_decgan.gossip.tensors.device import CPU, copy_, move, upload
+from lightning_decgan.gossip.tensors.device import CPU, copy_, move, upload, written_on
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Fragments, Span, chunk_blocks
 from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 from lightning_decgan.utils.checks import check_number
 
-_HEADER = struct.Struct("<QQQqdQdII")  # the fields of `_Header`, with `size` and `request` flattened
+_HEADER = struct.Struct("<QIIdQd??HIdq")  # the fields of `_Header`, with `size` and `request` flattened
+_CHECKSUM_START = _HEADER.size - 8  # the checksum comes last, so that a device writes it together with the body
 _FIRST_BYTES = 8_500  # the size of the first messages: just enough to measure the bandwidth of a slow link
 _TINY_BLOCKS = 16  # a model this small is hardly larger than that, and is sent exactly until the link is measured
 _FEW_BLOCKS = 1024  # this many blocks are always allowed, as they take little time to process
-_CHECKSUM_STEPS = 4  # a checksum takes as many bytes as this many quantization steps
 _GOLDEN = 0.618  # multiples of the golden ratio, modulo 1, spread evenly
 _TRUST = 2.0  # a block's difference counts in full once its mean square reaches half the squared quantization step
 
@@ -50,8 +50,9 @@ class Auto:
 
     Every message says how many bytes and blocks its sender requests, and the next message follows the smaller request.
     The number of blocks is limited so that processing them takes about 20 ms of one core, however large the model is,
-    or a third of a step if training leaves the core idle. On a GPU it may take a third of a step and half a model of
-    memory. As all this depends on the network, the same seed may give a different result.
+    or a third of a step if training leaves the core idle. On a GPU a message holds up to half of a large model, and an
+    exchange spans several steps if they are short. As all this depends on the network, the same seed may give a
+    different result.
 
     Args:
         max_mbit: the average bandwidth, in Mbit/s, that this worker's gossip may use to send and to receive. It may
@@ -82,27 +83,38 @@ class Auto:
 
 
 class SizeRequest(NamedTuple):
-    """The size that one end requests for the next message; `step_seconds` is 0 until it has measured the link."""
+    """What one end requests for the next message.
+
+    Attributes:
+        room_bytes, allowed_bytes: the largest message by the link's speed, and by `max_mbit`.
+        blocks: the most blocks that this end has the time and the memory for.
+        step_seconds: the duration of its steps; 0 until it has measured the link.
+        may_keep_point, may_send_ahead: whether it can keep a public point, and have two open swaps.
+        interval_age, interval_steps: its `Interval` from one exchange to the next.
+    """
 
     room_bytes: float
     blocks: int
     step_seconds: float
     may_keep_point: bool = True
     may_send_ahead: bool = False
+    interval_age: int = 0
+    interval_steps: int = 1
+    allowed_bytes: float = math.inf
 
 
 class _Header(NamedTuple):
-    """The start of a message: which blocks it holds, the checksum of their public point, and the next size request."""
+    """The start of a message: which blocks it holds, the next size request, and the checksum of their public point."""
 
     first: int
     size: Size
-    checksum: int
     request: SizeRequest
+    checksum: int
 
 
 def _read_header(message: Tensor) -> _Header:
-    first, blocks, bits, checksum, *request = _HEADER.unpack_from(message.numpy().data)
-    return _Header(first, Size(blocks, bits), checksum, SizeRequest(*request))
+    first, blocks, bits, *request, checksum = _HEADER.unpack_from(message.numpy().data)
+    return _Header(first, Size(blocks, bits), SizeRequest(*request), checksum)
 
 
 def _split(body: Tensor, size: Size) -> tuple[Tensor, Tensor]:
@@ -116,6 +128,11 @@ def _new_chunk(values: Tensor, dtype: torch.dtype) -> Tensor:
     return values.new_empty(min(len(values), chunk_blocks(values.device)), BLOCK, dtype=dtype)
 
 
+def _as_operand(point: Tensor, work: Tensor) -> Tensor:
+    """Prepare a point for arithmetic in the dtype of `work`. A GPU converts as it reads, but a CPU would allocate."""
+    return work.copy_(point) if point.is_cpu else point
+
+
 class AutoCodec(Codec):
     """The codec of `Auto` at one end of a link. Snapshots and differences are whole buffers or `Fragments`.
 
@@ -124,6 +141,7 @@ class AutoCodec(Codec):
         ahead: those of the message after it, if that may be encoded before the next one is decoded; else None.
         is_measured: whether both ends have measured the link's speed.
         allowed_delay: the number of steps by which an exchange may be late.
+        their_interval: the other end's interval between exchanges, by its last message.
         origin: the weights at which the public point starts; with None it starts at zero.
         is_local: whether the other end is on this machine, so that `max_mbit` does not apply.
         may_keep_point: whether this end has the memory for a public point.
@@ -141,6 +159,7 @@ class AutoCodec(Codec):
         self._steps = self._transfer_steps = 1  # the steps that an exchange takes, with and without its arithmetic
         self.is_measured, self.may_keep_point = False, True
         self.is_local = self.is_replacing = False
+        self.their_interval = Interval()
         self.origin: Origin | None = None
         self._begin()
 
@@ -156,12 +175,13 @@ class AutoCodec(Codec):
     def _agree(self, *requests: SizeRequest) -> None:
         """Choose the size of the next message from both ends' requests; the two ends reach the same result."""
         self.is_measured = all(request.step_seconds for request in requests)
-        if self.is_measured:
-            # A link to a slower worker is used less often, so each of its messages may be larger.
-            longest = max(request.step_seconds for request in requests)
-            room_bytes = min(request.room_bytes * math.sqrt(longest / request.step_seconds) for request in requests)
-        else:
-            room_bytes = min(request.room_bytes for request in requests)
+        growths = [1.0] * len(requests)
+        if self.is_measured:  # a link to a slower worker is used less often, so each of its messages may be larger
+            intervals = [request.interval_steps * request.step_seconds for request in requests]
+            growths = [math.sqrt(max(intervals) / seconds) for seconds in intervals]
+        line_bytes = min(request.room_bytes * growth for request, growth in zip(requests, growths, strict=True))
+        allowed_bytes = min(request.allowed_bytes * growth for request, growth in zip(requests, growths, strict=True))
+        room_bytes = min(line_bytes, allowed_bytes)
         exact_bits = 8 * self.blocks.dtype.itemsize
         blocks = min(request.blocks for request in requests)
         self.size = choose(room_bytes, blocks, exact_bits)
@@ -180,7 +200,7 @@ class AutoCodec(Codec):
             self.size = Size(int(min(fitting_blocks, self.size.blocks)), exact_bits)
         streamed = None
         if all(request.may_keep_point and request.may_send_ahead for request in requests):
-            streamed = choose_streamed(room_bytes, blocks, self.blocks.count, exact_bits)
+            streamed = choose_streamed(line_bytes, blocks, self.blocks.count, exact_bits, allowed_bytes)
             streamed = streamed and self._fine_enough(streamed)
         # A size that was agreed ahead stays, as its message may be under way.
         self.size, self.ahead = self.ahead or streamed or self.size, streamed
@@ -207,20 +227,34 @@ class AutoCodec(Codec):
 
     @property
     def span(self) -> Span:
-        """The blocks that the next message carries."""
-        return Span(self._first, self.size.blocks)
+        """The blocks that the next message carries. The whole model starts at block 0, so that it is one piece."""
+        return Span(self._first if self.size.blocks < self.blocks.count else 0, self.size.blocks)
 
     def point(self) -> dict[int, Tensor]:
         """Return a flat view of the public point for each tensor of the vector, by its index."""
         pieces = () if self._public is None else self.blocks.pieces(Span(0, self.blocks.count), self._public)
         return {index: values[elements] for index, elements, values in pieces}
 
-    def follow(self, line: Line, blocks: float = math.inf, links: float = 1, may_send_ahead: bool = False) -> None:
-        """Request a message size that suits `line`, of at most `blocks` blocks; `max_mbit` is divided among `links`."""
-        if not self.is_local:
-            line = line._replace(bytes_a_second=min(line.bytes_a_second, self._most_bytes_a_second / links))
-        blocks = int(min(max(blocks, _FEW_BLOCKS), self.blocks.count))
-        self._request = SizeRequest(line.room_bytes, blocks, line.step_seconds, may_send_ahead=may_send_ahead)
+    def allowed_bytes(self, line: Line, links: float) -> float:
+        """Return the largest message that `max_mbit` allows on this line, if it is divided among `links`."""
+        return math.inf if self.is_local else line.allowed_bytes(self._most_bytes_a_second / links)
+
+    def follow(
+        self, line: Line, blocks: float = math.inf, links: float = 1, may_send_ahead: bool = False, age: int = 0
+    ) -> None:
+        """Request a message size that suits `line`, of at most `blocks` blocks.
+
+        `max_mbit` is divided among `links`. `age` is that of the `Interval` of `line.every` steps.
+        """
+        self._request = SizeRequest(
+            room_bytes=line.room_bytes,
+            blocks=int(min(max(blocks, _FEW_BLOCKS), self.blocks.count)),
+            step_seconds=line.step_seconds,
+            may_send_ahead=may_send_ahead,
+            interval_age=age,
+            interval_steps=line.every,
+            allowed_bytes=self.allowed_bytes(line, links),
+        )
         self._steps = line.steps
         self._transfer_steps = line._replace(busy_seconds=0.0).steps
 
@@ -240,50 +274,45 @@ class AutoCodec(Codec):
             values = dict(snapshot.parts)[span]
         else:
             values = self.blocks.read(snapshot.views, span)
-        body = message[_HEADER.size :]
-        checksum = 0
-        if size.is_exact:
-            copy_(body, values.view(-1).view(torch.uint8))
-        else:
-            checksum = self._round(span, size, values, body)
         request = self._request._replace(may_keep_point=self.may_keep_point)
-        _HEADER.pack_into(message.numpy().data, 0, span.first, *size, checksum, *request)
+        _HEADER.pack_into(message.numpy().data, 0, span.first, *size, *request, 0)
+        if size.is_exact:
+            copy_(message[_HEADER.size :], values.view(-1).view(torch.uint8))
+            return
+        with written_on(values.device, message[_CHECKSUM_START:]) as rest:
+            checksum, body = rest.tensor_split([_HEADER.size - _CHECKSUM_START])
+            self._round(span, size, values, body, checksum)
 
-    def _round(self, span: Span, size: Size, values: Tensor, body: Tensor) -> int:
-        """Write the quantized `values - public point` to `body`; returns the checksum of that part of the point."""
+    def _round(self, span: Span, size: Size, values: Tensor, body: Tensor, checksum: Tensor) -> None:
+        """Write the quantized `values - public point` to `body`, and the `checksum` of that part of the point."""
         if self._public is None and self.may_keep_point:
             memory = self._host_memory.zeros(self.blocks.count * BLOCK * torch.bfloat16.itemsize)
             self._public = memory.view(torch.bfloat16).view(self.blocks.count, BLOCK)
             if self.origin is not None:
                 self.origin.write(self.blocks, self._public)
-        steps, levels = _split(body, size)
-        # Each read from a device is a wait. So the checksum and all steps are collected there, and read together.
-        summary = torch.zeros(_CHECKSUM_STEPS + size.blocks, dtype=torch.bfloat16, device=values.device)
-        checksum, found_steps = summary[:_CHECKSUM_STEPS].view(torch.int64), summary[_CHECKSUM_STEPS:]
         block_sums = torch.zeros(size.blocks, dtype=torch.int64, device=values.device)
         work = _new_chunk(values, values.dtype)
-        for point_rows, (rows, sums, step, packed) in self._chunks(span, values, block_sums, found_steps, levels):
+        for point_rows, (rows, sums, steps, levels) in self._chunks(span, values, block_sums, *_split(body, size)):
             errors = work[: len(rows)]
             if point_rows is None:
                 errors.copy_(rows)
             else:
                 public = upload(point_rows, values.device)
                 torch.sum(public.view(torch.int64), 1, out=sums)
-                torch.sub(rows, errors.copy_(public), out=errors)
+                torch.sub(rows, _as_operand(public, errors), out=errors)
             chunk_steps, chunk_levels = quantize(errors, size.bits)
-            step.copy_(chunk_steps)
-            copy_(packed, chunk_levels)
+            steps.copy_(chunk_steps)
+            levels.copy_(chunk_levels)
         # Each block counts by its position. The sums overflow in the same way on every device.
-        checksum += block_sums.mul_(torch.arange(1, 2 * size.blocks, 2, device=values.device)).sum()
-        summary = move(summary, CPU)
-        steps.copy_(summary[_CHECKSUM_STEPS:])
-        return int(summary[:_CHECKSUM_STEPS].view(torch.int64))
+        block_sums.mul_(torch.arange(1, 2 * size.blocks, 2, device=values.device))
+        checksum.copy_(block_sums.sum(0, keepdim=True).view(torch.uint8))
 
     def decode(
         self, number: int, sent: Tensor, received: Tensor, difference: FlatBuffer | Fragments, weight: float = 1.0
     ) -> float:
         """Overwrite `difference`, and agree on the next message; returns the norm of the difference without weight."""
         mine, theirs = _read_header(sent), _read_header(received)
+        self.their_interval = Interval(theirs.request.interval_steps, theirs.request.interval_age)
         span = self.span
         blocks, device = (
             (difference.blocks, difference.device) if isinstance(difference, Fragments) else (self.blocks, CPU)
@@ -306,7 +335,7 @@ class AutoCodec(Codec):
             values = blocks.empty(span, device)
             subtract = self._subtract_exact if self.size.is_exact else self._subtract_rounded
             norm = subtract(sent[_HEADER.size :], received[_HEADER.size :], weight, values)
-            self._first = (span.first + span.blocks) % self.blocks.count
+            self._first = (self._first + span.blocks) % self.blocks.count
             self._last_span = span
             self.passes += min(self.size.bits / 8, 1.0) * span.blocks / self.blocks.count
             self._agree(mine.request, theirs.request)
@@ -321,35 +350,34 @@ class AutoCodec(Codec):
         """Write the weighted difference of two exact messages to `values`; returns its norm without the weight."""
         mine, theirs = (body.view(values.dtype).view(-1, BLOCK) for body in (sent, received))
         for point_rows, (difference, my_rows, their_rows) in self._chunks(self.span, values, mine, theirs):
-            my_rows, their_rows = move(my_rows, values.device), move(their_rows, values.device)
+            my_rows, their_rows = upload(my_rows, values.device), upload(their_rows, values.device)
             torch.sub(their_rows, my_rows, out=difference)
             if point_rows is not None:
-                copy_(point_rows, (my_rows + their_rows) / 2)
-        norm = float(move(torch.linalg.vector_norm(values), CPU))
+                point_rows.copy_(((my_rows + their_rows) / 2).to(torch.bfloat16), non_blocking=True)
+        norm = torch.linalg.vector_norm(values)
         values.mul_(weight)
-        return norm
+        return float(move(norm, CPU))  # this also waits for the copies to the point
 
     def _subtract_rounded(self, sent: Tensor, received: Tensor, weight: float, values: Tensor) -> float:
         """Do what `_subtract_exact` does for two quantized messages, and move the public point by their mean."""
         dtype, device, bits = values.dtype, values.device, self.size.bits
         norms = torch.empty(self.size.blocks, 1, dtype=dtype, device=device)
-        own_steps, own_levels = _split(sent, self.size)
-        their_steps, their_levels = _split(received, self.size)
-        own_steps = upload(own_steps, device).to(torch.float32)[:, None]
-        their_steps = upload(their_steps, device).to(torch.float32)[:, None]
+        own_steps, own_levels = _split(upload(sent, device), self.size)
+        their_steps, their_levels = _split(upload(received, device), self.size)
+        own_steps, their_steps = own_steps.to(torch.float32)[:, None], their_steps.to(torch.float32)[:, None]
         own_work, their_work = _new_chunk(values, torch.float32), _new_chunk(values, torch.float32)
         chunks = self._chunks(self.span, values, norms, own_steps, own_levels, their_steps, their_levels)
         for point_rows, (difference, norm, own_step, own_packed, their_step, their_packed) in chunks:
             # Levels times steps are exact, so the two ends get opposite differences and the same point.
-            mine = unpack(upload(own_packed, device), bits, own_work[: len(difference)])
-            theirs = unpack(upload(their_packed, device), bits, their_work[: len(difference)]).mul_(their_step)
+            mine = unpack(own_packed, bits, own_work[: len(difference)])
+            theirs = unpack(their_packed, bits, their_work[: len(difference)]).mul_(their_step)
             torch.addcmul(theirs, mine, own_step, value=-1, out=difference)
             torch.linalg.vector_norm(difference, dim=1, keepdim=True, out=norm)
             if point_rows is not None:
-                # z += (q_own + q_neighbor) / 2, in place: `theirs` takes the sum, and `mine` the new point.
+                # z += (q_own + q_neighbor) / 2, in place: `theirs` takes the sum, and `mine` is free afterwards.
                 theirs.addcmul_(mine, own_step)
-                mine.copy_(upload(point_rows, device)).add_(theirs, alpha=0.5)
-                point_rows.copy_(mine if mine.is_cpu else mine.to(torch.bfloat16), non_blocking=True)
+                point = _as_operand(upload(point_rows, device), mine).add_(theirs, alpha=0.5)
+                point_rows.copy_(point, non_blocking=True)
         # A block's difference counts in full from this squared norm on.
         thresholds = own_steps.to(dtype) * their_steps.to(dtype) * (BLOCK / _TRUST)
         trust = (norms * norms).div_(thresholds).nan_to_num_(1.0).clamp_(max=1.0)
@@ -380,8 +408,9 @@ class AutoCodec(Codec):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state without the public point, which takes half a model; a resumed link starts a new point."""
-        room_bytes, blocks, step_seconds, *_ = self._request  # checkpoints hold the size request under the key "wish"
-        return {"first": self._first, "size": [*self.size], "wish": [room_bytes, blocks, step_seconds]}
+        request = self._request  # checkpoints hold it under the key "wish"
+        wish = [min(request.room_bytes, request.allowed_bytes), request.blocks, request.step_seconds]
+        return {"first": self._first, "size": [*self.size], "wish": wish}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore `state_dict`. A state of version 0.2.0, which sent the whole model, only resets the codec."""

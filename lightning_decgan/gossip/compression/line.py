@@ -30,6 +30,8 @@ class Line(NamedTuple):
         step_seconds: the duration of a batch.
         busy_seconds: the time that a worker needs to encode and decode a message.
         every: the least number of batches from one exchange to the next.
+        lead_seconds: on a GPU, how long before a batch's end the host needs the result. That margin is the same however
+            many steps an exchange takes, so the rest of the time is filled as with streamed messages.
     """
 
     bytes_a_second: float
@@ -37,6 +39,7 @@ class Line(NamedTuple):
     step_seconds: float
     busy_seconds: float = 0.0
     every: int = 1
+    lead_seconds: float = 0.0
 
     def __str__(self) -> str:
         if math.isfinite(self.bytes_a_second):
@@ -48,8 +51,16 @@ class Line(NamedTuple):
     @property
     def steps(self) -> int:
         """The number of training steps that an exchange takes."""
-        idle_steps = (self.latency_seconds + self.busy_seconds) / self.step_seconds
-        return max(self.every, math.ceil(idle_steps / (_FILL - _LEAST_FILL)))
+        idle_steps = self._idle_seconds / self.step_seconds
+        return max(self.every, math.ceil(idle_steps / (self._fill - _LEAST_FILL)))
+
+    @property
+    def _fill(self) -> float:
+        return _STREAM_FILL if self.lead_seconds else _FILL
+
+    @property
+    def _idle_seconds(self) -> float:
+        return self.latency_seconds + self.busy_seconds + self.lead_seconds
 
     @property
     def room_bytes(self) -> float:
@@ -59,8 +70,28 @@ class Line(NamedTuple):
             >>> [(line.steps, round(line.room_bytes)) for line in (Line(1.25e6, s, 0.1) for s in (0, 0.02, 0.05))]
             [(1, 100000), (1, 75000), (2, 137500)]
         """
-        seconds = _FILL * self.steps * self.step_seconds - self.latency_seconds - self.busy_seconds
-        return self.bytes_a_second * seconds
+        return self.bytes_a_second * (self._fill * self.steps * self.step_seconds - self._idle_seconds)
+
+    def allowed_bytes(self, most_bytes_a_second: float) -> float:
+        """Return the size of the largest message with which the average rate stays below a limit.
+
+        The next message follows after `every` steps, or when this one has arrived. Waiting does not use up the limit.
+
+        Example: a limit of 8 Mbit/s on a line that is ten times as fast, with latencies of 0 and 1 s.
+            >>> [round(Line(1e7, latency, 0.1).allowed_bytes(1e6)) for latency in (0, 1)]
+            [96000, 1061947]
+        """
+        rate = _STREAM_FILL * most_bytes_a_second
+        if rate >= self.bytes_a_second:
+            return math.inf
+        return rate * max(self.every * self.step_seconds, self.latency_seconds / (1 - rate / self.bytes_a_second))
+
+
+class Interval(NamedTuple):
+    """The steps from one exchange to the next, and about how many exchanges ago a worker has last asked for so many."""
+
+    steps: int = 1
+    age: int = 0
 
 
 class Size(NamedTuple):
@@ -111,19 +142,22 @@ def choose(room_bytes: float, blocks: int, exact_bits: int) -> Size:
     return Size(fitting_blocks, bits=1)
 
 
-def choose_streamed(room_bytes: float, blocks: int, all_blocks: int, exact_bits: int) -> Size | None:
+def choose_streamed(
+    room_bytes: float, blocks: int, all_blocks: int, exact_bits: int, allowed_bytes: float = math.inf
+) -> Size | None:
     """Return the size for messages of which two may be under way at once, or None if one at a time is better.
 
-    Two such messages must not share a block, so each holds at most half of `all_blocks`.
+    Two such messages must not share a block, so each holds at most half of `all_blocks`. They fill more of the line
+    than `room_bytes`, but never more than `allowed_bytes`.
 
     Example: the line is the limit; the time for 2,000 blocks is the limit; the whole model fits.
         >>> [choose_streamed(room, blocks, 10_000, 32) for room, blocks in [(1e5, 10_000), (1e5, 2000), (1e6, 10_000)]]
         [Size(blocks=3529, bits=1), Size(blocks=1818, bits=2), None]
     """
-    single = choose(room_bytes, blocks, exact_bits)
+    single = choose(min(room_bytes, allowed_bytes), blocks, exact_bits)
     if single.bits >= 8 or single.blocks >= _MOST_STREAMED * all_blocks:
         return None
-    room_bytes *= _STREAM_FILL / _FILL
+    room_bytes = min(room_bytes * (_STREAM_FILL / _FILL), allowed_bytes)
     size = choose(room_bytes, min(blocks, all_blocks // 2), exact_bits)
     if blocks < all_blocks // 2:  # time is the limit, and further bits would cost more of it than they help training
         size = size._replace(bits=min(size.bits, 2))

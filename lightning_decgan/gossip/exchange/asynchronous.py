@@ -331,7 +331,12 @@ class AsynchronousGossiper(Gossiper):
     def _step(self) -> None:
         step_seconds = self._timer.seconds
         began = time.perf_counter()
+        # Steps may be skipped, so an exchange is due when a multiple of the interval has been passed.
+        interval_steps = self.interval_steps
+        self._is_due |= self.totals.steps // interval_steps != self._started_step // interval_steps
         if self._in_flight is not None and not self._wait_while_free(self._in_flight):
+            if not self._is_due and interval_steps > self.every:
+                return  # the exchange spans several steps
             self.exchange.hurry()
             part = _HURRY
             if self.exchange.is_streaming:
@@ -339,8 +344,6 @@ class AsynchronousGossiper(Gossiper):
             if not wait([self._in_flight], part * step_seconds + _HURRY_EXTRA_SECONDS).done:
                 return
         self.finish()
-        # Steps may be skipped, so an exchange is due when a multiple of `every` has been passed.
-        self._is_due |= self.totals.steps // self.every != self._started_step // self.every
         if self.exchange.plan(self._is_due):
             are_answers_late = self.exchange.has_open_swaps
             if self.last_report and self.last_report.exchange_seconds > _SLOW_WAIT * step_seconds:

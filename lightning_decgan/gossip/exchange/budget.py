@@ -1,4 +1,12 @@
-"""Limits the exchanges of `compression="auto"` to the bytes that a link carries in a step, and to little CPU time."""
+"""Chooses how large the messages of `compression="auto"` are, and how many steps lie between two exchanges.
+
+A message is as large as its link can carry in that time. What else limits it depends on where it is computed:
+
+- On a CPU each block takes time from the training, so an exchange gets a small part of a step, and no more blocks.
+- On a GPU blocks cost little, and most of an exchange's time is the same for any size. So a message may take all the
+  memory for fragments, and if steps are too short for an exchange, it spans several. Messages shrink only if the device
+  is too slow even at the longest interval.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +16,8 @@ import time
 from collections import Counter, deque
 from typing import TYPE_CHECKING, NamedTuple
 
-from lightning_decgan.gossip.compression.line import Line
+from lightning_decgan.gossip.compression.line import Interval, Line, Size
+from lightning_decgan.gossip.tensors.device import LEAD_PART
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks
 
 if TYPE_CHECKING:
@@ -22,15 +31,23 @@ _EXCHANGES = 9  # the cost of an exchange is averaged over this many
 _MESSAGES = 120  # the fraction of messages that leave the machine is counted over this many
 _LOG_RATIO = 3.0  # the message size is logged again when it has grown or shrunk by this factor
 
+# On a GPU:
+_HOST_PART = 0.1  # the fraction of the steps that exchanges may take from a host that has no time to spare
+_HOST_BYTES_A_SECOND = 1.25e9  # the host copies each message several times, so no link counts as faster than this
+_MOST_INTERVAL_STEPS, _MOST_INTERVAL_SECONDS = 16, 0.5
+_WORTH_DOUBLING = 1.1  # the interval doubles if the line then carries this many times as much
+_STEADY, _IN_A_ROW = 5, 3  # the exchanges whose median cost chooses the interval, and those that shrink the messages
+_MOST_AGE = 20  # an interval that no worker asks for any more is forgotten at this age
+
 
 class _Cost(NamedTuple):
     """The cost of one exchange: CPU time, wall time without waits, the blocks and messages sent, and blocks read."""
 
     core_seconds: float
     busy_seconds: float
-    blocks: int
-    links: int
-    decoded_blocks: int = 0
+    blocks: float
+    links: float
+    decoded_blocks: float = 0
 
 
 def core_seconds(step_seconds: float) -> float:
@@ -54,7 +71,9 @@ class Budget:
 
     Attributes:
         step_seconds: the duration of a batch; 0 until it is known.
-        every: the number of batches from one exchange to the next.
+        spare_seconds: the part of it that the host does not need, because it waits for its device.
+        every: the least number of batches from one exchange to the next.
+        may_span: whether an exchange may take more batches than that.
         has_rounds: whether a swap begins only after the previous one has ended. Otherwise latencies overlap, and do not
             reduce the message size.
         may_send_ahead: whether a link may have a second open swap.
@@ -63,8 +82,10 @@ class Budget:
 
     def __init__(self, events: EventLog, rounds: int, device_bytes: int | None = None) -> None:
         self._events, self._rounds, self._device_bytes = events, rounds, device_bytes
-        self.step_seconds = 0.0
+        self.step_seconds = self.spare_seconds = 0.0
         self.every, self.codec_part = 1, 1.0
+        self.may_span = True
+        self._interval = Interval()
         self.has_rounds, self.may_send_ahead = True, False
         self._costs = deque[_Cost](maxlen=_EXCHANGES)
         self._spent_seconds, self._blocks, self._links = 0.0, 0, 0  # summed since the last entry in `_costs`
@@ -75,6 +96,11 @@ class Budget:
         self._logged_sizes: list[int] = []  # the last two message sizes that were logged, in bytes
         # Per neighbour, the exchanges since the bandwidth was measured; message sizes adapt with a delay.
         self._exchanges_since_measured = Counter[int]()
+
+    @property
+    def interval_steps(self) -> int:
+        """The number of batches from one exchange to the next."""
+        return max(self.every, self._interval.steps)
 
     def spend(self, core_seconds: float) -> None:
         """Add CPU time that the training thread has spent on an exchange. Call this on that thread."""
@@ -99,6 +125,7 @@ class Budget:
         """Record the cost of an exchange when the gossip thread has finished it."""
         self._spent_seconds += core_seconds
         if self._blocks:
+            self._interval = self._interval._replace(age=self._interval.age + 1)
             self._costs.append(_Cost(self._spent_seconds, busy_seconds, self._blocks, self._links, decoded_blocks))
             self._spent_seconds, self._blocks, self._links = 0.0, 0, 0
 
@@ -118,31 +145,118 @@ class Budget:
         """
         if speed is None or not self.step_seconds:
             return
-        costs = self._costs or [_Cost(0.0, 0.0, 1, 1)]
-        spent_seconds, busy_seconds, blocks, links, _ = map(statistics.fmean, zip(*costs, strict=True))
-        period_seconds = self.every * self.step_seconds
-        if self._device_bytes is None:
-            most_blocks = core_seconds(period_seconds) / spent_seconds * blocks / links if spent_seconds else math.inf
-            if self._is_core_idle and spent_seconds:  # wall time counts too, as other processes may want that core
-                in_idle_time = _MOST_PART * period_seconds / max(spent_seconds, busy_seconds) * blocks / links
-                most_blocks = max(most_blocks, in_idle_time)
-        else:  # a device only has to finish in time, and to hold the fragments
-            # The slowest recent exchange counts, because a single late one makes the device stand still.
-            # Without rounds it may have sent a small message on one link, and read a large one of another.
-            block_seconds = max(cost.busy_seconds / max(cost.blocks, cost.decoded_blocks) for cost in costs)
-            blocks_in_time = _MOST_PART * period_seconds / block_seconds / links if block_seconds else math.inf
-            blocks_in_memory = self.most_blocks(codec.blocks) / (all_links if self.has_rounds else 1)
-            most_blocks = min(blocks_in_time, blocks_in_memory)
-        line = Line(speed.bytes_a_second, speed.latency_seconds, self.step_seconds, busy_seconds, self.every)
-        paused_part = min(statistics.median_low([*self._pauses] or [0.0]) / self.every, _MOST_PART)
-        usable_line = line._replace(
-            bytes_a_second=(1 + paused_part) * self.codec_part * speed.bytes_a_second / self._rounds,
-            latency_seconds=self._rounds * speed.latency_seconds if self.has_rounds else 0.0,
-            busy_seconds=busy_seconds if self.has_rounds else 0.0,
-        )
+        cost = self._usual_cost()
+        line = Line(speed.bytes_a_second, speed.latency_seconds, self.step_seconds, cost.busy_seconds, self.every)
+        usable_line = self._usable(line)
         remote_part = (sum(self._is_remote) + 1) / (len(self._is_remote) + 1)  # errs upwards, and is never zero
-        codec.follow(usable_line, most_blocks, remote_part * links / self.codec_part, self.may_send_ahead)
+        links = remote_part * cost.links / self.codec_part  # `max_mbit` is divided among these
+        if self._device_bytes is None:
+            most_blocks = self._blocks_on_cpu(cost)
+            wanted_steps = self.every
+        else:
+            blocks_in_memory = self.most_blocks(codec.blocks) / (all_links if self.has_rounds else 1)
+            most_blocks = min(self._blocks_in_time() / cost.links, blocks_in_memory)
+            wanted_steps = self._steps_that_fill(
+                usable_line._replace(every=self._steps_for(cost)), codec, links, most_blocks
+            )
+        self._choose_interval(wanted_steps, codec.their_interval)
+        usable_line = usable_line._replace(every=self.interval_steps)
+        codec.follow(usable_line, most_blocks, links, self.may_send_ahead, self._interval.age)
+        self._log(codec, neighbor, line, speed, step)
 
+    def _usual_cost(self) -> _Cost:
+        """Return the mean cost of the last exchanges. On a GPU it is their median, as the first ones load kernels."""
+        costs = [*self._costs] or [_Cost(0.0, 0.0, 1, 1)]
+        mean = _Cost._make(map(statistics.fmean, zip(*costs, strict=True)))
+        if self._device_bytes is None:
+            return mean
+        if len(costs) < _STEADY:
+            return mean._replace(core_seconds=0.0, busy_seconds=0.0)
+        return mean._replace(
+            core_seconds=statistics.median(cost.core_seconds for cost in costs[-_STEADY:]),
+            busy_seconds=statistics.median(cost.busy_seconds for cost in costs[-_STEADY:]),
+        )
+
+    def _usable(self, line: Line) -> Line:
+        """Return the part of a measured line that the codec's messages can use."""
+        paused_part = min(statistics.median_low([*self._pauses] or [0.0]) / self.every, _MOST_PART)
+        rate = (1 + paused_part) * self.codec_part * line.bytes_a_second / self._rounds
+        lead_seconds = 0.0
+        if self._device_bytes is not None:
+            rate = min(rate, _HOST_BYTES_A_SECOND)
+            lead_seconds = LEAD_PART * self.step_seconds
+        if not self.has_rounds:
+            return line._replace(bytes_a_second=rate, latency_seconds=0.0, busy_seconds=0.0)
+        latency_seconds = self._rounds * line.latency_seconds
+        return line._replace(bytes_a_second=rate, latency_seconds=latency_seconds, lead_seconds=lead_seconds)
+
+    def _blocks_on_cpu(self, cost: _Cost) -> float:
+        """Return how many blocks of one link a CPU can process without holding up the training."""
+        if not cost.core_seconds:
+            return math.inf
+        interval_seconds = self.interval_steps * self.step_seconds
+        growth = core_seconds(interval_seconds) / cost.core_seconds
+        if self._is_core_idle:  # wall time counts too, as other processes may want that core
+            growth = max(growth, _MOST_PART * interval_seconds / max(cost.core_seconds, cost.busy_seconds))
+        return growth * cost.blocks / cost.links
+
+    def _blocks_in_time(self) -> float:
+        """Return how many blocks a GPU can process in the longest interval; infinitely many unless it falls behind.
+
+        A quick exchange says nothing about that, because its time may not depend on its size at all.
+        """
+        allowed_seconds = _MOST_PART * self._intervals()[-1] * self.step_seconds
+        costs = [*self._costs][-_IN_A_ROW:]
+        if len(costs) < _IN_A_ROW or any(cost.busy_seconds <= allowed_seconds / 2 for cost in costs):
+            return math.inf
+        # Without rounds an exchange may have sent a small message on one link, and read a large one of another.
+        return allowed_seconds * max(max(cost.blocks, cost.decoded_blocks) / cost.busy_seconds for cost in costs)
+
+    def _intervals(self) -> list[int]:
+        """Return the steps that an exchange on a GPU may span. They double, as the bits of a message do."""
+        intervals = [self.every]
+        most_steps = min(_MOST_INTERVAL_STEPS, _MOST_INTERVAL_SECONDS / self.step_seconds)
+        while self.may_span and 2 * intervals[-1] <= most_steps:
+            intervals.append(2 * intervals[-1])
+        return intervals
+
+    def _steps_for(self, cost: _Cost) -> int:
+        """Return the shortest interval in which a GPU and its host have the time for an exchange of this cost."""
+        host_seconds = _HOST_PART * self.step_seconds + self.spare_seconds / 2
+        least_steps = max(cost.core_seconds / host_seconds, cost.busy_seconds / (_MOST_PART * self.step_seconds))
+        intervals = self._intervals()
+        return next((steps for steps in intervals if steps >= least_steps), intervals[-1])
+
+    def _steps_that_fill(self, line: Line, codec: AutoCodec, links: float, most_blocks: float) -> int:
+        """Return an interval from `line.every` on, in which the line is seldom idle.
+
+        With rounds the line rests from the arrival of one message until the next is encoded. Fewer and larger messages
+        then carry more of the model in a step, as long as each holds no more than half of it.
+        """
+        largest_bytes = Size(int(min(most_blocks, codec.blocks.count / 2)), bits=1).bytes
+
+        def bytes_a_step(steps: int) -> float:
+            longer = line._replace(every=steps)
+            return min(longer.room_bytes, codec.allowed_bytes(longer, links), largest_bytes) / longer.steps
+
+        steps = line.every
+        while 2 * steps in self._intervals() and bytes_a_step(2 * steps) > _WORTH_DOUBLING * bytes_a_step(steps):
+            steps *= 2
+        return steps
+
+    def _choose_interval(self, wanted_steps: int, theirs: Interval) -> None:
+        """Take the longest interval that was asked for lately: by this worker, or with rounds by any worker.
+
+        Workers go through the rounds together, so one with a shorter interval would only wait for the others.
+        """
+        known = [Interval(wanted_steps), self._interval]
+        if self.has_rounds:
+            known.append(theirs._replace(age=theirs.age + 1))
+        recent = (interval for interval in known if interval.age <= _MOST_AGE)
+        self._interval = max(recent, key=lambda interval: (interval.steps, -interval.age))
+
+    def _log(self, codec: AutoCodec, neighbor: int, line: Line, speed: Speed, step: int) -> None:
+        """Log the size of a link's messages once it has settled, and again after a large change."""
         size_bytes = codec.size.bytes
         has_changed = all(not 1 / _LOG_RATIO < size_bytes / logged < _LOG_RATIO for logged in self._logged_sizes)
         if not speed.is_lower_bound:
@@ -152,5 +266,8 @@ class Budget:
         # Only the end with the lower number logs.
         if has_settled and has_changed and len(self._costs) == _EXCHANGES and self._events.worker < neighbor:
             self._logged_sizes = [*self._logged_sizes[-1:], size_bytes]
-            detail = f"{line}: {codec.size.describe(codec.blocks.count)} (chosen by compression='auto')"
+            choice = codec.size.describe(codec.blocks.count)
+            if self.interval_steps > self.every:
+                choice += f", every {self.interval_steps} steps"
+            detail = f"{line}: {choice} (chosen by compression='auto')"
             self._events.add("network", step, neighbor, detail)

@@ -78,7 +78,7 @@ class Gossiper:
         vector: the parameters.
         exchange: swaps snapshots of the parameters with the neighbours, and computes the increments.
         overlap: whether the exchange runs during the next batch.
-        every: the number of batches from one exchange to the next.
+        every: the number of batches from one exchange to the next. On a GPU, `Auto` may choose a multiple of it.
         max_delay: by how many steps an exchange may be late before a step waits for it; `None`: steps never wait.
 
     Example: one worker has nobody to gossip with.
@@ -141,6 +141,11 @@ class Gossiper:
         return self._timer.seconds or self._timer.seconds_so_far()
 
     @property
+    def interval_steps(self) -> int:
+        """The number of batches from one exchange to the next at present."""
+        return max(self.every, self.exchange.budget.interval_steps)
+
+    @property
     def swap_steps(self) -> float:
         """About how many steps lie between two swaps of a weight with the same neighbour."""
         links = math.ceil(math.log2(max(self.exchange.neighborhood.topology.workers, 2)))
@@ -198,7 +203,7 @@ class Gossiper:
             self._is_outdated = self.has_jumped = True
 
     def _step(self) -> None:
-        if self.totals.steps % self.every == 0:
+        if self.totals.steps % self.interval_steps == 0:
             self._is_due = True
         if self._may_stay_in_flight():
             return
@@ -214,7 +219,8 @@ class Gossiper:
             return False
         if self.max_delay is None:
             return True
-        allowed_delay = max(self.max_delay, self.exchange.allowed_delay)
+        # An exchange that spans several steps may be as late, in proportion, as one that takes a single step.
+        allowed_delay = max(self.max_delay, self.exchange.allowed_delay) + self.interval_steps - self.every
         return self.totals.steps <= self._started_step + allowed_delay
 
     def _wait_while_free(self, exchange: Future[GossipReport]) -> bool:
@@ -242,8 +248,10 @@ class Gossiper:
             self.reloads.see_snapshot()
             self._is_due = False
             self._started_step = self.totals.steps
-        self.exchange.budget.step_seconds = self.emulated_step_seconds or self._timer.seconds
-        self.exchange.budget.every = self.every
+        budget = self.exchange.budget
+        budget.step_seconds = self.emulated_step_seconds or self._timer.seconds
+        budget.spare_seconds = self._timer.spare_seconds
+        budget.every, budget.may_span = self.every, self.overlap
         self.exchange.prepare(self.number, has_snapshot)
         self._in_flight = self._thread.submit(self.exchange.run, self.number, self.totals.steps, self.tamper)
         self.number += 1

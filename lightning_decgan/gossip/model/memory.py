@@ -17,8 +17,8 @@ from lightning_decgan.launch.invitation import MOST_WORKERS
 from lightning_decgan.peers.transport import limits
 
 _FREE_BYTES = 256_000_000  # this much memory is not worth saving
-_LEAST_FRAGMENT_BYTES = 64 << 20  # so that a small model is swapped whole
-_WORK_BYTES = 80 << 20  # on a device, for the part of a fragment that is being rounded or unpacked
+_LEAST_FRAGMENT_BYTES = 128 << 20  # so that a small model is swapped whole
+_WORK_BYTES = 128 << 20  # on a device, for the part of a fragment that is being rounded or unpacked
 
 TRAINING_MODELS = 4
 """The model copies that training needs: weights, gradients and the two moments of Adam."""
@@ -48,14 +48,14 @@ def most_fragment_bytes(model_bytes: int) -> int:
 
     Example:
         >>> most_fragment_bytes(1_000_000_000), most_fragment_bytes(11_000_000)
-        (500000000, 67108864)
+        (500000000, 134217728)
     """
     return max(model_bytes // 2, _LEAST_FRAGMENT_BYTES)
 
 
 def device_bytes(model_bytes: int, has_fragments: bool) -> int:
     """Return the most device memory that gossip takes: for fragments, or for the staging buffer of whole snapshots."""
-    return most_fragment_bytes(model_bytes) + _WORK_BYTES if has_fragments else model_bytes
+    return 3 * most_fragment_bytes(model_bytes) // 2 + _WORK_BYTES if has_fragments else model_bytes
 
 
 def whole_model_bytes(modules: Sequence[Module], vector: FlatVector) -> int:

@@ -66,37 +66,44 @@ class Momentum:
         """Write where momentum takes the values in `steps` steps, and return the copies that have no prediction."""
         unchanged, chunks = [], []
         for copy in copies:
-            parameter, elements, values, out = copy
+            parameter = copy.tensor
             if not self._is_predicted(parameter) or self._updates(parameter, steps) <= _LEAST_UPDATES:
                 unchanged.append(copy)
                 continue
             states, group = self._steps[parameter]
-            moments = (read_elements(moment, elements) for moment in adam_moments(states[parameter], group))
-            parts = (tensor.split(BLOCK * chunk_blocks(out.device)) for tensor in (out, values, *moments))
-            chunks += [(parameter, *chunk) for chunk in zip(*parts, strict=True)]
+            first, second = (read_elements(moment, copy.elements) for moment in adam_moments(states[parameter], group))
+            parts = copy.target, copy.source, first, second
+            chunk_numbers = BLOCK * chunk_blocks(copy.target.device)
+            if copy.target.numel() <= chunk_numbers:
+                chunks.append((parameter, *parts))
+            else:
+                chunks += [
+                    (parameter, *chunk) for chunk in zip(*(part.split(chunk_numbers) for part in parts), strict=True)
+                ]
         for bundle in bundles(chunks, itemgetter(1), key=lambda chunk: self._settings(chunk[0])):
             self._advance_bundle(steps, *zip(*bundle, strict=True))
         return unchanged
 
     def _advance_bundle(self, steps: float, *columns: tuple[Tensor, ...]) -> None:
         parameters, outs, starts, firsts, seconds = columns
-        (states, group), lengths, out = self._steps[parameters[0]], [*map(len, outs)], outs[0]
+        (states, group), lengths, out = self._steps[parameters[0]], [*map(Tensor.numel, outs)], outs[0]
         count = _number(states[parameters[0]]["step"])
-        if isinstance(count, Tensor):
-            count = torch.stack([states[parameter]["step"] for parameter in parameters])
+        if isinstance(count, Tensor):  # the host cannot tell whether the counts differ. The least one predicts least
+            count = torch.stack([states[parameter]["step"] for parameter in parameters]).min()
         # The first moment's bias correction is left out, which shortens the prediction in a run's first steps.
         size = (
             self._updates(parameters[0], steps) * _number(group["lr"]) * (1 - float(group["betas"][1]) ** count) ** 0.5
         )
-        divisors = (torch.cat(seconds) if len(outs) > 1 else seconds[0]).to(out).sqrt().add_(group["eps"])
+        divisors = _joined(seconds).to(out).sqrt().add_(group["eps"])
         if isinstance(size, Tensor):
-            sizes = zip(size.reshape(-1).expand(len(outs)), lengths, strict=True)
-            divisors, size = divisors.div_(torch.cat([each.expand(length) for each, length in sizes])), 1.0
+            divisors, size = divisors.div_(size), 1.0
         if len(outs) == 1:  # this saves a pass over a large tensor
             torch.addcdiv(starts[0], firsts[0].to(out), divisors, value=-size, out=out)
-        else:
-            torch._foreach_copy_(outs, starts)
-            torch._foreach_addcdiv_(outs, [first.to(out) for first in firsts], divisors.split(lengths), value=-size)
+            return
+        if firsts[0].dtype != out.dtype:
+            firsts = _joined(firsts).to(out).split(lengths)
+        torch._foreach_copy_(outs, starts)
+        torch._foreach_addcdiv_(outs, firsts, divisors.split(lengths), value=-size)
 
     def _updates(self, parameter: Tensor, steps: float) -> float:
         """Return how many times its last update momentum adds to a parameter in `steps` steps."""
@@ -111,6 +118,10 @@ class Momentum:
         """Return a key that parameters share if their group and, as far as the host knows, their steps are the same."""
         count = _number(self._steps[parameter].states[parameter]["step"])
         return id(self._steps[parameter]), parameter.dtype, None if isinstance(count, Tensor) else count
+
+
+def _joined(tensors: Sequence[Tensor]) -> Tensor:
+    return torch.cat([*tensors]) if len(tensors) > 1 else tensors[0]
 
 
 def _number(value: float | Tensor) -> float | Tensor:

@@ -9,21 +9,23 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from operator import itemgetter
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 CPU = torch.device("cpu")
+LEAD_PART = 0.25
+"""The host stops waiting for an exchange this fraction of a batch before its end, to queue the next batch in time."""
 
 _ONE_THREAD_TYPES = {"mps"}  # using such a device from two threads can abort the process
 _POLL_SECONDS = 0.0005
 _TIMED_BATCHES = 9  # the duration of a batch is the median of this many
-# The fraction of a batch's device time that the host may wait; it needs the rest to queue the next batch.
-_FREE_PART = 0.75
 # The numbers in a bundle. On a device they limit its temporary memory; on the CPU they should stay in the cache.
 _BUNDLE_NUMBERS, _CPU_BUNDLE_NUMBERS = 1 << 23, 1 << 18
 
@@ -47,12 +49,17 @@ class DeviceEvent:
     """
 
     def __init__(self, device: torch.device) -> None:
-        self._event = torch.Event(device=device, enable_timing=True) if has_streams(device) else None
-        if self._event is not None:
+        self._event: Any = None
+        self._can_sleep = device.type == "cuda"  # its driver can wake a thread, so the thread need not keep asking
+        if self._can_sleep:
+            self._event = torch.cuda.Event(enable_timing=True, blocking=True)
+            self._event.record(torch.cuda.current_stream(device))
+        elif has_streams(device):
+            self._event = torch.Event(device=device, enable_timing=True)
             self._event.record(torch.accelerator.current_stream(device))
         elif needs_training_thread(device):
             torch.accelerator.synchronize(device)
-        self._host_time = time.perf_counter()
+        self.host_time = time.perf_counter()
 
     @property
     def has_come(self) -> bool:
@@ -61,13 +68,15 @@ class DeviceEvent:
 
     def wait(self) -> None:
         """Sleep until the device has reached this point."""
+        if self._can_sleep:
+            self._event.synchronize()
         while not self.has_come:
             time.sleep(_POLL_SECONDS)
 
     def seconds_since(self, earlier: DeviceEvent) -> float:
         """Return the seconds from `earlier` to this point; the device must have reached both."""
         if self._event is None or earlier._event is None:
-            return self._host_time - earlier._host_time
+            return self.host_time - earlier.host_time
         return earlier._event.elapsed_time(self._event) / 1000  # from milliseconds
 
 
@@ -83,6 +92,30 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
     if device.type == "cuda":  # CUDA may wait for the stream before it copies from memory that is not pinned
         tensor = tensor.pin_memory()
     return tensor.to(device, non_blocking=True)
+
+
+class Download:
+    """A few numbers on their way from a device to main memory. Making it does not wait for the device."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._on_host = tensor.to(CPU, non_blocking=has_streams(tensor.device))
+        self._copied = DeviceEvent(tensor.device)
+
+    def result(self) -> Tensor:
+        """Sleep until the numbers have arrived, and return them."""
+        self._copied.wait()
+        return self._on_host
+
+
+@contextmanager
+def written_on(device: torch.device, target: Tensor) -> Iterator[Tensor]:
+    """Yield a tensor on a device to write to. At the end, one copy after one wait takes it to `target` on the CPU."""
+    if device == CPU:
+        yield target
+        return
+    on_device = torch.empty_like(target, device=device)
+    yield on_device
+    copy_(target, on_device)
 
 
 def bundles[Item](
@@ -139,10 +172,54 @@ def copy_with_offsets(targets: Sequence[Tensor], sources: Sequence[Tensor], offs
         for target, source, offset in moved:
             # `expand_as` refuses a tensor that has grown: it would overwrite the next one.
             torch.add(source.expand_as(target), offset, out=target)
-    elif targets:
-        torch._foreach_copy_([*targets], [*sources])
-        if moved:
-            torch._foreach_add_([target for target, _, _ in moved], [offset for _, _, offset in moved])
+    else:
+        copy_all(targets, sources)
+        add_all([target for target, _, _ in moved], [offset for _, _, offset in moved])
+
+
+def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Copy each source to its target of the same shape, in few launches. All are on one device."""
+    for its_targets, its_sources in _alike(targets, sources):
+        torch._foreach_copy_(its_targets, its_sources)
+
+
+def add_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Add each source to its target of the same shape, in few launches. All are on one device."""
+    for its_targets, its_sources in _alike(targets, sources):
+        if its_targets[0].is_cpu or its_targets[0].dtype == its_sources[0].dtype:
+            torch._foreach_add_(its_targets, its_sources)
+            continue
+        # Only a copy may mix dtypes in one launch. So add in the wider dtype, and round once, as `add_` would.
+        dtype = torch.promote_types(its_targets[0].dtype, its_sources[0].dtype)
+        for bundle in bundles(zip(its_targets, its_sources, strict=True), itemgetter(0)):
+            some_targets, some_sources = zip(*bundle, strict=True)
+            sums = _in_dtype(some_targets, dtype, copy=True)
+            torch._foreach_add_(sums, _in_dtype(some_sources, dtype))
+            torch._foreach_copy_(some_targets, sums)
+
+
+def _in_dtype(tensors: Sequence[Tensor], dtype: torch.dtype, copy: bool = False) -> list[Tensor]:
+    """Do what `Tensor.to` does for each of some tensors of one dtype."""
+    if tensors[0].dtype == dtype and not copy:
+        return [*tensors]
+    converted = [torch.empty_like(tensor, dtype=dtype) for tensor in tensors]
+    torch._foreach_copy_(converted, [*tensors])
+    return converted
+
+
+def _alike(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> Iterable[tuple[list[Tensor], list[Tensor]]]:
+    """Divide pairs of tensors into lists that a GPU can process together.
+
+    A single pair with other dtypes, or whose strides differ, would make torch launch a kernel for each pair of a list.
+    """
+    if targets and targets[0].is_cpu:
+        return [([*targets], [*sources])]
+    kinds: dict[Hashable, tuple[list[Tensor], list[Tensor]]] = defaultdict(lambda: ([], []))
+    for target, source in zip(targets, sources, strict=True):
+        its_targets, its_sources = kinds[target.dtype, source.dtype, target.stride() == source.stride()]
+        its_targets.append(target)
+        its_sources.append(source)
+    return kinds.values()
 
 
 @contextmanager
@@ -191,6 +268,7 @@ class BatchTimer:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._durations = deque[float](maxlen=_TIMED_BATCHES)  # in seconds
+        self._host_durations = deque[float](maxlen=_TIMED_BATCHES)  # how long the host has taken to queue them
         self._began = self._ended = DeviceEvent(device)  # the beginning of this batch, and the end of the last
         self._running: tuple[DeviceEvent, DeviceEvent] | None = (
             None  # beginning and end of a batch that is not timed yet
@@ -203,6 +281,11 @@ class BatchTimer:
     def seconds(self) -> float:
         """The median duration of the last batches; 0 until one has been timed."""
         return statistics.median(self._durations or [0.0])
+
+    @property
+    def spare_seconds(self) -> float:
+        """By how much the host has queued the last batches faster than the device has run them."""
+        return max(self.seconds - statistics.median(self._host_durations or [0.0]), 0.0)
 
     def seconds_so_far(self) -> float:
         """Wait for the work that the current batch has queued so far, and return the time since the batch began."""
@@ -217,6 +300,7 @@ class BatchTimer:
     def end_batch(self) -> None:
         """Note that a batch has queued all its work, and block until the device has finished the batch before it."""
         previous, self._ended = self._ended, DeviceEvent(self._device)
+        self._host_durations.append(self._ended.host_time - self._began.host_time)
         had_come = previous.has_come
         previous.wait()
         end_time = time.perf_counter()
@@ -246,4 +330,4 @@ class BatchTimer:
     @property
     def is_waiting_free(self) -> bool:
         """Whether the host can wait a little longer, and still give the device its next batch in time."""
-        return self.is_computing and time.perf_counter() < self._previous_end_time + _FREE_PART * self.seconds
+        return self.is_computing and time.perf_counter() < self._previous_end_time + (1 - LEAD_PART) * self.seconds

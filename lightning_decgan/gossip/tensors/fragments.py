@@ -5,17 +5,27 @@ A fragment holds the values of a span of blocks; `spans.py` says which elements 
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import cast
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_decgan.gossip.tensors.device import CPU, copy_with_offsets, empty_rows, has_streams, move
+from lightning_decgan.gossip.tensors.device import (
+    CPU,
+    Download,
+    add_all,
+    copy_all,
+    copy_with_offsets,
+    empty_rows,
+    has_streams,
+    move,
+)
 from lightning_decgan.gossip.tensors.spans import BLOCK as BLOCK
 from lightning_decgan.gossip.tensors.spans import Piece, Table, divide_up, plan_for, shaped_views
 from lightning_decgan.gossip.tensors.spans import Span as Span
@@ -23,11 +33,18 @@ from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
 from lightning_decgan.gossip.tensors.views import as_real
 
 # Blocks per chunk: to fit the CPU's cache, or to need few kernels and little memory on a device.
-_CPU_BLOCKS, _DEVICE_BLOCKS = 1024, 1 << 14
+_CPU_BLOCKS, _DEVICE_BLOCKS = 1024, 1 << 15
 _SPARE_FACTOR = 1.25  # memory for a fragment is this much larger than needed, because the next one may have grown
 
-Copy = tuple[Tensor, slice, Tensor, Tensor]
-"""A tensor, a slice of its elements, their flat values, and the target for them. The last two may be one tensor."""
+
+class Copy(NamedTuple):
+    """Some `elements` of a `tensor` on their way to a fragment. The flat `source` may be its `target` already."""
+
+    tensor: Tensor
+    elements: slice
+    source: Tensor
+    target: Tensor
+
 
 Change = Callable[[Sequence[Copy]], Sequence[Copy]]
 """A function that writes changed values to the targets of some copies, and returns the other copies."""
@@ -124,11 +141,12 @@ class Blocks:
         if whole:
             sources = [tensors[piece.index] for piece in whole]
             its_offsets = [offsets[piece.index] if offsets else None for piece in whole]
-            copy_with_offsets(shaped_views(values, whole), sources, its_offsets)
-        copies = [_copy_of(piece, tensors, offsets, values) for piece in rest]
-        for _, _, source, out in copies if change is None else change(copies):
-            if source is not out:
-                out.copy_(source)
+            copy_with_offsets(shaped_views(values, whole, like=sources), sources, its_offsets)
+        copies: Sequence[Copy] = [_copy_of(piece, tensors, offsets, values) for piece in rest]
+        if change:
+            copies = change(copies)
+        copies = [copy for copy in copies if copy.source is not copy.target]
+        copy_all([copy.target for copy in copies], [copy.source for copy in copies])
         plan.pad(values)
         return values
 
@@ -144,7 +162,7 @@ class Blocks:
         whole, rest = plan_for(self._table, span).divide(tensors, values.device)
         if whole:
             targets = cast(list[Tensor], [tensors[piece.index] for piece in whole])
-            torch._foreach_add_(targets, shaped_views(values, whole))
+            add_all(targets, shaped_views(values, whole, like=targets))
         for piece in rest:
             if (tensor := tensors[piece.index]) is not None:
                 _add_elements(tensor, piece.elements, piece.numbers_in(values).to(tensor.device))
@@ -185,6 +203,7 @@ class Fragments:
         self._vector, self.blocks = vector, Blocks(vector, recycler)
         self.device = vector.device if has_streams(vector.device) else CPU
         self.parts: list[tuple[Span, Tensor]] = []
+        self._norms: Download | None = None  # of the parts that `take` has copied on a GPU
 
     @property
     def sections(self) -> tuple[Tensor, ...]:
@@ -198,6 +217,9 @@ class Fragments:
         for span in {*spans}:
             values = self.blocks.read(self._vector.tensors, span, offsets, changes.get(span) if changes else None)
             self.parts.append((span, values.to(self.device)))
+        self._norms = None
+        if self.parts and has_streams(self.device):  # they arrive with the snapshot, so nobody need wait for them
+            self._norms = Download(_norms(self.sections))
 
     def add_to_vector(self) -> None:
         """Add all parts to the vector's tensors and to their master weights, then release the parts."""
@@ -212,6 +234,7 @@ class Fragments:
     def zero_(self) -> None:
         """Drop all parts, which makes the value zero."""
         self.parts = []
+        self._norms = None
 
     def save(self) -> list[tuple[int, Tensor]]:
         """Return each part's first block and values for a checkpoint, without copying them."""
@@ -236,7 +259,9 @@ class Fragments:
         self.parts += other.parts
 
     def norm(self) -> float:
-        """Return the Euclidean norm, which is NaN or infinite if an element is."""
+        """Return the Euclidean norm of what `take` has copied, which is NaN or infinite if an element is."""
+        if self._norms is not None:
+            return math.hypot(*self._norms.result().tolist())
         return sum(_squared_norms(self.sections)) ** 0.5
 
     def squared_norms(self) -> list[float]:
@@ -251,9 +276,13 @@ class Fragments:
 Buffer = FlatBuffer | Fragments
 
 
+def _norms(tensors: Sequence[Tensor]) -> Tensor:
+    return torch.stack([*map(torch.linalg.vector_norm, tensors)])
+
+
 def _squared_norms(tensors: Sequence[Tensor]) -> list[float]:
     """Return the squared norm of each tensor, with one read from their device."""
-    norms = move(torch.stack([*map(torch.linalg.vector_norm, tensors)]), CPU).tolist() if tensors else []
+    norms = move(_norms(tensors), CPU).tolist() if tensors else []
     return [norm * norm for norm in norms]
 
 
@@ -265,7 +294,7 @@ def _copy_of(piece: Piece, tensors: Sequence[Tensor], offsets: Sequence[Tensor |
         source = torch.add(source, read_elements(offset, piece.elements), out=out)
     elif not tensor.is_contiguous():  # `source` is a temporary copy, which should not be kept
         source = out.copy_(source)
-    return tensor, piece.elements, source, out
+    return Copy(tensor, piece.elements, source, out)
 
 
 def _add_elements(tensor: Tensor, elements: slice, change: Tensor) -> None:
@@ -293,6 +322,7 @@ def _rows(tensor: Tensor, elements: slice) -> tuple[Tensor, slice]:
 def read_elements(tensor: Tensor, elements: slice) -> Tensor:
     """Return these elements of a tensor, flat. A complex number counts as two."""
     if tensor.is_contiguous():
-        return as_real(tensor).view(-1)[elements]
+        flat = as_real(tensor).view(-1)
+        return flat if elements.stop - elements.start == flat.numel() else flat[elements]
     rows, inside = _rows(tensor, elements)
     return rows.reshape(-1)[inside]

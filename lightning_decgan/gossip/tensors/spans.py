@@ -122,11 +122,19 @@ def plan_for(table: Table, span: Span) -> Plan:
     return Plan(table, span)
 
 
-def shaped_views(values: Tensor, pieces: Sequence[Piece]) -> list[Tensor]:
-    """Return views of a span's values in the shapes of these pieces, which must be whole tensors."""
+def shaped_views(values: Tensor, pieces: Sequence[Piece], like: Sequence[Tensor] = ()) -> list[Tensor]:
+    """Return views of a span's values in the shapes of these pieces, which must be whole tensors.
+
+    A dimension of size 1 may have any stride. It gets that of the piece's tensor in `like`, as a GPU processes many
+    pairs of tensors in one launch only if their strides are equal.
+    """
     values = values.contiguous()
     view, first = values.as_strided, values.storage_offset()
-    return [view(piece.shape, piece.strides, first + piece.rows.start * BLOCK) for piece in pieces]  # type: ignore[arg-type]
+    strides = [piece.strides for piece in pieces]
+    if like and not values.is_cpu:
+        strides = [its.stride() if its.is_contiguous() else usual for its, usual in zip(like, strides, strict=True)]
+    pairs = zip(pieces, strides, strict=True)
+    return [view(piece.shape, its, first + piece.rows.start * BLOCK) for piece, its in pairs]  # type: ignore[arg-type]
 
 
 def divide_up(dividend: int, divisor: int) -> int:

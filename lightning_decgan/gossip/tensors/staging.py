@@ -17,6 +17,8 @@ from torch import Tensor
 from lightning_decgan.gossip.tensors.buffer import FlatBuffer
 from lightning_decgan.gossip.tensors.device import DeviceEvent, copy_with_offsets, on_stream
 
+_URGENT = -1  # with this priority, an exchange's kernels do not queue behind the rest of a large kernel of the batch
+
 
 class Staging:
     """Copies between a device and main memory synchronously, on the training thread.
@@ -62,7 +64,7 @@ class StreamStaging(Staging):
 
     def __init__(self, new_buffer: Callable[[], FlatBuffer], device: torch.device) -> None:
         super().__init__(new_buffer)
-        self._device, self._stream = device, torch.Stream(device=device)
+        self._device, self._stream = device, torch.Stream(device=device, priority=_URGENT)
         self._used = torch.Event(device=device)  # recorded when the training stream has read the fetched buffer
         self._prefetched: FlatBuffer | None = None
 

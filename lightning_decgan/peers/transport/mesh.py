@@ -41,6 +41,7 @@ NEWS_SECONDS = 10.0
 _OPEN_NEWS_SECONDS = 4.0  # the same in an elastic run, where each machine has a terminal and somebody who watches it
 _MOST_LOOK_SECONDS = 4 * TICK_SECONDS  # a wait looks every tick, so beyond this its own process has slept
 _MEASURE_SECONDS = 10.0  # interval between two measurements of a fast link
+_FIRST_PAUSE_LATENCIES = 10  # the interval between the first ones, as a multiple of the latency
 _PROBE_SECONDS, _MOST_PROBE_BYTES = 0.02, 1 << 22  # limit how much a measurement delays other messages
 _FILLER = np.zeros(_MOST_PROBE_BYTES, np.uint8)  # all probes send a part of it, whatever size is asked for
 _MOST_TRACEBACK_CHARACTERS = 60_000
@@ -188,7 +189,7 @@ class Mesh(Dispatcher):
         """Return the bandwidth and latency of the connection to a worker, or None if they are not known yet.
 
         This also starts a new measurement if the last one is `every` seconds old. A slow connection is measured less
-        often, and one of unknown speed once a tick.
+        often, and one of unknown speed at least once a tick.
         """
         with self.changed:
             if not self.can_reach(worker):
@@ -202,6 +203,8 @@ class Mesh(Dispatcher):
             if speed:  # a probe that takes longer than `_PROBE_SECONDS` is sent correspondingly less often
                 size = int(min(max(size, _PROBE_SECONDS * speed.bytes_a_second), _MOST_PROBE_BYTES))
                 pause = every * max(1.0, size / speed.bytes_a_second / _PROBE_SECONDS)
+            elif meter.latencies:  # messages stay small until three probes are back, so these follow each other quickly
+                pause = min(pause, _FIRST_PAUSE_LATENCIES * meter.latencies[-1])
             if time.perf_counter() - meter.probed > pause:
                 meter.probed = time.perf_counter()
                 is_direct = self.link_to(worker) is not None
