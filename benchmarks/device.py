@@ -155,6 +155,7 @@ def stand_for_a_machine(form: dict[str, Any]) -> None:
         return take(swaps, neighbor)
 
     if own_number():
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
         Fragments.take = auto.AutoCodec._encode = lambda *_: None
         auto.AutoCodec.decode = follow_worker_0
         return
@@ -164,7 +165,7 @@ def stand_for_a_machine(form: dict[str, Any]) -> None:
         mesh.Mesh.measure = lambda *_: Speed(form["mbit"] * 1e6 / 8, LATENCY_SECONDS)
 
 
-def train(case: Result, folder: Path, extra_callbacks: tuple[Callback, ...] = ()) -> Result:
+def train(case: Result, folder: Path) -> Result:
     """Train as one of a case's workers."""
     form, (make, warm_steps, timed_steps) = FORMS[case["form"]], MODELS[case["model"]]
     settings = {**form.get("settings", {})}
@@ -172,7 +173,7 @@ def train(case: Result, folder: Path, extra_callbacks: tuple[Callback, ...] = ()
         stand_for_a_machine(form)
         settings |= {"compression": "auto"} if form.get("is_held_back") else {"max_mbit": form["mbit"]}
         os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", GROUP_RANK=str(own_number()))
-    has_gpu = (own_number() == 0 or "mbit" not in form) and torch.cuda.is_available()
+    has_gpu = torch.cuda.is_available()
     more = {"accelerator": "cuda" if has_gpu else "cpu", "precision": "bf16-mixed", "use_distributed_sampler": False}
     if form.get("is_local") and has_gpu:
         settings["workers_per_device"], more["devices"] = 2, 1
@@ -186,7 +187,7 @@ def train(case: Result, folder: Path, extra_callbacks: tuple[Callback, ...] = ()
     strategy = DecentralizedGossipStrategy(world_timeout=900, **settings) if form else "auto"
     if not form:
         del os.environ["TORCHELASTIC_RUN_ID"]
-    trainer = make_trainer(strategy, max_epochs=1, callbacks=[] if own_number() else [timer, *extra_callbacks], **more)
+    trainer = make_trainer(strategy, max_epochs=1, callbacks=[] if own_number() else [timer], **more)
     trainer.fit(module, DataLoader(range(warm_steps + timed_steps + 1), collate_fn=list))
     return timer.found
 
