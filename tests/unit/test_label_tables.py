@@ -1,15 +1,21 @@
 """Tables of labels in other code pages and forms give the classes of a clean one, or say what to do."""
 
+import cProfile
 import csv
 import json
 import re
 import shlex
+import shutil
+from contextlib import suppress
+from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 
 from lightning_decgan.cli.commands.sample_files import Classes, write_folder
+from lightning_decgan.data.folder.sources import open_source
+from lightning_decgan.data.folder.tables import read_tables
 from tests.pictures import classes_of, fill, read, write
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -286,3 +292,55 @@ def test_no_class_of_samples_is_a_formula_and_all_are_read_back(tmp_path):
         assert [row["label"] for row in csv.DictReader(file)] == ["'=1+1", "'+a", "'-1", "'@b", "'\t=c", "''=d", "'e"]
     assert labels(tmp_path / "samples", labels="../samples.labels.csv")[0] == [name.strip() for name in names]
     assert labels(folder(tmp_path / "own", "label", ["'=a", "b"]))[0] == ["'=a", "b"]
+
+
+@pytest.mark.parametrize("kind", ["tar", "zip"])
+def test_an_archive_is_not_read_as_a_table(tmp_path, kind):
+    write(tmp_path / "made" / "pictures", "0.png", "1.png")
+    archive = shutil.make_archive(tmp_path / "pictures", kind, tmp_path / "made")
+    assert read_tables(open_source(Path(archive)), ["0.png", "1.png"], "", None) == (None, "", [])
+
+
+def test_json_lines_with_a_key_for_each_image_are_refused_with_an_example(tmp_path):
+    write(tmp_path, "0.png", "1.png")
+    (tmp_path / "metadata.jsonl").write_text("".join(f'{{"{number}.png": "cat"}}\n' for number in range(300)))
+    found, said = labels(tmp_path)
+    assert found is None
+    assert '{"file_name": "1.png", "label": "cat"}, found 300 different keys in 300 lines' in said
+
+
+def test_json_lines_may_mark_each_class_with_a_key_of_its_own(tmp_path):
+    assert labels(jsonl(tmp_path, [{pet: 1} for pet in PETS]))[0] == PETS
+
+
+def with_a_key_for_each_image(images):
+    return "metadata.jsonl", [json.dumps({image: "cat"}) for image in images]
+
+
+def with_a_note_for_each_image(images):
+    return "metadata.jsonl", [json.dumps({"file_name": image, f"note on {image}": "cat"}) for image in images]
+
+
+def with_one_long_row(images):
+    return "labels.csv", [",".join(["file", *map(str, range(len(images)))]), *(f"{image},1" for image in images)]
+
+
+def with_the_images_in_one_row(images):
+    return "labels.csv", [",".join(["cat"] * len(images)), ",".join(images), *(["a,b"] * len(images))]
+
+
+@pytest.mark.parametrize(
+    "make", [with_a_key_for_each_image, with_a_note_for_each_image, with_one_long_row, with_the_images_in_one_row]
+)
+def test_the_work_of_reading_a_table_grows_no_faster_than_its_lines(tmp_path, make):
+    def count_calls(lines):
+        images = sorted(f"{number}.png" for number in range(lines))
+        name, rows = make(images)
+        (tmp_path / name).write_text("\n".join(rows))
+        source = open_source(tmp_path)
+        with cProfile.Profile() as profile, suppress(ValueError):
+            read_tables(source, images, "", None)
+        return sum(entry.callcount for entry in profile.getstats())
+
+    count_calls(10)  # the first call also imports modules and compiles patterns
+    assert count_calls(1200) < 3 * count_calls(600)

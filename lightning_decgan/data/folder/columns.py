@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 import shlex
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 from typing import NamedTuple
 
 from lightning_decgan.data.folder.left_out import listed, printable
@@ -63,9 +64,9 @@ class Columns:
 
     def label(self, row: Sequence[str], image: str) -> str:
         """The label in the row of an image; a ValueError if a one-hot row has several, or other values."""
-        cells = [(name, _cell(row, at)) for at, name in self.names.items()]
-        if len(cells) == 1:
-            return cells[0][1]
+        if len(self.names) == 1:
+            return _cell(row, *self.names)
+        cells = [(self.names[at], _cell(row, at)) for at in range(len(row)) if at in self.names]
         marked = [(name, cell) for name, cell in cells if not _NO.fullmatch(cell)]
         if not marked:
             return ""
@@ -89,6 +90,16 @@ def column_key(name: str) -> str:
     return re.sub(r"[\s-]+", "_", unicodedata.normalize("NFC", name).strip().casefold())
 
 
+def by_column(rows: Iterable[Sequence[str]]) -> list[list[str]]:
+    """Return the cells of each column. Short rows are not padded, so one long row does not make all others slow."""
+    columns: list[list[str]] = []
+    for row in rows:
+        columns += ([] for _ in range(len(row) - len(columns)))
+        for column, cell in zip(columns, row, strict=False):
+            column.append(cell)
+    return columns
+
+
 def choose_columns(
     header: Sequence[str], rows: Sequence[Sequence[str]], place: int, table: str, choice: Choice
 ) -> Columns:
@@ -104,8 +115,8 @@ def choose_columns(
     Raises:
         ValueError: If no column has classes, or it is not clear which.
     """
-    width = max(map(len, [header, *rows]))
-    columns = [_Column.read(at, header, rows) for at in range(width) if at != place]
+    named_cells = zip_longest(header, by_column(rows), fillvalue="")
+    columns = [_Column.read(at, name, cells) for at, (name, cells) in enumerate(named_cells) if at != place]
     if named := _named_columns(columns, choice):
         return named
     others = [column for column in columns if (column.key not in ROW_NUMBERS if header else column.cells)]
@@ -127,9 +138,8 @@ class _Column(NamedTuple):
     cells: list[str]
 
     @classmethod
-    def read(cls, place: int, header: Sequence[str], rows: Sequence[Sequence[str]]) -> _Column:
-        name = header[place].strip() if place < len(header) else ""
-        return cls(place, name, [cell for row in rows if (cell := _cell(row, place))])
+    def read(cls, place: int, name: str, cells: Iterable[str]) -> _Column:
+        return cls(place, name.strip(), [cell for cell in map(str.strip, cells) if cell not in NO_LABEL])
 
     @property
     def key(self) -> str:

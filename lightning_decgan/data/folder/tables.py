@@ -10,6 +10,7 @@ import os
 import re
 import sys
 import unicodedata
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice, takewhile
@@ -23,6 +24,7 @@ from lightning_decgan.data.folder.columns import (
     ROW_NUMBERS,
     Choice,
     Columns,
+    by_column,
     choose_columns,
     column_key,
     option,
@@ -39,6 +41,7 @@ MOST_TABLE_BYTES = 2**28
 
 _TRIED_ROWS = 2000
 _MOST_CELL_CHARACTERS = 4096
+_MOST_KEYS_FOR_EACH_VALUE = 256  # all keys of a JSON Lines file, over those of an average line
 
 
 class _File(NamedTuple):
@@ -117,7 +120,7 @@ def _widened(file: _File, paths: Sequence[str]) -> _File | None:
 def _outside(source: Source, name: str) -> list[_File]:
     """Return the table that a name such as `../labels/train.csv` leads to, if it lies outside the source."""
     path = source.root / os.path.expanduser(name)
-    if name in source.paths or not path.is_file():
+    if not name or name in source.paths or not path.is_file():
         return []
     return [_File(name, "", path.stat().st_size, partial(path.open, "rb"))]
 
@@ -134,12 +137,14 @@ def _read_all(
     """Return the result of `read_tables` for these tables, or None. `problems` gets what is wrong with each."""
     labels, origin, column = [""] * len(paths), "", ""
     notes: list[str] = []
+    images_below: dict[str, _Images] = {}  # many tables may label one folder
     for file in files:
         rows, name = _rows_below(file.folder, paths), file.path.removeprefix(file.folder)
-        images = _Images(paths[row].removeprefix(file.folder) for row in rows)
+        if file.folder not in images_below:
+            images_below[file.folder] = _Images(paths[row].removeprefix(file.folder) for row in rows)
         problems.pop(file.path, None)
         try:
-            table = _read(file, images, choice, encoding)
+            table = _read(file, images_below[file.folder], choice, encoding)
         except ValueError as error:
             problems[file.path] = f"{printable(file.path)} {error}"
             continue
@@ -289,7 +294,16 @@ def _of_json(text: str) -> list[tuple[str, str]]:
 
 def _jsonl_as_csv(text: str) -> str:
     """Convert one JSON object a line, such as ``{"file_name": "1.png", "label": "cat"}``, to a column for each key."""
-    keys = list(dict.fromkeys(key for record in _records(text) for key in record))
+    uses, lines = Counter[str](), 0
+    for record in _records(text):
+        uses.update(record.keys())
+        lines += 1
+    keys = [*uses]
+    if len(keys) * lines > _MOST_KEYS_FOR_EACH_VALUE * uses.total():  # nearly all cells would be empty
+        raise ValueError(
+            f'must have the same keys in its lines, as in {{"file_name": "1.png", "label": "cat"}}, found {len(keys):,}'
+            f" different keys in {lines:,} lines"
+        )
     table = io.StringIO()
     writer = csv.writer(table, quoting=csv.QUOTE_ALL)
     writer.writerow(keys)
@@ -305,7 +319,8 @@ def _records(text: str) -> Iterator[dict[str, object]]:
             record = None
         if not isinstance(record, dict):
             raise ValueError(f"must have one JSON object in each line, found {line.strip()[:40]!r} in line {number}")
-        yield record
+        if record:
+            yield record
 
 
 def _json_cell(value: object) -> str:
@@ -329,12 +344,12 @@ def _of_csv(text: str, images: _Images, table: str, choice: Choice) -> tuple[Col
     found = []
     for separator in filter(text.__contains__, ",;\t|"):
         tried = [row for row in islice(_rows(text, separator), 0, None, step) if len(row) > 1]
-        for place in range(max(map(len, tried), default=0)):
-            cells = {row[place] for row in tried if len(row) > place}
-            if names := [cell for cell in cells if images.find(cell) is not None]:
-                header = _header(text, separator, place, images)
+        top = [*map(_TopRow.of, islice(_rows(text, separator), 100))]
+        for place, cells in enumerate(by_column(tried)):
+            if names := [cell for cell in set(cells) if images.find(cell) is not None]:
+                header = _header(top, place, images)
                 words = sum(not name.strip().isdecimal() for name in names)  # numbers may be anything
-                if words or not header or column_key([*header, ""][min(place, len(header))]) not in ROW_NUMBERS:
+                if words or not header or column_key("".join(header[place : place + 1])) not in ROW_NUMBERS:
                     found.append(((words, len(names)), separator, place, header, tried))
     if not found:
         raise ValueError("has no column with the names of the images, beside one with labels")
@@ -355,12 +370,21 @@ def _of_csv(text: str, images: _Images, table: str, choice: Choice) -> tuple[Col
     return columns, pairs()
 
 
-def _header(text: str, separator: str, place: int, images: _Images) -> list[str]:
-    """Of the rows above the first image: one that names a column of labels, else the fullest. Titles have few cells."""
-    rows = islice(_rows(text, separator), 100)
-    above = takewhile(lambda row: len(row) <= place or images.find(row[place]) is None, rows)
-    ranked = [(sum(bool(cell.strip()) for cell in row), row) for row in above]
-    cells, header = max(
-        ranked, key=lambda each: (each[0], any(column_key(cell) in LABEL_COLUMNS for cell in each[1])), default=(0, [])
-    )
-    return header if cells > 1 or any(column_key(cell) in LABEL_COLUMNS for cell in header) else []
+class _TopRow(NamedTuple):
+    """One of the first rows of a table, which may be its header."""
+
+    cells: list[str]
+    filled: int  # how many cells are not empty
+    names_labels: bool  # whether a cell is a usual name for the column of labels
+
+    @classmethod
+    def of(cls, cells: list[str]) -> _TopRow:
+        filled = sum(bool(cell.strip()) for cell in cells)
+        return cls(cells, filled, any(column_key(cell) in LABEL_COLUMNS for cell in cells))
+
+
+def _header(top: Sequence[_TopRow], place: int, images: _Images) -> list[str]:
+    """Of the rows above the first image: the fullest, as titles have few cells. In a tie, one that names the labels."""
+    above = takewhile(lambda row: len(row.cells) <= place or images.find(row.cells[place]) is None, top)
+    best = max(above, key=lambda row: (row.filled, row.names_labels), default=_TopRow.of([]))
+    return best.cells if best.filled > 1 or best.names_labels else []
