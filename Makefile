@@ -19,10 +19,10 @@ OLD_PYTHON := 3.12.3
 OLD_VENV := .venv-torch-$(OLD_TORCH)
 # The two tiers. Workers take the files in order, so the short ones come last and even out the end.
 QUICK := tests/core tests/unit lightning_decgan
-REST := tests $(QUICK:%=--ignore=%) --ignore=tests/fidelity
+REST := tests $(QUICK:%=--ignore=%) --ignore=tests/fidelity --ignore=tests/versions/test_environments.py
 PYTEST_PARALLEL := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 ON_OLD_TORCH := tests/versions/test_lightning.py tests/core/test_groups.py tests/core/test_local_backend.py \
-	tests/cli/test_exit_codes.py \
+	tests/cli/test_exit_codes.py tests/cli/test_topology.py::test_a_picture_tells_the_weights_and_the_rounds \
 	tests/unit/test_own_networks.py::test_a_trial_leaves_a_scripted_block_in_training_mode \
 	tests/unit/test_sharing_policy.py::test_the_weights_of_a_scripted_network_leave \
 	tests/peers/test_collectives.py::test_collectives_are_those_of_torch_distributed \
@@ -37,10 +37,10 @@ export OMP_NUM_THREADS ?= 1
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: install install-old-torch demo test test-all test-rest test-fidelity test-old test-old-torch test-seeds
-.PHONY: coverage lint format reference docs wheel generator clean help
+.PHONY: test-environments coverage lint format reference docs wheel generator clean help
 
 help:  ## what can be made
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 20
 
 $(READY): pyproject.toml constraints.txt .python-version
 	$(PYTHON) -m venv $(VENV)
@@ -51,6 +51,11 @@ $(READY): pyproject.toml constraints.txt .python-version
 $(OVERLAYS)/fidelity/.ready: constraints.txt | $(READY)  # a torchvision that does not fit torch breaks Lightning
 	rm -rf $(@D)
 	$(INSTALL) --no-deps --target $(@D) -c constraints.txt torch-fidelity torchvision lmdb
+	touch $@
+
+$(OVERLAYS)/environments/.ready: pyproject.toml constraints.txt | $(READY)  # virtualenv 20 asks for an older filelock
+	rm -rf $(@D)
+	$(INSTALL) --no-deps --target $(@D) -c constraints.txt --group environments
 	touch $@
 
 $(OVERLAYS)/%/.ready: | $(READY)  # before 2.3 Lightning imports pkg_resources, which newer setuptools lack
@@ -84,7 +89,7 @@ generator: $(READY)  ## train the small generator that comes with the package an
 test: $(READY)  ## the quick tests, to run before a commit
 	$(PYTEST_PARALLEL) -n 2 $(QUICK)
 
-test-all: test test-rest test-fidelity test-old test-old-torch  ## every test, as CI runs them
+test-all: test test-rest test-fidelity test-old test-old-torch test-environments  ## every test, as CI runs them
 
 test-rest: $(READY)  ## faults, launchers, commands, programs and stored files; a part of `make test-all`
 	$(PYTEST_PARALLEL) -n 4 $(REST)
@@ -101,6 +106,9 @@ test-old: $(OLD_LIGHTNINGS:%=$(OVERLAYS)/%/.ready)  ## whole runs under older Li
 
 test-old-torch: $(OLD_VENV)/.ready  ## whole runs on the oldest torch; a part of `make test-all`
 	$(OLD_VENV)/bin/python -m pytest $(ON_OLD_TORCH)
+
+test-environments: $(OVERLAYS)/environments/.ready  ## the wheel under uv and virtualenv; a part of `make test-all`
+	PYTHONPATH=$(CURDIR)/$(OVERLAYS)/environments:$(CURDIR) $(BIN)/python -m pytest tests/versions/test_environments.py
 
 test-seeds: $(READY)  ## look for faults with seeds that the tests do not run: make test-seeds SEEDS="50 100"
 	SEEDS="$(SEEDS)" $(PYTEST_PARALLEL) -n 2 --timeout 0 tests/peers/test_members.py tests/peers/test_routers.py \

@@ -56,7 +56,7 @@ def install() -> None:
         patch = _patch_for(name)
         if module is not None and patch is not None and not getattr(module.__spec__, "_initializing", False):
             patch(module)
-    if not any(type(finder).__name__ == _Finder.__name__ for finder in sys.meta_path):
+    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _Finder())
     if "DECGAN_BEGAN" in os.environ and "torch.optim" in sys.modules:
         import_module(_DDP_HOOKS).install()
