@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from queue import SimpleQueue
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from lightning_decgan.peers.protocols.swaps import Arrived
@@ -21,7 +22,6 @@ class SimulatedSwaps:
         queues: by sender and receiver; one and the same dict for all workers.
 
     Example:
-        >>> import torch
         >>> queues = {}
         >>> first, second = SimulatedSwaps(0, queues), SimulatedSwaps(1, queues)
         >>> sent = first.post(1, head=[], payload=torch.tensor([7], dtype=torch.uint8))
@@ -36,6 +36,10 @@ class SimulatedSwaps:
     def begin(self, round_number: int, neighbors: Iterable[int]) -> list[int]:
         """All neighbours take part."""
         return list(neighbors)
+
+    def new_payload(self, size_bytes: int) -> Tensor:
+        """Ordinary memory."""
+        return torch.empty(size_bytes, dtype=torch.uint8)
 
     def post(self, neighbor: int, head: Any, payload: Tensor) -> threading.Event:
         """Send a copy of a message."""

@@ -358,7 +358,8 @@ class Engine:
         self.consensus.zeros.see_step(self.gossiper.vector.tensors, self.steps)
 
         # This is the gossip itself: it counts the step, adds the increments and takes the snapshot.
-        self.gossiper.step()
+        with self.exchanges.timing():
+            self.gossiper.step()
         self.consensus.zeros.see_gossip()
 
         # These only warn.
@@ -554,6 +555,7 @@ class Engine:
         self.consensus.zeros.forget()
         self.peers.swaps.close()
         self.gossiper.vector.leave_device()
+        self.peers.swaps.memory.free()
         self.peers.collectives.forget_gossip()
         self.recorder.close()
 

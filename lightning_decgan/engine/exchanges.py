@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from torch import Tensor
@@ -16,7 +17,8 @@ from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.exchange.asynchronous import AsynchronousGossiper
 from lightning_decgan.gossip.exchange.bandwidth_check import BandwidthCheck
 from lightning_decgan.gossip.exchange.drift import Drift
-from lightning_decgan.gossip.exchange.rounds import uses_fragments
+from lightning_decgan.gossip.exchange.pauses import Pauses
+from lightning_decgan.gossip.exchange.rounds import is_exact_on_device, uses_fragments
 from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.model.layout import Layout, caches
 from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, whole_model_bytes
@@ -26,11 +28,12 @@ from lightning_decgan.gossip.optimizers.profile import is_known
 from lightning_decgan.gossip.optimizers.slow_momentum import suitable_groups
 from lightning_decgan.gossip.progress.freshness import Freshness
 from lightning_decgan.gossip.settings import Settings
+from lightning_decgan.gossip.tensors.device import has_streams
 from lightning_decgan.gossip.workers.grouping import Sharers
 from lightning_decgan.gossip.workers.roster import Roster
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.rendezvous.meeting import Peers
-from lightning_decgan.topology import PowerTopology, merges_well
+from lightning_decgan.topology import PowerTopology, Topology, merges_well
 from lightning_decgan.topology.members import is_substitute
 
 _log = logging.getLogger("lightning_decgan")
@@ -81,13 +84,22 @@ class Exchanges:
         self._bandwidth_check: BandwidthCheck | None = None  # set while the run may still switch to `Auto`
         is_on_several_machines = len({row.endpoint.machine for row in mesh.view.rows.values()}) > 1
         is_on_several_machines |= settings.is_emulated
-        if is_on_several_machines and settings.may_compress and settings.overlap and settings.outer is None:
-            if settings.mode.has_rounds:
-                self._bandwidth_check = BandwidthCheck(mesh)
-            else:  # such a run is not repeatable in any case
-                self._compression = Auto()
-        layout.has_exact_buffers = self.may_use_auto
+        self._needs_gpus = False  # whether the check applies only if all workers have GPUs
         vector = layout.follow()
+        if settings.may_compress and settings.overlap and settings.outer is None:
+            pauses = None
+            if has_streams(vector.device):
+                pauses = Pauses(vector.device, lambda: peers.swaps.memory.setups)
+            if is_on_several_machines and settings.mode.has_rounds:
+                self._bandwidth_check = BandwidthCheck(mesh, pauses)
+            elif is_on_several_machines:  # such a run is not repeatable in any case
+                self._compression = Auto()
+            elif pauses is not None and settings.mode.has_rounds and mesh.place.workers > 1:
+                self._bandwidth_check = BandwidthCheck(mesh, pauses)
+                self._needs_gpus = True
+                mesh.note(on_gpu=mesh.session)
+        layout.has_exact_buffers = self.may_use_auto
+        vector = layout.follow(vector)
         self._check_memory(vector, Sharers(), Sharers())  # before the buffers take it
         gossiper_class = Gossiper
         if not settings.mode.has_rounds:
@@ -116,7 +128,17 @@ class Exchanges:
             extras = {"is_corrected": is_corrected, "has_leads": has_leads}
             check_fits(vector, optimizers, **extras, **on_machine._asdict())
             has_fragments = uses_fragments(self._compression, settings.rounds, settings.outer)
-            check_fits_device(vector, optimizers, has_fragments, **extras, **on_device._asdict())
+            exact_swaps = self._count_exact_swaps(vector)
+            check_fits_device(vector, optimizers, has_fragments, exact_swaps, **extras, **on_device._asdict())
+
+    def _count_exact_swaps(self, vector: FlatVector) -> int:
+        """Return how many exact swaps an exchange has as a rule, if the device does their arithmetic; otherwise 0."""
+        topology, rounds = self._merge_rounds()
+        if not is_exact_on_device(vector, self._compression, rounds, self._settings.outer):
+            return 0
+        if not self._settings.mode.has_rounds:
+            return min(max(self._peers.world.size - 1, 1), 2)  # it may answer one neighbour, and begin with another
+        return max(map(topology.degree, topology.members))
 
     def follow_group(self, on_machine: Sharers, on_device: Sharers) -> None:
         """Adapt to the groups, which have just been formed. A follower's exchange is empty, as it never swaps.
@@ -124,6 +146,12 @@ class Exchanges:
         Raises a MemoryError if the workers that share this machine, or this device, do not fit on it together.
         """
         self._check_memory(self.gossiper.vector, on_machine, on_device)
+        mesh = self._peers.mesh
+        statuses = mesh.statuses(self._peers.world.present()).values()  # forming the groups has brought them up to date
+        if self._needs_gpus and any(status.get("on_gpu") != mesh.session for status in statuses):
+            self._bandwidth_check = None  # a worker on a CPU has none, and all must lay out their messages alike
+            self.layout.has_exact_buffers = False
+            self.update_layout()
         if not self._group.is_leader:
             self._bandwidth_check = None
             self.origin.tensors = {}
@@ -193,7 +221,7 @@ class Exchanges:
         return True
 
     def update_compression(self) -> None:
-        """Switch to `Auto` if exact messages take longer than a step on any worker's link."""
+        """Switch to `Auto` if any worker has found that exact messages hold the training up."""
         check = self._bandwidth_check
         if check is None:
             return
@@ -204,6 +232,12 @@ class Exchanges:
             if self._peers.world.is_first:
                 check.tell_user()
             self._switch_to_auto()
+
+    def timing(self) -> AbstractContextManager[None]:
+        """Return a context manager for the gossip of a step, which measures what exact messages cost a GPU."""
+        if self._bandwidth_check is None:
+            return nullcontext()
+        return self._bandwidth_check.timing(self.gossiper.exchange.neighborhood.workers, self.gossiper.step_seconds)
 
     def check_topology(self) -> None:
         """Warn once if the topology does not exist for the present groups, so that another has taken its place."""
@@ -238,6 +272,13 @@ class Exchanges:
         self._bandwidth_check = None
         self.renew()
 
+    def _merge_rounds(self) -> tuple[Topology, int]:
+        """Return the topology and the rounds of an exchange. Where it pays, t rounds become one round of W^t."""
+        rounds = self._settings.rounds
+        if self._settings.mode.has_rounds and merges_well(self.topology, rounds):
+            return PowerTopology(self.topology, rounds), 1
+        return self.topology, rounds
+
     def _make_exchange(self, vector: FlatVector) -> Exchange:
         """Create the object that sends the tensors in `vector` to the neighbours and averages them with theirs.
 
@@ -247,11 +288,10 @@ class Exchanges:
         roster = self._roster
         worker = self._peers.mesh.worker
         self._peers.mesh.limits.model_bytes = whole_model_bytes(self._training.modules(), vector)
-        topology = self.topology
-        rounds = settings.rounds
-        if settings.mode.has_rounds and merges_well(topology, rounds):  # t rounds as one, with the weights of W^t
-            topology = PowerTopology(topology, rounds)
-            rounds = 1
+        memory = self._peers.swaps.memory
+        memory.free()  # the new messages have another size
+        memory.pin = vector.host_memory.pin if has_streams(vector.device) else None
+        topology, rounds = self._merge_rounds()
         if self.may_use_auto:
             self.origin.follow(vector)
         arguments: dict[str, Any] = {

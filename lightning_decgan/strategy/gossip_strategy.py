@@ -113,9 +113,10 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         compression: how messages are compressed: `"exact"` (not at all), `"auto"` (as much as the measured bandwidth of
             each link requires), `"sparse"`, `"bfloat16"`, `"int8"`, `PowerGossip(rank)`, or an object of your own
             (`gossip.compression.Compression`). With `None` the first of these rules that applies decides: (1) `"exact"`
-            with `gossip_every` above 1; (2) `"auto"` with `decgan run`; (3) `"exact"` on a
-            single machine, with `outer`, or with `overlap=False`; (4) `"auto"` with `pace="own"` or `data="own"`; (5)
-            `"exact"` until sending a message takes longer than a step, and `"auto"` from then on.
+            with `gossip_every` above 1; (2) `"auto"` with `decgan run`; (3) `"exact"` with `outer`, with
+            `overlap=False`, or on a single machine without GPUs; (4) with `pace="own"` or `data="own"`, `"exact"` on a
+            single machine and `"auto"` on several; (5) `"exact"` until sending a message takes longer than a step, or
+            gossip makes the steps of all GPUs a tenth longer, and `"auto"` from then on.
         gossip_every: exchange after every n-th batch; with `accumulate_grad_batches`, after every n-th step.
         outer: `OuterNesterov(lr, momentum)` adds momentum to what changed between two exchanges. A mapping such as
             `{"lr": 0.7, "momentum": 0.5}` stands for that object.

@@ -80,9 +80,8 @@ def _trainer(strategy: Any, **arguments: Any) -> Trainer:
 def _play(optimizer: str, topology: str, rounds: int, overlap: bool, shared_gpu: bool = False) -> Tensor:
     """The live points after every step."""
     game = BilinearGame({"optimistic": OptimisticSGD, "plain": torch.optim.SGD}[optimizer])
-    strategy = DecentralizedGossipStrategy(
-        topology, rounds, overlap, workers_per_device=WORKERS if shared_gpu else 1, evaluate="local"
-    )
+    on_gpu: dict[str, Any] = {"workers_per_device": WORKERS, "compression": "exact"} if shared_gpu else {}
+    strategy = DecentralizedGossipStrategy(topology, rounds, overlap, evaluate="local", **on_gpu)
     _trainer(strategy, **({"accelerator": "gpu", "devices": 1} if shared_gpu else {})).fit(game)
     return torch.stack(game.trajectory)
 

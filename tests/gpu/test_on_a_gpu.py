@@ -150,7 +150,7 @@ def test_soap_steps_as_on_a_cpu_and_waits_only_for_new_bases() -> None:
 
 
 FORMS: dict[str, dict[str, Any]] = {
-    "in time": {},
+    "in time": {"compression": "exact"},
     "exact order": {"overlap": False, "topology": "ring"},
     "late": {"max_delay": None},
     "bfloat16": {"compression": "bfloat16"},
@@ -158,7 +158,7 @@ FORMS: dict[str, dict[str, Any]] = {
     "PowerGossip": {"compression": PowerGossip(1)},
     "fragments, exact": {"compression": "auto"},
     "fragments in few bits": {"max_mbit": 1},
-    "buffers too": {"buffers": "average", "topology": "complete"},
+    "buffers too": {"compression": "exact", "buffers": "average", "topology": "complete"},
 }
 
 

@@ -38,7 +38,11 @@ pytestmark = [pytest.mark.processes, standin.needs_compiler]
 
 FORMS = {
     f"{name}, {pace} pace": settings | {"pace": pace}
-    for name, settings in {"exact": {}, "auto": {"compression": "auto"}, "few bits": {"max_mbit": 1}}.items()
+    for name, settings in {
+        "exact": {"compression": "exact"},
+        "auto": {"compression": "auto"},
+        "few bits": {"max_mbit": 1},
+    }.items()
     for pace in ("equal", "own")
 }
 
@@ -290,12 +294,14 @@ def swap_whole_snapshots():
         standin.take_peak_bytes()
         for _ in range(3):
             node.step()
+        node.engine.gossiper.wait()
         return standin.take_peak_bytes() / layer.weight.nbytes
 
 
-def test_whole_snapshots_take_one_more_model_on_the_device():
+def test_exact_swaps_take_two_more_models_on_the_device():
     standin.build()
-    assert run_workers(2, swap_whole_snapshots) == [pytest.approx(2, abs=0.01)] * 2
+    assert run_workers(2, swap_whole_snapshots) == [pytest.approx(3, abs=0.01)] * 2
+    assert memory.device_bytes(4_000_000, has_fragments=False, exact_swaps=1) == 8_000_000
 
 
 def begin_on_a_small_device():
@@ -309,8 +315,8 @@ def begin_on_a_small_device():
 def test_a_model_that_does_not_fit_is_refused_at_the_start_with_the_sum():
     standin.build()
     assert run_workers(2, begin_on_a_small_device)[0].startswith(
-        "this worker needs at least 0.024 GB of memory on standin:0 (0.004 GB for weights + 0.004 GB for gradients"
-        " + 0.008 GB for Adam's moments + 0.004 GB for slow momentum + 0.004 GB for gossip), and has 0.018 GB."
+        "this worker needs at least 0.028 GB of memory on standin:0 (0.004 GB for weights + 0.004 GB for gradients"
+        " + 0.008 GB for Adam's moments + 0.004 GB for slow momentum + 0.008 GB for gossip), and has 0.018 GB."
     )
 
 

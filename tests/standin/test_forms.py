@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan import DecentralizedGossipStrategy, Node, OuterNesterov, PowerGossip
+from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
 from lightning_decgan.gan import DecentralizedGANModule
 from lightning_decgan.optim import OptimisticAdam
 from tests import standin
@@ -25,7 +26,7 @@ from tests.unit.networks import CHANNELS, DISCRIMINATORS, GENERATORS
 pytestmark = [pytest.mark.processes, standin.needs_compiler]
 
 REPEATABLE = {
-    "exact": {},
+    "exact": {"compression": "exact"},
     "exact order": {"overlap": False},
     "bfloat16": {"compression": "bfloat16"},
     "int8": {"compression": "int8"},
@@ -34,6 +35,7 @@ REPEATABLE = {
     "outer step": {"outer": OuterNesterov(), "gossip_every": 2},
 }
 BY_THE_CLOCK = {
+    "the defaults": {},
     "late": {"max_delay": None},
     "auto": {"compression": "auto"},
     "auto in few bits": {"max_mbit": 0.5},
@@ -91,7 +93,7 @@ def fit_gan(accelerator, settings):
 
 def fit_with_fabric(accelerator):
     standin.load()
-    fabric = Fabric(accelerator=accelerator, devices=2, strategy="decentralized_gossip")
+    fabric = Fabric(accelerator=accelerator, devices=2, strategy=FabricStrategy(compression="exact"))
     fabric.launch()
     torch.manual_seed(0)
     layer = nn.Linear(3, 2).to(fabric.device)  # first: unlike CUDA, this device replaces the parameters that it gets
@@ -109,7 +111,7 @@ def train_codebook(device):
     standin.load()
     torch.manual_seed(int(os.environ["RANK"]))
     module = nn.ModuleList([nn.Linear(1, 1), layer := AsParameters()]).to(device)
-    with Node(module, [OptimisticAdam(module[0].parameters())]) as node:
+    with Node(module, [OptimisticAdam(module[0].parameters())], compression="exact") as node:
         while node.progress < 10:
             layer(points(64)[None].to(device))
             node.step()
@@ -123,7 +125,7 @@ def found(tmp_path_factory):
     for where in ("cpu", "standin"):
         # 25 steps are an epoch, a validation and the beginning of the next epoch.
         cases |= {f"{name}, {where}": (fit, where, settings, None, None, 25) for name, settings in REPEATABLE.items()}
-        cases |= {f"GAN, {where}": (fit_gan, where, {}), f"codebook, {where}": (train_codebook, where)}
+        cases |= {f"GAN, {where}": (fit_gan, where, REPEATABLE["exact"]), f"codebook, {where}": (train_codebook, where)}
     cases |= {name: (fit, "standin", settings) for name, settings in BY_THE_CLOCK.items()}
     cases |= {"GAN, own pace": (fit_gan, "standin", {"pace": "own", "compression": "auto"})}
     for name in ("exact", "auto in few bits"):

@@ -1,11 +1,15 @@
 """The choice between exact and compressed messages, on a link whose timing the test dictates."""
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from lightning_decgan.gossip.exchange import bandwidth_check
 from lightning_decgan.gossip.exchange.bandwidth_check import BandwidthCheck
+from lightning_decgan.gossip.exchange.pauses import Pauses
+from lightning_decgan.gossip.tensors import device
 from lightning_decgan.peers.membership.members import Row, View
 from lightning_decgan.peers.transport.speed import Speed
 
@@ -61,3 +65,53 @@ def test_a_link_is_not_thin_because_its_messages_were_too_small_to_time(check_of
     assert not is_too_slow()
     line.speed = Speed(1e6, 0.001, is_lower_bound)
     assert is_too_slow() != is_lower_bound
+
+
+class Machine:
+    """Stands in for the meshes of workers on GPUs of one machine, which pause for these fractions of a step."""
+
+    def __init__(self, pauses):
+        self.handlers = [{} for _ in pauses]
+        self.pauses = [SimpleNamespace(seconds=part * STEP_SECONDS, timing=nullcontext) for part in pauses]
+        self.checks = [BandwidthCheck(self.mesh(worker), its) for worker, its in enumerate(self.pauses)]
+
+    def mesh(self, worker):
+        def send_all(topic, head):
+            for handlers in self.handlers[:worker] + self.handlers[worker + 1 :]:
+                handlers[topic](SimpleNamespace(worker=worker, head=head))
+
+        view = View((), {other: Row(name=other) for other in range(len(self.handlers))})
+        known = {"session": 1, "members": Line.members, "view": view, "changed": nullcontext(), "worker": worker}
+        return SimpleNamespace(
+            **known, on=self.handlers[worker].__setitem__, send_all=send_all, is_local=lambda _: True
+        )
+
+    def step(self):
+        workers = range(len(self.checks))
+        for check in self.checks:
+            check.timing(workers, STEP_SECONDS)
+        return [check.is_too_slow(workers, MODEL_BYTES, STEP_SECONDS) for check in self.checks]
+
+
+@pytest.mark.parametrize(("pauses", "is_too_slow"), [((0.05, 0.05), False), ((0.1, 0.3), True), ((0.5, 0.02), False)])
+def test_gpus_switch_only_if_the_slowest_of_them_pauses_too(pauses, is_too_slow):
+    assert Machine(pauses).step() == [is_too_slow] * 2
+
+
+def test_pauses_that_are_over_do_not_count():
+    machine = Machine((0.5, 0.0))
+    machine.step()
+    machine.pauses[0].seconds, machine.pauses[1].seconds = 0.0, 0.5
+    assert machine.step() == [False] * 2
+
+
+def test_the_pause_leaves_out_the_first_step_those_that_set_memory_up_and_a_single_delay(monkeypatch):
+    monkeypatch.setattr(device, "time", clock := Line(1.0))
+    setups, found = [0], []
+    pauses = Pauses(torch.device("cpu"), lambda: setups[0])
+    for seconds, new_setups in [(9, 0), (9, 2), (1, 0), (9, 1), (3, 0), (50, 0), (1, 0), (3, 0)]:
+        with pauses.timing():
+            clock.now += seconds
+            setups[0] += new_setups
+        found.append(pauses.seconds)
+    assert found == [0] * 7 + [2]

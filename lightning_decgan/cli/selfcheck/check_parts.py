@@ -201,7 +201,7 @@ def group(device: torch.device) -> str:
 def _train(device: torch.device, file: Path, is_resumed: bool) -> tuple[int, Tensor]:
     """The step at which the training began, and the weights at its end."""
     model, optimizer = _make_model(device, width=64, seed=is_resumed)
-    with Node(model, [optimizer], on_failure="raise") as node:
+    with Node(model, [optimizer], compression="exact", on_failure="raise") as node:
         if is_resumed:
             node.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))
         first_step = node.progress

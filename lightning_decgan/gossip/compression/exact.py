@@ -21,5 +21,5 @@ class Exact:
     """
 
     def codec(self, vector: FlatVector, edge: tuple[int, int], worker: int, seed: int) -> Codec:
-        """Make the codec of one end of an edge. It copies the snapshot, so a swap may outlast the next snapshot."""
+        """Make the codec of one end of an edge. An exchange does without it, and sends the snapshot's bytes."""
         return _CastCodec(vector)

@@ -33,7 +33,6 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import wait
 from typing import Any, override
 
-from lightning_decgan.gossip.compression import Exact
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
@@ -76,8 +75,7 @@ class AsynchronousExchange(Exchange):
         super().__init__(*settings, **more)
         self._weighting = weighting
         self._fast = fast
-        # Even exact messages need a codec here: it copies the snapshot, so that a swap can stay open.
-        self._compression = self._compression or Exact()
+        self._exact.outlast_snapshot = True
         self.budget.has_rounds = False
         self.budget.may_send_ahead = isinstance(self.snapshot, Fragments)
         self._planned: dict[int, float] = {}  # the stake of each swap that is about to be posted, by neighbour

@@ -71,6 +71,11 @@ class Posted:
         """The size of the exact buffers that follow the message."""
         return sum(piece.values.nbytes for piece in self.buffers)
 
+    def take_message(self) -> Tensor:
+        """Return the message, and keep it no longer."""
+        message, self.message = self.message, _NOTHING
+        return message
+
 
 class Link:
     """This worker's end of the link to one neighbour.

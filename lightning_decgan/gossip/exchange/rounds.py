@@ -14,7 +14,7 @@ import itertools
 import math
 import time
 from collections.abc import Callable, Collection, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -28,6 +28,7 @@ from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.budget import Budget
 from lightning_decgan.gossip.exchange.drift import Drift
 from lightning_decgan.gossip.exchange.exact_buffers import ExactBuffers
+from lightning_decgan.gossip.exchange.exact_messages import ExactMessages
 from lightning_decgan.gossip.exchange.forecast import Forecast
 from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.neighborhood import Neighborhood
@@ -57,7 +58,7 @@ class Exchange:
     """Turns a worker's `snapshot` into `increments`, what to add to its parameters: `(W_t ... W_1 - I) s`.
 
     With `Auto` both hold only the fragments that are swapped, unless a second round or an outer step needs the whole
-    vector.
+    vector. With exact messages on a GPU, both are one buffer there: the first difference replaces the snapshot.
 
     Args:
         vector: the layout of the snapshot.
@@ -103,7 +104,7 @@ class Exchange:
         self._seed = seed
         self._origin = origin
         self._compression = compression
-        if isinstance(compression, Exact):  # it needs no codec: the snapshot's buffer is sent as it is, without a copy
+        if isinstance(compression, Exact):  # it needs no codec: see `ExactMessages`
             self._compression = None
         self._version = _message_version(vector, compression)
         has_fragments = uses_fragments(compression, rounds, outer)
@@ -111,8 +112,14 @@ class Exchange:
         self._new_buffer: Callable[[], Any] = vector.new_buffer
         if has_fragments:
             self._new_buffer = partial(Fragments, vector, self._recycler)
-        self.snapshot: Any = self._new_buffer()
-        self.increments: Any = self._new_buffer()
+        self._exact = ExactMessages(vector, lambda size_bytes: cast("Swaps", messenger).new_payload(size_bytes))
+        self._is_exact_on_device = is_exact_on_device(vector, compression, rounds, outer)
+        self.snapshot: Any = _NO_BUFFER
+        self.increments: Any = _NO_BUFFER
+        if self._is_exact_on_device:  # `prepare` takes the memory, so that a worker without neighbours needs none
+            self._new_buffer = vector.new_buffer_on_device
+        else:
+            self.snapshot, self.increments = self._new_buffer(), self._new_buffer()
         self._buffers = ExactBuffers(vector.exact or FlatVector([]))
         self.has_increments = True
         self.step = 0
@@ -160,6 +167,10 @@ class Exchange:
     def close(self) -> None:
         """Free the buffers that only another exchange would need. What a checkpoint holds stays."""
         self.snapshot = _NO_BUFFER
+        self._exact.forget_snapshot()
+        if self._is_exact_on_device and self.increments is not _NO_BUFFER:
+            with suppress(RuntimeError):  # a GPU that has failed must not hide the error that has ended the training
+                self.increments = self._vector.over(self.increments.save())
         for name in ("_scratch", "_mixed"):
             vars(self).pop(name, None)
         self._recycler.clear()
@@ -183,6 +194,11 @@ class Exchange:
             self._buffers.take_snapshot()
         if isinstance(self.snapshot, Fragments):
             self._forecast.take(self.snapshot, (link for link in partners if link.auto))
+            self._beside_training = self._vector.beside_training()
+        elif self._is_exact_on_device:
+            self.snapshot = self.increments = self._vector.staging_buffer()
+            if has_snapshot:
+                self._vector.write(self.snapshot)
             self._beside_training = self._vector.beside_training()
         elif has_snapshot:
             self._vector.write(self.snapshot)
@@ -227,6 +243,8 @@ class Exchange:
             self._buffers.vector.add_(self._buffers.increments, unless=self.is_cancelled)
             for codebook in self._vector.codebooks.values():
                 codebook.read()
+        if self._is_exact_on_device:  # the vector keeps the buffer, and can free it now
+            self.snapshot = self.increments = _NO_BUFFER
         self.budget.spend(time.thread_time() - began)
 
     def run(self, number: int, step: int, tamper: Tamper | None = None) -> GossipReport:
@@ -244,6 +262,7 @@ class Exchange:
         # training time, and is not counted as time of the exchange.
         self._vector.wait_until_written()
         self._buffers.begin_exchange()
+        self._exact.forget_snapshot()
         with self._beside_training:
             return self._swap(number, Tally(step), tamper)
 
@@ -329,6 +348,8 @@ class Exchange:
             buffers = self._buffers.select(link.next_span, link.auto.blocks.count)
         else:
             buffers = self._buffers.select(Span(0, 1), blocks=1)
+        if self._compression is None and math.isfinite(head.norm):
+            point = self._exact.outgoing(cast(FlatBuffer, point))
         posted = link.message(number, point, head._replace(step=self.step))
         posted.buffers = buffers
         for codebook in self._vector.codebooks.values():
@@ -370,6 +391,8 @@ class Exchange:
             span = link.auto.span  # reading moves on to the next fragment
             tally.decoded_blocks += span.blocks
         end = len(arrived.payload) - link.posted.buffer_bytes
+        if self._compression is None:
+            point = self._exact.take_sent(link.posted, cast(FlatBuffer, point))
         distance = link.read_difference(head, arrived.payload[:end], point, target, weight)
         reason = link.outliers.check((link.sent.norm, head.norm), distance)
         if reason is not None:
@@ -489,12 +512,22 @@ class Exchange:
         if isinstance(self.increments, FlatBuffer) and not isinstance(saved, Tensor):
             saved = Fragments(self._vector).load(saved).whole().bytes
         self._vector.free_device_memory()  # it may hold the increments that these replace
+        if self._is_exact_on_device:
+            self.increments = self._vector.staging_buffer()
         self.increments.load(saved)
 
 
 def uses_fragments(compression: Compression | None, rounds: int, outer: OuterNesterov | None) -> bool:
     """Whether snapshots hold only the swapped fragments. A second round or an outer step needs the whole vector."""
     return isinstance(compression, Auto) and rounds == 1 and outer is None
+
+
+def is_exact_on_device(
+    vector: FlatVector, compression: Compression | None, rounds: int, outer: OuterNesterov | None
+) -> bool:
+    """Whether a GPU does the arithmetic of exact swaps. A second round or an outer step needs further whole buffers."""
+    is_exact = compression is None or isinstance(compression, Exact)
+    return is_exact and has_streams(vector.device) and rounds == 1 and outer is None
 
 
 def _message_version(vector: FlatVector, compression: Compression | None) -> int:

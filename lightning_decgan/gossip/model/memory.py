@@ -10,6 +10,7 @@ from torch.nn import Module
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from lightning_decgan.gossip.tensors.buffer import DEVICE_PIECE_BYTES
 from lightning_decgan.gossip.tensors.device import CPU
 from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks
 from lightning_decgan.gossip.tensors.vector import FlatVector
@@ -53,9 +54,27 @@ def most_fragment_bytes(model_bytes: int) -> int:
     return max(model_bytes // 2, _LEAST_FRAGMENT_BYTES)
 
 
-def device_bytes(model_bytes: int, has_fragments: bool) -> int:
-    """Return the most device memory that gossip takes: for fragments, or for the staging buffer of whole snapshots."""
-    return 3 * most_fragment_bytes(model_bytes) // 2 + _WORK_BYTES if has_fragments else model_bytes
+def device_bytes(model_bytes: int, has_fragments: bool, exact_swaps: int = 0, is_corrected: bool = False) -> int:
+    """Return the most device memory that gossip takes.
+
+    Args:
+        model_bytes: the size of the tensors that gossip.
+        has_fragments: whether snapshots are fragments. Otherwise the device holds a whole one.
+        exact_swaps: the most exact swaps in an exchange, if the device does their arithmetic.
+        is_corrected: whether the correction for sites learns from these swaps.
+
+    Example: exact swaps of a model of 4 GB, with one neighbour and with two.
+        >>> [round(device_bytes(4_000_000_000, False, swaps) / 1e9, 1) for swaps in (1, 2)]
+        [4.5, 8.5]
+    """
+    if has_fragments:
+        return 3 * most_fragment_bytes(model_bytes) // 2 + _WORK_BYTES
+    if not exact_swaps:
+        return model_bytes
+    models = min(exact_swaps, 2)  # the snapshot, which becomes the first difference, and a buffer for all further ones
+    if is_corrected:  # it keeps a copy of each difference, and makes another while it masks untrained weights
+        models += exact_swaps + 1
+    return models * model_bytes + min(model_bytes, DEVICE_PIECE_BYTES)
 
 
 def whole_model_bytes(modules: Sequence[Module], vector: FlatVector) -> int:
@@ -97,6 +116,7 @@ def check_fits_device(
     vector: FlatVector,
     optimizers: Sequence[Optimizer],
     has_fragments: bool,
+    exact_swaps: int = 0,
     *,
     is_corrected: bool = False,
     has_leads: bool = False,
@@ -105,6 +125,7 @@ def check_fits_device(
 ) -> None:
     """Raise a MemoryError if the vector's device has no room for a step and its gossip, even without activations.
 
+    `has_fragments` and `exact_swaps` are the arguments of `device_bytes`.
     The keywords are those of `check_fits`, but `workers` and `gossiping` count only the workers that share this device.
     """
     mem_get_info = getattr(getattr(torch, vector.device.type, None), "mem_get_info", None)
@@ -112,7 +133,7 @@ def check_fits_device(
         return
     _, total_bytes = mem_get_info(vector.device)
     needs = _training_bytes(vector, optimizers, is_corrected, has_leads, gradients=1)
-    gossip_bytes = device_bytes(vector.size_bytes, has_fragments)
+    gossip_bytes = device_bytes(vector.size_bytes, has_fragments, exact_swaps, is_corrected)
     may_compress = not has_fragments and gossiping != 0
     advice = "Use compression='auto', or train fewer parameters" if may_compress else "Train fewer parameters"
     _refuse_above(total_bytes, needs, gossip_bytes, workers, gossiping, f"memory on {vector.device}", advice)

@@ -12,6 +12,7 @@ import os
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 import numpy as np
 import torch
@@ -33,15 +34,15 @@ class HostMemory:
             return torch.zeros(size_bytes, dtype=torch.uint8, device="cpu")
         pages = mmap.mmap(-1, size_bytes)  # a shared mapping, whose pages a fork neither copies nor moves
         array = np.frombuffer(pages, np.uint8)
-        if int(torch.cuda.cudart().cudaHostRegister(array.ctypes.data, size_bytes, _FOR_ALL_DEVICES)):
-            # The system refuses. Copies still work, though not in the background.
-            with suppress(RuntimeError):  # CUDA reports its last error once more, at this thread's next kernel
-                torch.ones(1, device=self._device)
-        else:
-            unpin = weakref.finalize(array, _unregister, pages, array.ctypes.data, self._device, os.getpid())
-            unpin.atexit = False
-            self._unpins.append(unpin)
+        self._unpins.append(_register(array, self._device, partial(torch.cuda.synchronize, self._device)))
         return torch.from_numpy(array)
+
+    def pin(self, array: np.ndarray) -> Callable[[], object]:
+        """Pin an array that covers a whole `mmap`, and return the function that unpins it when no copy is under way."""
+        if not self._should_pin:
+            return lambda: None
+        # Waiting for the whole device would break a CUDA graph that another thread is capturing.
+        return _register(array, self._device, wait=lambda: None)
 
     def unpin(self) -> None:
         """Turn all buffers into ordinary memory, and pin no more. They keep their values."""
@@ -50,9 +51,21 @@ class HostMemory:
             self._unpins.pop()()
 
 
-def _unregister(pages: mmap.mmap, address: int, device: torch.device, pid: int) -> None:
+def _register(array: np.ndarray, device: torch.device, wait: Callable[[], None]) -> Callable[[], object]:
+    """Pin an array until it is freed or the returned function is called. `wait` is called before it is unpinned."""
+    if int(torch.cuda.cudart().cudaHostRegister(array.ctypes.data, array.nbytes, _FOR_ALL_DEVICES)):
+        # The system refuses. Copies still work, though not in the background.
+        with suppress(RuntimeError):  # CUDA reports its last error once more, at this thread's next kernel
+            torch.ones(1, device=device)
+        return lambda: None
+    unpin = weakref.finalize(array, _unregister, array.base, array.ctypes.data, wait, os.getpid())
+    unpin.atexit = False
+    return unpin
+
+
+def _unregister(pages: object, address: int, wait: Callable[[], None], pid: int) -> None:
     """Unpin memory, unless this is a forked process. The reference to `pages` keeps it mapped until then."""
     if os.getpid() == pid:
         with suppress(RuntimeError):  # a GPU that has failed must not hide the error that has ended the training
-            torch.cuda.synchronize(device)
+            wait()
             torch.cuda.cudart().cudaHostUnregister(address)

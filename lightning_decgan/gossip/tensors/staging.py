@@ -2,6 +2,7 @@
 
 The many small copies stay on the device, and one large copy is made in each direction. A snapshot has left the buffer
 before its increments arrive, so both use the same buffer. It takes as much memory as DDP's gradient buckets.
+Exact swaps on a GPU work in that buffer itself, so their increments never leave the device.
 """
 
 from __future__ import annotations
@@ -33,6 +34,10 @@ class Staging:
     @cached_property
     def _buffer(self) -> FlatBuffer:
         return self._new_buffer()
+
+    def lend(self) -> FlatBuffer:
+        """Return the buffer on the device, for the training thread to write to."""
+        return self._buffer
 
     def send(self, tensors: Sequence[Tensor], offsets: Sequence[Tensor | None], target: FlatBuffer) -> None:
         """Copy tensors to a buffer in main memory, adding each tensor's offset if it has one."""
@@ -73,10 +78,14 @@ class StreamStaging(Staging):
         return torch.accelerator.current_stream(self._device)
 
     @override
-    def send(self, tensors: Sequence[Tensor], offsets: Sequence[Tensor | None], target: FlatBuffer) -> None:
+    def lend(self) -> FlatBuffer:
         self._training_stream.wait_stream(self._stream)
         self._prefetched = None
-        copy_with_offsets(self._buffer.views, tensors, offsets)
+        return self._buffer
+
+    @override
+    def send(self, tensors: Sequence[Tensor], offsets: Sequence[Tensor | None], target: FlatBuffer) -> None:
+        copy_with_offsets(self.lend().views, tensors, offsets)
         self._stream.wait_stream(self._training_stream)
         with on_stream(self._stream):
             target.bytes.copy_(self._buffer.bytes, non_blocking=True)

@@ -79,9 +79,9 @@ class FlatVector:
         self.host_memory = HostMemory(self.device)
         self._staging: Staging | None = None
         if has_streams(self.device):
-            self._staging = StreamStaging(self._new_buffer_on_device, self.device)
+            self._staging = StreamStaging(self.new_buffer_on_device, self.device)
         elif self.device.type != "cpu":
-            self._staging = Staging(self._new_buffer_on_device)
+            self._staging = Staging(self.new_buffer_on_device)
 
     @property
     def tag(self) -> int:
@@ -107,8 +107,14 @@ class FlatVector:
         """Return a buffer of zeros in host memory, pinned if the tensors are on a GPU."""
         return self.over(self.host_memory.zeros(self.size_bytes))
 
-    def _new_buffer_on_device(self) -> FlatBuffer:
+    def new_buffer_on_device(self) -> FlatBuffer:
+        """Return a buffer of zeros on the tensors' device."""
         return self.over(torch.zeros(self.size_bytes, dtype=torch.uint8, device=self.device))
+
+    def staging_buffer(self) -> FlatBuffer:
+        """Return the buffer on the device through which all copies to and from main memory pass, for other use."""
+        assert self._staging is not None
+        return self._staging.lend()
 
     def outline(self) -> FlatBuffer:
         """Return a buffer on the meta device, which has sizes and dtypes but no memory."""
@@ -133,10 +139,10 @@ class FlatVector:
     def write(self, buffer: FlatBuffer) -> FlatBuffer:
         """Copy the tensors, with their offsets added, to a buffer and return it.
 
-        From a GPU the copy goes on in the background; `wait_until_written` returns when it is done.
+        From a GPU to main memory the copy goes on in the background; `wait_until_written` returns when it is done.
         """
         offsets = self.offsets()
-        if self._staging is not None:
+        if self._staging is not None and buffer.bytes.is_cpu:
             self._staging.send(self.tensors, offsets, buffer)
         else:
             copy_with_offsets(buffer.views, self.tensors, offsets)
@@ -148,15 +154,15 @@ class FlatVector:
             self._staging.wait()
 
     def prefetch(self, buffer: FlatBuffer) -> None:
-        """Start to copy a buffer to the GPU for the `add_` that follows."""
-        if self._staging is not None:
+        """Start to copy a buffer to the GPU for the `add_` that follows, unless it is there already."""
+        if self._staging is not None and buffer.bytes.is_cpu:
             self._staging.prefetch(buffer)
 
     @torch.no_grad()
     def add_(self, buffer: FlatBuffer, unless: Tensor | None = None) -> None:
         """Add a buffer to the tensors in place, `unless` that boolean on their device is true."""
         on_device: AbstractContextManager[FlatBuffer] = nullcontext(buffer)
-        if self._staging is not None:
+        if self._staging is not None and buffer.bytes.is_cpu:
             on_device = self._staging.fetched(buffer)
         with on_device as source:
             if unless is not None:

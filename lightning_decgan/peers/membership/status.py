@@ -63,6 +63,8 @@ class Status(TypedDict, total=False):
     share: float
     #: The number of samples that it has trained on.
     trained: float
+    #: The last session in which it has trained on a GPU. Only the workers of a run on one machine say so.
+    on_gpu: int
     #: Whether it is so slow that it swaps only with one fast worker.
     slow: bool
     #: Why it skips steps: it is slower, or it is new and does not know its speed yet. Empty if it skips none.

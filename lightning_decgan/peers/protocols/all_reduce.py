@@ -272,9 +272,15 @@ def _joined(contents: list[Tensor]) -> Tensor:
     return torch.cat(contents) if len(contents) > 1 else next(iter(contents), Share().body)
 
 
-def squared_norm(flat: Tensor) -> float:
-    """Return the squared L2 norm. It is summed in float32, or in float64 for a tensor of double precision."""
+def wide_norm(flat: Tensor) -> Tensor:
+    """Return the L2 norm, on the tensor's device. It is summed in float32, or in float64 for double precision."""
     real = torch.view_as_real(flat) if flat.is_complex() else flat
     wide = torch.float64 if real.dtype == torch.float64 else torch.float32
-    norm = float(torch.linalg.vector_norm(real.detach(), dtype=wide))
+    norm: Tensor = torch.linalg.vector_norm(real.detach(), dtype=wide)
+    return norm
+
+
+def squared_norm(flat: Tensor) -> float:
+    """Return the square of `wide_norm` as a number."""
+    norm = float(wide_norm(flat))
     return norm * norm  # norm ** 2 raises OverflowError where this is infinite

@@ -9,6 +9,7 @@ Without rounds an end may post a second swap ahead, while it waits for the answe
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -17,9 +18,11 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from lightning_decgan.peers.protocols.collectives import Collectives, as_tensor
+from lightning_decgan.peers.protocols.shared_memory import SharedMemory
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import NOTHING, Lane
 from lightning_decgan.peers.transport.mesh import ConnectionState
+from lightning_decgan.peers.transport.speed import Speed
 
 _PURPOSE = "to swap snapshots"
 
@@ -58,11 +61,15 @@ class Swaps:
     neighbour that is ahead is kept until this worker begins that round. The exception is a neighbour that this worker
     is waiting for in a collective: its swap is refused, because the two would deadlock. When workers train at their own
     pace, each pair numbers its own swaps.
+
+    Attributes:
+        memory: carries large messages between the workers of one machine.
     """
 
     def __init__(self, collectives: Collectives) -> None:
         self._mesh, self._collectives = collectives.mesh, collectives
-        self.measure, self.wake = self._mesh.measure, self._mesh.notify
+        self.wake = self._mesh.notify
+        self.memory = SharedMemory(self._mesh)
         self._mailboxes: dict[int, _Mailbox] = {}
         self._first = 0  # the swap number of round 0
         self._round = -1  # the swap number of the current round
@@ -108,11 +115,19 @@ class Swaps:
         with self._mesh.changed:
             return [worker for worker in [*self._mailboxes] if not self._is_over(worker)]
 
+    def new_payload(self, size_bytes: int) -> Tensor:
+        """Return uninitialized `uint8` memory that `post` need not copy, and that is pinned if the worker has a GPU.
+
+        Never change it after a `post`, because a neighbour may read it in place for as long as it likes.
+        """
+        return self.memory.new_payload(size_bytes)
+
     def post(self, neighbor: int, head: Any, payload: Tensor, is_ahead: bool = False) -> threading.Event:
         """Begin a swap, or answer one. The payload must not change until the returned event is set.
 
         If the swap `is_ahead`, it follows the open one; otherwise it replaces it.
         """
+        payload = self.memory.share(neighbor, payload)
         with self._mesh.changed:
             box = self._mailbox(neighbor)
             number = self._round if self._has_rounds else max(box.next, box.awaited)
@@ -129,6 +144,8 @@ class Swaps:
             limits = self._mesh.limits
             limits.sent_swap_bytes = max(limits.sent_swap_bytes, payload.nbytes)
             fields = [number, head, self._collectives.count, box.open]
+            if reference := self.memory.lend(neighbor, payload):
+                return self._mesh.send(neighbor, "swap", [*fields, *reference], NOTHING, Lane.SWAPS)
             return self._mesh.send(neighbor, "swap", fields, payload.numpy(), Lane.SWAPS)
 
     def wait_for_any(self, neighbors: list[int], is_hurried: Callable[[], bool]) -> list[int]:
@@ -156,7 +173,10 @@ class Swaps:
         with self._mesh.changed:
             box = self._mailbox(neighbor)
             number, box.open, box.ahead = box.open, box.ahead, None
-            return None if number is None else box.arrived.pop(number, None)
+            arrived = None if number is None else box.arrived.pop(number, None)
+        if arrived is not None:
+            self.memory.prepare(arrived.payload)
+        return arrived
 
     def wait_until_sent(self, neighbor: int, sent: threading.Event) -> None:
         """Wait until the event that `post` has returned is set."""
@@ -165,11 +185,13 @@ class Swaps:
 
     def is_local(self, neighbor: int) -> bool:
         """Whether a neighbour runs on this machine, and does not stand for another."""
-        with self._mesh.changed:
-            members = self._mesh.members
-            row = members.view.rows.get(neighbor)
-            is_here = row is not None and row.endpoint.machine == members.own.endpoint.machine
-            return is_here and self._mesh.line is None
+        return self._mesh.is_local(neighbor)
+
+    def measure(self, neighbor: int) -> Speed | None:
+        """Return the speed at which messages reach a neighbour, or None if it is not known yet."""
+        if self.memory.is_shared_with(neighbor) and self._mesh.is_local(neighbor):
+            return Speed(math.inf, 0.0)
+        return self._mesh.measure(neighbor)
 
     def resign(self, reason: str) -> None:
         """Leave the run, so that the others continue without this worker. Its next wait raises an error."""
@@ -216,14 +238,19 @@ class Swaps:
                     self._refuse(neighbor, box, number)
 
     def _hear(self, message: Message) -> None:
-        number, head, count, awaited = message.head
+        number, head, count, awaited, *reference = message.head
+        sender = message.envelope["from"]
+        payload = self.memory.borrow(sender, *reference) if reference else as_tensor(message.body)
+        if payload is None:  # this end has closed the segment, because it took the neighbour for lost
+            self._mesh.note_break(sender)
+            return
         box = self._mailbox(message.worker)
         box.heard = max(box.heard, number)
         box.awaited = max(box.awaited, awaited)
         if head is None:  # the neighbour refuses
             _skip_up_to(box, number)
         elif number >= box.next or number in (box.open, box.ahead):
-            box.arrived[number] = Arrived(head, as_tensor(message.body))
+            box.arrived[number] = Arrived(head, payload)
             box.count = count
             self._refuse_unwanted()
         elif box.open is None:  # the neighbour is behind, and may have missed this end's last message

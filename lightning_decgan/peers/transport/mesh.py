@@ -180,6 +180,13 @@ class Mesh(Dispatcher):
             row = self.members.view.rows.get(worker)
             return row is not None and self.router.first_hop(row.name) is not None
 
+    def is_local(self, worker: int) -> bool:
+        """Whether a worker runs on this machine, and does not stand for another on an emulated network."""
+        with self.changed:
+            row = self.members.view.rows.get(worker)
+            is_here = row is not None and row.endpoint.machine == self.members.own.endpoint.machine
+            return is_here and self.line is None
+
     def is_busy(self, worker: int) -> bool:
         """Whether a large message is in transit to or from a worker."""
         with self.changed:

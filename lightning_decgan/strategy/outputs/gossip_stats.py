@@ -56,7 +56,8 @@ class Monitoring(AssignableSettings):
     @property
     def bytes_sent(self) -> int:
         """All that this process has sent to other workers: gossip, means, heartbeats and the program's own messages."""
-        return self.run.connection.mesh.bytes_sent if self.run.connection else 0
+        peers = self.run.connection
+        return peers.mesh.bytes_sent + peers.swaps.memory.bytes_lent if peers else 0
 
     @property
     def extras(self) -> list[str]:
