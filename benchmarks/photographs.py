@@ -108,7 +108,7 @@ class Dino(nn.Module):
         self.network = AutoModel.from_pretrained("facebook/dinov2-small")
 
     def forward(self, images: Tensor) -> Tensor:
-        mean, deviation = torch.tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]]).view(2, 3, 1, 1)
+        mean, deviation = images.new_tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]]).view(2, 3, 1, 1)
         images = functional.interpolate((images + 1) / 2, JUDGED_SIDE, mode="bicubic", antialias=True).clamp(0, 1)
         return self.network((images - mean) / deviation).pooler_output
 
