@@ -29,7 +29,7 @@ from lightning_decgan.peers.transport.tcp import Flow
 
 _log = logging.getLogger("lightning_decgan")
 
-VERSION = 21
+VERSION = 22
 """The version of the protocol."""
 
 CALL_SECONDS = 4.0
