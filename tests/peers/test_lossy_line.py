@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import numpy as np
 import pytest
 
-from lightning_decgan.peers.transport import dial, stripes
+from lightning_decgan.peers.transport import dial, stripes, tcp
 from lightning_decgan.peers.transport.link import Lane
 from lightning_decgan.peers.transport.security import Key
 from lightning_decgan.peers.transport.tcp import Congestion, Flow, Sample
@@ -47,6 +47,43 @@ def test_a_lasting_queue_of_other_traffic_does_not_starve_a_connection():
     for _ in range(1000):
         congestion.see(QUEUED._replace(bytes_a_second=min(congestion.most_bytes_a_second, 1e6)))
         assert congestion.most_bytes_a_second > 0.8e6
+
+
+@pytest.mark.parametrize(("mbit", "frame_bytes"), [(10, 1 << 16), (100, 125_000), (10_000, 1 << 20)])
+def test_frames_grow_with_the_usual_rate_and_not_with_a_burst(mbit, frame_bytes):
+    congestion = Congestion()
+    congestion.see(CALM._replace(bytes_a_second=10**10))
+    assert congestion.frame_bytes == 1 << 16
+    for _ in range(4):
+        congestion.see(CALM._replace(bytes_a_second=mbit * 125_000))
+    assert congestion.frame_bytes == frame_bytes
+
+
+def test_a_fast_link_sends_a_message_in_few_frames_and_lets_the_kernel_hold_one(monkeypatch):
+    monkeypatch.setattr(Flow, "is_held_back", False)
+    monkeypatch.setattr(Flow, "look", lambda flow: flow._congestion.see(CALM._replace(bytes_a_second=10**9)))
+    frames, ends = [], []
+
+    def answer(link, greeting):
+        link.post({})
+        ends.append(link)
+
+    async def send():
+        listener = socket.create_server(("127.0.0.1", 0))
+        async with asyncio.timeout(120), await dial.Door({Key.LOCAL: "key"}, answer, 2).open(listener):
+            link, _ = await dial.call(*listener.getsockname(), Key.LOCAL, "key", {})
+            link.on_frame = frames.append
+            link.post({}, BODY, Lane.SWAPS)
+            _, body = await ends[0].receive(lambda head, size: np.empty(size, np.uint8))
+            unsent_bytes = link.flow.socket.getsockopt(socket.IPPROTO_TCP, tcp._NOTSENT_LOWAT)
+            for end in (link, *ends):
+                end.close()
+            await asyncio.sleep(0.01)
+        return body, unsent_bytes
+
+    body, unsent_bytes = asyncio.run(send())
+    assert np.array_equal(body, BODY)
+    assert (len(frames), unsent_bytes) == (6, 1 << 20)
 
 
 @pytest.fixture(autouse=True)

@@ -283,6 +283,8 @@ class Link:
     def _send_frame(self, lane: Lane, stripe: int = 0) -> None:
         message = self._outgoing[lane][0]
         piece_bytes = _LOCAL_PIECE_BYTES if self.is_local else _PIECE_BYTES
+        if self.flow:
+            piece_bytes = self.flow.frame_bytes
         piece = message.body[message.done_bytes :][: stripes.PIECE_BYTES if stripe else piece_bytes]
         head = b""
         if message.head:
@@ -298,6 +300,8 @@ class Link:
         self.on_frame(len(frame) + len(piece))
         if self.flow and len(piece) > stripes.PIECE_BYTES:
             self.flow.look()
+            if self.flow.frame_bytes != piece_bytes:
+                self.flow.keep_unsent_below(self.flow.frame_bytes)
             if self.flow.is_held_back:
                 self._want_stripes()
         message.head = b""  # only the first frame carries the head

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 import socket
+import statistics
 import struct
 import sys
 import time
@@ -19,6 +20,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 _SO_MAX_PACING_RATE, _NO_LIMIT = 47, 2**32 - 1  # asm-generic/socket.h; Python has no name for the option
+_NOTSENT_LOWAT = 25  # linux/tcp.h; some builds of Python lack the name
 _INFO = struct.Struct("=68xI8xI16xI44xI8xQ")  # the fields of `Sample` in Linux's `struct tcp_info`
 
 _LOOK_SECONDS = 0.05  # the least time between two samples
@@ -30,6 +32,9 @@ _SMALL_WINDOW, _LOSSES = 48, 3  # a connection is held back if it loses packets 
 _FACTORS, _TURN_SAMPLES, _KEPT_RATES = (0.88, 1.05), 12, 30
 _LEAST_BYTES_A_SECOND = 125_000  # an outage must not leave a limit under which no further sample is taken
 _GROWTH_A_SECOND = 0.25  # of the limit, while there is no queue
+# Bytes that wait to be sent delay urgent messages. But they keep a fast line busy while another thread holds Python's
+# lock, which may last 5 ms, and larger frames need that lock less often.
+_FRAME_SECONDS, _LEAST_FRAME_BYTES, _MOST_FRAME_BYTES, _LEAST_RATES = 0.01, 1 << 16, 1 << 20, 5
 
 
 class Sample(NamedTuple):
@@ -47,10 +52,12 @@ class Congestion:
 
     Attributes:
         most_bytes_a_second: the rate above which the connection would only fill a queue.
+        frame_bytes: how much to send at a time, and to let wait in the kernel.
     """
 
     def __init__(self) -> None:
         self.most_bytes_a_second = math.inf
+        self.frame_bytes = _LEAST_FRAME_BYTES
         self._rates = deque[int](maxlen=_KEPT_RATES)
         self._resent_packets = self._losses = 0
         self._queued_samples = 0  # counts consecutive samples only
@@ -63,6 +70,9 @@ class Congestion:
     def see(self, sample: Sample, seconds: float = _LOOK_SECONDS) -> None:
         """Take in a sample that comes `seconds` after the last one."""
         self._rates.append(sample.bytes_a_second)
+        if len(self._rates) >= _LEAST_RATES:  # the median, because a line may let a short burst pass at a higher rate
+            wanted_bytes = int(_FRAME_SECONDS * statistics.median_low(self._rates))
+            self.frame_bytes = min(max(wanted_bytes, _LEAST_FRAME_BYTES), _MOST_FRAME_BYTES)
         best_rate = max(*self._rates, _LEAST_BYTES_A_SECOND)
         has_lost, self._resent_packets = sample.resent_packets > self._resent_packets, sample.resent_packets
         if sample.round_trip - sample.least_round_trip > _QUEUE_MICROSECONDS:
@@ -101,11 +111,17 @@ class Flow:
         """Whether random losses keep this connection far below the speed of its line."""
         return self._congestion.is_lossy and not self._has_bbr
 
+    @property
+    def frame_bytes(self) -> int:
+        """How much to send at a time. It grows with the connection's rate."""
+        return self._congestion.frame_bytes
+
     def keep_unsent_below(self, size_bytes: int) -> None:
         """Limit what waits in the kernel, where no urgent message can overtake it."""
         with suppress(OSError):  # the connection has ended already
-            if hasattr(socket, "TCP_NOTSENT_LOWAT"):
-                self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size_bytes)
+            option = _NOTSENT_LOWAT if sys.platform == "linux" else getattr(socket, "TCP_NOTSENT_LOWAT", None)
+            if option is not None:
+                self.socket.setsockopt(socket.IPPROTO_TCP, option, size_bytes)
 
     def look(self) -> None:
         """Take a sample if one is due, and adjust the rate. Call this while a large message is being sent."""
