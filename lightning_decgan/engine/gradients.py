@@ -16,9 +16,9 @@ Each then takes its own gradients back. For the rest of that step, they are aver
 from __future__ import annotations
 
 import logging
-import weakref
 from collections.abc import Callable, Iterable
 from functools import partial
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -27,8 +27,10 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from lightning_decgan.engine.gradient_means import Differences, Mean, follow
 from lightning_decgan.engine.no_sync import SyncSwitches
 from lightning_decgan.gossip.optimizers.probe import held
+from lightning_decgan.gossip.tensors.device import bundles
 from lightning_decgan.peers.group import Call, Group
 
 _log = logging.getLogger("lightning_decgan")
@@ -37,6 +39,7 @@ _BACKWARD = "a backward pass"
 _READING = "a use of the gradients"
 _STEP = "a step of an optimizer"
 _IN_ORDER = _BACKWARD, _READING, _STEP  # if members are at different ones of these, the first is served first
+_DEVICE_NUMBERS = 1 << 25  # in a bundle of gradients on a GPU, whose differences are freed together
 
 after_backward: Callable[[Callable[[], None]], None] = torch.autograd.Variable._execution_engine.queue_callback
 
@@ -66,37 +69,6 @@ class _Request(NamedTuple):
     value: Any
 
 
-class _Mean:
-    """A gradient that has been averaged, and the difference by which this member can get its own back.
-
-    The program may zero, unscale or clip the gradient meanwhile. Its norm tells by which factor the difference follows.
-    """
-
-    def __init__(self, gradient: Tensor, difference: Tensor) -> None:
-        self._gradient = weakref.ref(gradient)
-        self._difference = difference
-        self.norm = _norm(gradient)
-
-    @property
-    def gradient(self) -> Any:
-        """The gradient, or None if the program has dropped it."""
-        return self._gradient()
-
-    def follow(self) -> Tensor:
-        """Scale the difference as the program has scaled the gradient, and return it."""
-        norm = _norm(self.gradient)
-        factor = torch.where(norm == self.norm, 1.0, norm / self.norm)
-        self._difference = torch.where(factor.isfinite(), self._difference * factor, 0)
-        self.norm = norm
-        return self._difference
-
-    def undo(self) -> Tensor:
-        """Return this member's own gradient; zeros if the mean was not finite, and has wiped it out."""
-        gradient, difference = self.gradient, self.follow()
-        own = torch.where(self.norm.isfinite(), gradient.to_dense() + difference, 0)
-        return own.to_sparse(1) if gradient.is_sparse else gradient.copy_(own)
-
-
 class Gradients:
     """Keeps the gradients of a module's parameters the same on all members of a group.
 
@@ -117,7 +89,7 @@ class Gradients:
         self._hooks: list[RemovableHandle] = []
         self._bits: dict[Tensor, int] = {}  # a set of parameters travels as the sum of their bits
         self._reached = set[Tensor]()  # the parameters whose gradients backward passes have changed since their mean
-        self._averaged: dict[Tensor, _Mean] = {}  # the gradients that are means, until their step
+        self._averaged: dict[Tensor, Mean] = {}  # the gradients that are means, until their step
         self._pass = -1  # autograd's number of the last backward pass that was seen
         self.sync = SyncSwitches(module)
         self._in_pass = set[Module]()  # the synchronized modules that the current backward pass has reached
@@ -184,21 +156,21 @@ class Gradients:
         """Whether a parameter has a gradient that may differ between the members."""
         return parameter.grad is not None and (parameter in self._reached or self._mean_in(parameter) is None)
 
-    def _mean_in(self, parameter: Tensor) -> _Mean | None:
+    def _mean_in(self, parameter: Tensor) -> Mean | None:
         """Return the mean that a parameter's gradient holds, unless the program has replaced that gradient."""
         mean = self._averaged.get(parameter)
-        return mean if mean and parameter.grad is not None and mean.gradient is parameter.grad else None
+        return mean if mean and parameter.grad is not None and mean.reference() is parameter.grad else None
 
     @torch.compiler.disable
     def _before_gradient(self, parameter: Tensor, _: Tensor) -> None:
-        if mean := self._mean_in(parameter):
-            mean.follow()
+        mean = self._mean_in(parameter)
+        if mean and not mean.differences.is_in_pass:
+            mean.differences.begin_pass()
+            after_backward(mean.differences.end_pass)
 
     @torch.compiler.disable
     def _see_gradient(self, parameter: Tensor) -> None:
         self._reached.add(parameter)
-        if mean := self._mean_in(parameter):
-            mean.norm = _norm(mean.gradient)
         module = self.sync.owner(parameter)
         if not self._is_training() or not self.sync.is_synchronized(module) or _is_capturing():
             return
@@ -268,9 +240,10 @@ class Gradients:
     def _stop_pairing_passes(self) -> None:
         """Take back this member's own gradients, because the means may mix unrelated passes."""
         self._pairs_passes = False
-        for parameter in self._averaged:
-            if mean := self._mean_in(parameter):
-                parameter.grad = mean.undo()
+        means = {parameter: mean for parameter in self._averaged if (mean := self._mean_in(parameter))}
+        follow(means.values())
+        for parameter, mean in means.items():
+            parameter.grad = mean.undo()
         self._averaged = {}
         if self._group.is_leader and not self._has_warned:
             self._has_warned = True
@@ -290,29 +263,22 @@ class Gradients:
                 gradients.append(parameter.grad.to_dense())
             else:
                 gradients.append(torch.zeros_like(parameter))
-        own = [*map(self._own_gradient, parameters, gradients)] if counts else []
-        self._group.average(gradients, counts, divisor)
         if not counts:
+            self._group.average(gradients, counts, divisor)
             return
-        for parameter, gradient, difference in zip(parameters, gradients, own, strict=True):
-            difference -= gradient
-            if gradient is not parameter.grad:
-                if parameter in sparse:
-                    gradient = gradient.to_sparse(1)
-                parameter.grad = gradient
-            self._averaged[parameter] = _Mean(gradient, difference)
-            self._reached.discard(parameter)
-
-    def _own_gradient(self, parameter: Tensor, gradient: Tensor) -> Tensor:
-        """Return a copy of a dense gradient as it would be without the means of earlier passes."""
-        earlier = self._mean_in(parameter)
-        return gradient + earlier.follow() if earlier else gradient.clone()
-
-
-def _norm(gradient: Tensor) -> Tensor:
-    """Return a gradient's largest magnitude, which cannot overflow as a sum of squares can."""
-    dense = gradient.detach().to_dense()
-    return torch.linalg.vector_norm(dense, torch.inf) if dense.numel() else dense.real.new_zeros(())
+        earlier = [*map(self._mean_in, parameters)]
+        follow(earlier)
+        rows = zip(parameters, gradients, earlier, strict=True)
+        parts = [[*zip(*part, strict=True)] for part in bundles(rows, itemgetter(1), device_numbers=_DEVICE_NUMBERS)]
+        own = [Differences(its_gradients, its_earlier) for _, its_gradients, its_earlier in parts]
+        self._group.average(gradients, counts, divisor)
+        for (its_parameters, means, _), differences in zip(parts, own, strict=True):
+            for parameter, mean in zip(its_parameters, means, strict=True):
+                if mean is not parameter.grad:
+                    parameter.grad = mean.to_sparse(1) if parameter in sparse else mean
+            averaged = differences.subtract(means, [parameter.grad for parameter in its_parameters])
+            self._averaged.update(zip(its_parameters, averaged, strict=True))
+        self._reached.difference_update(parameters)
 
 
 def _is_capturing() -> bool:

@@ -25,10 +25,9 @@ from lightning_decgan.engine.gradients import Gradients
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.progress.freshness import Freshness
-from lightning_decgan.gossip.tensors.fragments import Blocks, Span
+from lightning_decgan.gossip.tensors.spans import Span, Table, plan_for
 from lightning_decgan.gossip.tensors.views import as_real, sample
 from lightning_decgan.peers.group import NEXT_BATCH, Group
-from lightning_decgan.utils.casting import as_bytes
 from lightning_decgan.utils.checksum import checksum
 
 _log = logging.getLogger("lightning_decgan")
@@ -108,27 +107,27 @@ class Replicas:
         if with_buffers:
             tensors += self._untrained()
         if changed:
-            blocks = Blocks(gossiper.vector)
+            table = Table.of(gossiper.vector.tensors)
             spans = [Span(*span) for span in changed if span]
             if None in changed:  # everything has changed
-                spans = [Span(0, blocks.count)]
-            tensors += self._elements(blocks, spans)
+                spans = [Span(0, table.first_blocks[-1])]
+            tensors += self._elements(table, spans)
             tensors += correction.in_spans(spans)
         group.broadcast(tensors)
         return value
 
-    def _elements(self, blocks: Blocks, spans: Iterable[Span]) -> Iterator[Tensor]:
+    def _elements(self, table: Table, spans: Iterable[Span]) -> Iterator[Tensor]:
         """Yield views of the parameters, and of their copies, that cover these spans."""
         vector = self._gossiper.vector
         for span in spans:
-            for index, elements, _ in blocks.pieces(span, torch.empty(span.blocks, 0, device="cpu")):
-                parameter = vector.tensors[index]
+            for piece in plan_for(table, span).pieces:
+                parameter = vector.tensors[piece.index]
                 if not isinstance(parameter, Parameter):
                     continue
                 its_copies = [copies[parameter] for copies in vector.copies if parameter in copies]
                 for tensor in (parameter, *its_copies):
-                    if tensor.is_contiguous():
-                        yield as_real(tensor.data).view(-1)[elements]
+                    if piece.shape is None and tensor.is_contiguous():  # only a part of it has changed
+                        yield as_real(tensor.data).view(-1)[piece.elements]
                     else:
                         yield tensor
 
@@ -151,10 +150,11 @@ class Replicas:
         if not self._steps:
             states = tree_leaves([list(optimizer.state.values()) for optimizer in self._optimizers.given])
         moments = (each for each in states if type(each) is Tensor and each.layout == torch.strided and each.numel())
-        by_device = defaultdict[torch.device, list[Tensor]](list)
+        by_kind = defaultdict[tuple[torch.device, torch.dtype], list[Tensor]](list)
         for tensor in (*self._trained(), *moments):
-            by_device[tensor.device].append(as_bytes(sample(tensor, _SAMPLED)))
-        return "".join(checksum(torch.cat(samples)) for samples in by_device.values())
+            by_kind[tensor.device, tensor.dtype].append(sample(tensor, _SAMPLED))
+        with torch.autocast("cpu", enabled=False):  # it refuses to join the other kind of half precision
+            return "".join(checksum(torch.cat(samples)) for samples in by_kind.values())
 
     def _repair(self, count: list[bool], with_optimizers: bool) -> None:
         """Give all members the mean weights of those that `count`, and perhaps the optimizers' state of the first."""

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple, NoReturn, cast
 import numpy as np
 import torch
 from torch import Tensor
+from torch._utils import _unflatten_dense_tensors
 from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.peers.errors import GroupBroken, PeerError, shorten_tracebacks
@@ -258,14 +259,20 @@ class Group:
                 if len(bucket) == 1 and is_plain and first.device == device:
                     run(backend, flattened(first), check)
                     continue
-                sizes = [tensor.numel() for tensor in bucket]
-                flat = torch.empty(sum(sizes), dtype=first.dtype, device=first.device)
-                views = [part.view(tensor.shape) for part, tensor in zip(flat.split(sizes), bucket, strict=True)]
-                torch._foreach_copy_(views, bucket)
+                flat = first.new_empty(sum(map(Tensor.numel, bucket)))
+                views = _unflatten_dense_tensors(flat, bucket)  # type: ignore[no-untyped-call]
+                # In one list with the others, a tensor with channels last would make a GPU copy each by itself.
+                lists = defaultdict[bool, list[tuple[Tensor, Tensor]]](list)
+                for view, tensor in zip(views, bucket, strict=True):
+                    lists[tensor.is_contiguous()].append((view, tensor))
+                pairs = [[*zip(*each, strict=True)] for each in lists.values()]
+                for its_views, its_tensors in pairs:
+                    torch._foreach_copy_(its_views, its_tensors)
                 run(backend, moved := flat.to(device), check)
                 if moved is not flat:
                     flat.copy_(moved)
-                torch._foreach_copy_(bucket, views)
+                for its_views, its_tensors in pairs:
+                    torch._foreach_copy_(its_tensors, its_views)
 
     # ---- waits and failures ----
 

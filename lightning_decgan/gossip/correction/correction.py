@@ -29,11 +29,11 @@ rounds saves it, to resume bit for bit; in other runs a worker that joins or res
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
-from operator import itemgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -42,19 +42,22 @@ from torch.optim import LBFGS, Optimizer
 
 from lightning_decgan.gossip.correction import untrained
 from lightning_decgan.gossip.correction.ledger import Ledger, Stamp
+from lightning_decgan.gossip.correction.untrained import TrainedWeights
 from lightning_decgan.gossip.exchange.link import Link
 from lightning_decgan.gossip.optimizers.damping import Damping
 from lightning_decgan.gossip.optimizers.probe import held, with_inner
 from lightning_decgan.gossip.optimizers.profile import profiles
-from lightning_decgan.gossip.optimizers.response import Piece, Response
+from lightning_decgan.gossip.optimizers.response import GroupStep, Piece, Response
 from lightning_decgan.gossip.tensors.device import CPU, bundles, has_streams, move
-from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Buffer, Fragments, Span, read_elements
+from lightning_decgan.gossip.tensors.fragments import BLOCK, Blocks, Buffer, Fragments, Span
+from lightning_decgan.gossip.tensors.spans import Table, plan_for
 from lightning_decgan.gossip.tensors.vector import FlatVector
 
 _GAIN = 0.9  # without delay, 1 would remove a bias in one swap, and 2 would be unstable
 _DELAY_WEIGHT, _MOMENTUM_WEIGHT = 2.0, 0.5  # how much a step of delay counts in R, and a step of momentum's lag
 _LEAST_SHARE = 0.5  # if a worker's share falls below this fraction of what it was, H / w is worse than no correction
 _LONGEST_PAUSE_STEPS = 64  # without a gradient
+_DEVICE_NUMBERS = 1 << 25  # in a bundle on a GPU
 
 
 @dataclass
@@ -91,6 +94,25 @@ class _Answer(NamedTuple):
     change: tuple[Tensor, Tensor] | None
 
 
+@dataclass(slots=True)
+class _Entry:
+    """A parameter with its index in the vector, and the number of the bundle that `torch._foreach_` takes it in."""
+
+    parameter: Tensor
+    index: int
+    bundle: int
+    response: Response
+
+
+type _Due = list[tuple[float, list[_Entry]]]
+"""Multiples of H, each with some parameters of one bundle whose gradients lose it."""
+
+
+def _dense_gradients(entries: Iterable[_Entry]) -> list[Tensor]:
+    gradients: list[Any] = [entry.parameter.grad for entry in entries]
+    return [gradient.to_dense() if gradient.is_sparse else gradient for gradient in gradients]
+
+
 class Correction:
     """One worker's correction. `see_answer` runs on the gossip thread, all else on the training thread.
 
@@ -110,23 +132,35 @@ class Correction:
         self.ledger = Ledger()
         self.share = self._largest_share = 0.0
         self.values: Tensor | None = None
-        self._views: dict[Tensor, Tensor] = {}  # each parameter's part of the values
+        self._views: dict[int, Tensor] = {}  # each parameter's part of the values, by its index
+        self._tensors: tuple[Tensor, ...] = ()
         self._generation = 0  # the generation to which the values belong
         self._steps = 0  # the batches that this worker has trained among other sites
         self._responses: dict[Tensor, Response] = {}
         self._irregular = set[Tensor]()  # the parameters that have made a long pause
-        self._corrected = set[Tensor]()  # the parameters whose present gradient has been corrected
+        self._corrected = set[int]()  # the ids of the parameters whose present gradient has been corrected
         self.follow(FlatVector([]))
 
     def follow(self, vector: FlatVector) -> None:
         """Start from zero, for the tensors of this vector."""
-        self._vector, self._blocks = vector, Blocks(vector)
+        self._vector, self._blocks, self._table = vector, Blocks(vector), Table.of(vector.tensors)
         self.begin_anew()
         self._follow_tensors()
 
     def _follow_tensors(self) -> None:
-        self._tensors = self._vector.tensors
+        before, self._tensors = self._tensors, self._vector.tensors
+        if self._trained is not None:
+            for index, (old, new) in enumerate(zip(before, self._tensors, strict=True)):
+                if old is not new:
+                    self._trained.load(index, None)
         self._responses = {tensor: self._responses.get(tensor) or Response() for tensor in self._tensors}
+        self._bundles = bundles(range(len(self._tensors)), self._tensors.__getitem__, device_numbers=_DEVICE_NUMBERS)
+        self._entries = {
+            id(tensor): _Entry(tensor, index, number, self._responses[tensor])
+            for number, bundle in enumerate(self._bundles)
+            for index in bundle
+            if (tensor := self._tensors[index]).numel()
+        }
         self._make_views()
 
     def begin_anew(self) -> None:
@@ -134,8 +168,7 @@ class Correction:
         self._offer_steps: dict[int, int] = {}  # by neighbour: when the last swap began,
         self._delay_steps: dict[int, int] = {}  # and how long the last answer took
         self._answers: list[_Answer] = []
-        for response in self._responses.values():
-            response.has_gradient = None
+        self._trained: TrainedWeights | None = None
         self.ledger.start_again()
         self._follow_ledger()
         self.values, self._views = None, {}  # a follower's ledger does not know of its values
@@ -164,31 +197,37 @@ class Correction:
     # ---- gradients ----
 
     @torch.no_grad()
-    def subtract(self, optimizer: Optimizer, loss_scale: Tensor | None = None) -> dict[Tensor, float]:
-        """Correct those gradients of an optimizer that have not been corrected yet.
+    def subtract(self, optimizer: Optimizer, loss_scale: Tensor | None = None) -> _Due:
+        """Correct those gradients of an optimizer that have not been corrected yet, and return what they have lost.
 
         Args:
             optimizer: the optimizer that is about to step.
             loss_scale: the factor that a gradient scaler has yet to remove from the gradients, if any.
-
-        Returns:
-            For each of their parameters, the multiple of H that was subtracted.
         """
-        multiples = self._due(held([optimizer]))
-        gradients = {self._responses[each]: each.grad.to_dense() for each in multiples if each.grad is not None}
-        Response.see_gradients(gradients, loss_scale)
-        self._corrected.update(multiples)
-        self._add_to_gradients(multiples, -1, loss_scale)
-        return multiples
+        due = self._due(held([optimizer]))
+        for _, entries in due:
+            gradients = _dense_gradients(entries)
+            Response.see_gradients([entry.response for entry in entries], gradients, loss_scale)
+            # Only an optimizer with a divisor magnifies a tiny gradient.
+            pairs = zip(entries, gradients, strict=True)
+            if divided := [(entry.index, gradient) for entry, gradient in pairs if entry.response.has_divisor]:
+                self._made_trained().see(*zip(*divided, strict=True))
+            self._corrected.update([id(entry.parameter) for entry in entries])
+        self._add_to_gradients(due, -1, loss_scale)
+        return due
 
-    def _due(self, parameters: Iterable[Tensor]) -> dict[Tensor, float]:
-        """Return the multiple of H that the gradient of each of these parameters has yet to lose."""
-        return {
-            each: response.sign / response.frequency / self.share
-            for each in parameters
-            if (response := self._responses.get(each)) and each not in self._corrected
-            if each.grad is not None and each.numel()
-        }
+    def _due(self, parameters: Iterable[Tensor]) -> _Due:
+        """Return the multiples of H that the gradients of these parameters have yet to lose."""
+        found = defaultdict[tuple[float, int], list[_Entry]](list)
+        for key in dict.fromkeys(map(id, parameters)):
+            entry = self._entries.get(key)
+            if entry is not None and key not in self._corrected and entry.parameter.grad is not None:
+                found[entry.response.sign / entry.response.frequency / self.share, entry.bundle].append(entry)
+        return [(multiple, entries) for (multiple, _), entries in found.items()]
+
+    def _made_trained(self) -> TrainedWeights:
+        self._trained = self._trained or TrainedWeights(self._tensors, self._bundles)
+        return self._trained
 
     @torch.no_grad()
     def lend(self, parameters: Iterable[Tensor]) -> Callable[[], None]:
@@ -196,9 +235,9 @@ class Correction:
 
         If sites clipped their own gradients, one that clips more often would count less.
         """
-        multiples = self._due(parameters) if self.share else {}
-        self._add_to_gradients(multiples, -1)
-        return partial(self._add_to_gradients, multiples, 1)
+        due = self._due(parameters) if self.share else []
+        self._add_to_gradients(due, -1)
+        return partial(self._add_to_gradients, due, 1)
 
     def apply(self, optimizer: Optimizer, is_look_ahead: bool = False) -> list[Callable[[], None]]:
         """Correct the gradients for a step whose learning rates are set; returns what to call after the step.
@@ -209,55 +248,59 @@ class Correction:
             return []
         if torch.compiler.is_compiling():
             return [*map(torch.compiler.disable, torch.compiler.disable(self.apply)(optimizer, is_look_ahead))]
-        rates = {} if is_look_ahead else self._see_step(optimizer)
+        measured = [] if is_look_ahead else self._see_step(optimizer)
         loss_scale = getattr(optimizer, "grad_scale", None)  # a fused optimizer unscales the gradients itself
         restore = partial(self._restore, optimizer, self.subtract(optimizer, loss_scale))
-        ends = [end for each, rate in rates.items() for end in self._responses[each].measure_step(each, rate)]
+        ends = [end for entry, rate in measured for end in entry.response.measure_step(entry.parameter, rate)]
         return [*ends, restore]
 
     @torch.no_grad()
-    def _restore(self, optimizer: Optimizer, multiples: Mapping[Tensor, float]) -> None:
+    def _restore(self, optimizer: Optimizer, due: _Due) -> None:
         """Give the program its own gradients back, since it may log them or add to them."""
-        self._add_to_gradients(multiples, 1)
-        self._corrected.difference_update(held([optimizer]))
+        self._add_to_gradients(due, 1)
+        self._corrected.difference_update(map(id, held([optimizer])))
 
-    def _see_step(self, optimizer: Optimizer) -> dict[Tensor, Any]:
-        """Follow the responses, and return the learning rate of each parameter whose response has seen the step."""
+    def _see_step(self, optimizer: Optimizer) -> list[tuple[_Entry, float | None]]:
+        """Follow the responses, and return those whose steps must be measured, each with its learning rate."""
         if isinstance(optimizer, LBFGS):  # it computes further gradients within its step
-            return {}
+            return []
         if all(parameter.grad is None for parameter in held([optimizer])):
-            return {}
-        own = self._responses.keys() - held(with_inner(optimizer)[1:])  # an inner optimizer's step is seen by itself
-        rates, paused = {}, set[Tensor]()
+            return []
+        inner = {*map(id, held(with_inner(optimizer)[1:]))}  # an inner optimizer's step is seen by itself
+        states, measured, paused = getattr(optimizer, "state", {}), [], set[Tensor]()
         for group, profile in zip(optimizer.param_groups, profiles(optimizer), strict=True):
-            for parameter in filter(own.__contains__, group["params"]):
-                response = self._responses[parameter]
-                if parameter.numel() and (parameter.grad is not None or self._learns(parameter)):
-                    response.see_step(optimizer, group, parameter, profile)
-                    rates[parameter] = group.get("lr")
+            step = GroupStep(group, profile)
+            keys = [key for key in map(id, group["params"]) if key not in inner]
+            for entry in filter(None, map(self._entries.get, keys)):
+                parameter, response = entry.parameter, entry.response
+                if parameter.grad is not None or self._learns(parameter):
+                    response.see_step(parameter, states.get(parameter, {}), step)
+                    if response.is_measured:
+                        measured.append((entry, step.rate))
                 if response.idle_steps > _LONGEST_PAUSE_STEPS and parameter not in self._irregular:
                     paused.add(parameter)
         if paused:  # the other workers may subtract their part meanwhile, so the parts would not cancel
             self._irregular |= paused
             self.ledger.start_again(is_forced=True)
             self._follow_ledger()
-        return rates
+        return measured
 
-    def _add_to_gradients(self, multiples: Mapping[Tensor, float], sign: int, loss_scale: Tensor | None = None) -> None:
-        present = {each: each.grad for each in multiples if each.grad is not None and self._views}
-        pairs = [(each, gradient.to_dense()) for each, gradient in present.items()]
-        for bundle in bundles(pairs, itemgetter(1), key=lambda pair: multiples[pair[0]]):
-            gradients, views = [gradient for _, gradient in bundle], [self._views[each] for each, _ in bundle]
-            factor = sign * multiples[bundle[0][0]]
+    def _add_to_gradients(self, due: _Due, sign: int, loss_scale: Tensor | None = None) -> None:
+        for multiple, entries in due if self._views else ():
+            present = [entry for entry in entries if entry.parameter.grad is not None]
+            if not present:
+                continue
+            gradients, views = _dense_gradients(present), [self._views[entry.index] for entry in present]
             if loss_scale is None:
-                torch._foreach_add_(gradients, views, alpha=factor)
+                torch._foreach_add_(gradients, views, alpha=sign * multiple)
             else:
-                scaled = torch._foreach_mul(views, factor)
+                scaled = torch._foreach_mul(views, sign * multiple)
                 torch._foreach_mul_(scaled, loss_scale.reshape(()))
                 torch._foreach_add_(gradients, scaled)
-        for parameter, gradient in pairs:
-            if present[parameter].is_sparse:  # it gains the rows that have a correction
-                parameter.grad = gradient.to_sparse(present[parameter].sparse_dim())
+            for entry, gradient in zip(present, gradients, strict=True):
+                own = entry.parameter.grad
+                if own is not None and own.is_sparse:  # it gains the rows that have a correction
+                    entry.parameter.grad = gradient.to_sparse(own.sparse_dim())
 
     def _learns(self, tensor: Tensor) -> bool:
         return self._responses[tensor].is_known and tensor not in self._irregular
@@ -278,28 +321,22 @@ class Correction:
         steps = interval_steps / part + _DELAY_WEIGHT * self._delay_steps.get(neighbor, 1)
         device = self._vector.device
         responses = torch.full((span.blocks, 1), math.inf, dtype=torch.bfloat16, device=device)
-        biases, learning = self._biases(span), []
-        pieces = zip(self._blocks.pieces(span, responses), self._blocks.pieces(span, biases), strict=True)
-        for (index, elements, target), (_, _, bias) in pieces:
-            if self._learns(tensor := self._tensors[index]):
+        learning = []
+        for piece in plan_for(self._table, span).pieces:
+            if self._learns(tensor := self._tensors[piece.index]):
                 response = self._responses[tensor]
                 factor = (steps + _MOMENTUM_WEIGHT * response.lag_steps) / (self.share * stake)
-                learning.append(Piece(response, elements, bias, factor, target))
-        Response.write_blocks(learning)
+                learning.append(Piece(response, piece.elements, piece.rows, factor))
+        Response.write_blocks(learning, self._biases(span).view(-1), responses.view(-1))
         readable = device if has_streams(device) else CPU  # for the gossip thread
         offer.responses, offer.is_untrained = responses.to(readable), self._untrained(span).to(readable)
         return offer
 
     def _untrained(self, span: Span) -> Tensor:
         """Return which weights no worker trains, as far as this one knows, `(blocks, 256)`."""
-        is_trained = torch.ones(span.blocks, BLOCK, dtype=torch.bool, device=self._vector.device)
-        targets, masks = [], []
-        for index, elements, target in self._blocks.pieces(span, is_trained):
-            if (has_gradient := self._responses[self._tensors[index]].has_gradient) is not None:
-                targets.append(target[: elements.stop - elements.start])
-                masks.append(read_elements(has_gradient, elements))
-        if targets:
-            torch._foreach_copy_(targets, masks)
+        if self._trained is None:
+            return torch.zeros(span.blocks, BLOCK, dtype=torch.bool, device=self._vector.device)
+        is_trained = torch.cat(self._parts(self._trained.blocks, span))
         if self.values is not None:  # a weight has a correction only if some worker trains it
             is_trained.logical_or_(torch.cat([part.bool() for part in self._parts(self.values, span)]))
         return is_trained.logical_not_()
@@ -377,7 +414,7 @@ class Correction:
             for index, elements, flat in self._blocks.pieces(Span(0, self._blocks.count), self.values):
                 tensor, part = self._tensors[index], flat[elements]
                 part = torch.view_as_complex(part.view(-1, 2)) if tensor.is_complex() else part
-                self._views[tensor] = part.view(tensor.shape)
+                self._views[index] = part.view(tensor.shape)
 
     # ---- in a group, whose followers get the values from their leader ----
 
@@ -414,7 +451,10 @@ class Correction:
             "shares": [self.share, self._largest_share],
             "steps": self._steps,
             "by_neighbor": [{**self._offer_steps}, {**self._delay_steps}],
-            "responses": [self._responses[tensor].state_dict() for tensor in self._tensors],
+            "responses": [
+                self._responses[tensor].state_dict() | {"has_gradient": self._trained and self._trained.save(index)}
+                for index, tensor in enumerate(self._tensors)
+            ],
             "irregular": [index for index, tensor in enumerate(self._tensors) if tensor in self._irregular],
             "answers": answers,
             "damping": asdict(self.damping),
@@ -429,7 +469,10 @@ class Correction:
         self._offer_steps, self._delay_steps = map(dict, state["by_neighbor"])
         self.values = None if state["values"] is None else state["values"].to(self._vector.device, copy=True)
         self._make_views()
-        for tensor, saved in zip(self._tensors, state["responses"], strict=True):
+        self._trained = None
+        for index, (tensor, saved) in enumerate(zip(self._tensors, map(dict, state["responses"]), strict=True)):
+            if (has_gradient := saved.pop("has_gradient", None)) is not None:
+                self._made_trained().load(index, has_gradient)
             self._responses[tensor].load_state_dict(saved, tensor, self._optimizers())
         self._irregular = {self._tensors[index] for index in state["irregular"]}
         self._answers = [

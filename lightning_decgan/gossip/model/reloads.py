@@ -38,6 +38,7 @@ class Reloads:
 
     def __init__(self, tensors: Callable[[], Sequence[Tensor]]) -> None:
         self._tensors = tensors
+        self.release()
         self.forget()
 
     def release(self) -> None:
@@ -47,7 +48,6 @@ class Reloads:
 
     def forget(self) -> None:
         """Start anew from the next sample."""
-        self.release()
         # From one sample to the next lie an update and an edit in turn. They are added up when an answer is needed.
         self._samples: list[Tensor] = []
         self._changes: Tensor | None = None  # this step's updates and edits before the first sample, in two rows

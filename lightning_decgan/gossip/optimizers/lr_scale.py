@@ -198,12 +198,13 @@ class LearningRateScale:
             advice = "to scale it, set lr_scale='auto', and undo any rise that you have made by hand"
             line = f"{name} has trained before without a factor on its learning rate, and goes on so: {advice}"
             return self._log_if_changed(optimizer, 1.0, line)
-        factor = self.counted_workers ** self._power(optimizer)
-        if factor > 1:
+        power = self._power(optimizer)
+        factor = self.counted_workers**power
+        if factor > 1 and self._has_changed(optimizer, factor):
             self._log_if_changed(optimizer, factor, f"the steps of {self._name(optimizer)} {self._explain(optimizer)}")
         if self.workers == 1:
             return 1.0
-        self.damping.is_unscaled = self._power(optimizer) == 0
+        self.damping.is_unscaled = power == 0
         self.damping.keep_in(optimizer)
         if self.damping.factor < 1 / _LOG_RATIO:
             self.log_once(_DAMPED)
@@ -259,11 +260,15 @@ class LearningRateScale:
             group[GROUP_KEY] = "auto"
         return group[GROUP_KEY] in ("rising", "auto")
 
-    def _log_if_changed(self, optimizer: Optimizer, factor: float, line: str) -> float:
-        """Log `line` if the factor differs clearly from the one that was last logged; returns `factor`."""
+    def _has_changed(self, optimizer: Optimizer, factor: float) -> bool:
+        """Whether a factor differs clearly from the one that was last logged."""
         logged = self._logged_factors.get(self._name(optimizer), math.inf)
         has_enough_workers = self.workers >= _LOG_RATIO**2  # with fewer, √N is too close to 1 to mention
-        if has_enough_workers and not 1 / _LOG_RATIO < factor / logged < _LOG_RATIO:
+        return has_enough_workers and not 1 / _LOG_RATIO < factor / logged < _LOG_RATIO
+
+    def _log_if_changed(self, optimizer: Optimizer, factor: float, line: str) -> float:
+        """Log `line` if the factor has changed; returns `factor`."""
+        if self._has_changed(optimizer, factor):
             self._logged_factors[self._name(optimizer)] = factor
             if self._should_log():
                 _log.log(logging.WARNING if factor == 1 else logging.INFO, "%s", line)

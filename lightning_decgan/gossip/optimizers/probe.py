@@ -34,6 +34,7 @@ Keeps = Literal["settings", "group", "group and state"]
 
 _IMMUTABLE = (Number, str, bytes, Enum, type, ModuleType, logging.Logger, torch.dtype, torch.device, type(None))
 _KNOWN_PACKAGES = {"torch", "lightning_decgan", "lightning", "pytorch_lightning", "lightning_fabric"}
+_PLAIN_CLASSES = {torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop, torch.optim.SGD}  # they step no other
 _LARGEST_COPIED = 1024  # tensors up to this size are copied, such as counters and tables for quantization
 _COMPARED = 64  # about this many values of two tensors are compared
 
@@ -47,6 +48,8 @@ def with_inner(optimizer: Optimizer) -> list[Optimizer]:
     """Return an optimizer and all those inside it, as Adam is inside Lookahead."""
     found = [optimizer]
     for outer in found:
+        if type(outer) in _PLAIN_CLASSES:
+            continue
         for value in vars(outer).values():
             values = value.values() if type(value) is dict else value if isinstance(value, list | tuple) else [value]
             found.extend(each for each in values if isinstance(each, Optimizer) and each not in found)

@@ -14,16 +14,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from itertools import accumulate
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_decgan.gossip.optimizers.profile import DIVISORS, SECOND_MOMENTS, OptimizerProfile
-from lightning_decgan.gossip.tensors.device import CPU, bundles
-from lightning_decgan.gossip.tensors.fragments import BLOCK, read_elements
+from lightning_decgan.gossip.tensors.device import CPU, bundles, upload
+from lightning_decgan.gossip.tensors.fragments import read_elements
+from lightning_decgan.gossip.tensors.spans import BLOCK, divide_up
 from lightning_decgan.utils.local_state import LOCAL_KEY, has_local_state
 
 # When a learning rate falls, workers are still apart by earlier steps and by rounding. So the rate that is assumed
@@ -44,16 +47,26 @@ class Piece(NamedTuple):
     Attributes:
         response: follows the parameter.
         elements: the parameter's real numbers in these blocks.
-        biases: the size of the correction in each block. Where it is large, the response counts as smaller.
+        rows: the place of these blocks in their span.
         factor: multiplies the response.
-        target: gets the product for each block.
     """
 
     response: Response
     elements: slice
-    biases: Tensor
+    rows: slice
     factor: float
-    target: Tensor
+
+
+class GroupStep:
+    """The settings with which an optimizer is about to step a parameter group, read once for all its parameters."""
+
+    def __init__(self, group: Mapping[str, Any], profile: OptimizerProfile) -> None:
+        self.profile = profile
+        self.rate = None if (rate := group.get("lr")) is None else float(rate)
+        self.momentum = min(float(group.get("momentum") or 0.0), 0.999)
+        self.betas = [float(each or 0.0) for each in group.get("betas") or (self.momentum, 0.0)][:2]
+        self.eps = eps if isinstance(eps := group.get("eps"), float) else 0.0
+        self.sign = -1 if group.get("maximize") else 1
 
 
 class Response:
@@ -64,14 +77,11 @@ class Response:
         lag_steps: by how many steps momentum delays the effect of a gradient.
         frequency: the fraction of the optimizer's recent steps in which the parameter had a gradient.
         idle_steps: how often the optimizer has stepped since the parameter last had a gradient.
-        has_gradient: whether each of the parameter's real numbers has ever had a gradient other than zero. It is None
-            unless the optimizer has a divisor, because only such an optimizer magnifies a tiny gradient.
     """
 
     def __init__(self) -> None:
         self.sign, self.lag_steps = 1, 0.0
         self.frequency, self.idle_steps, self._seen_steps = 1.0, 0, 0
-        self.has_gradient: Tensor | None = None
         self._batch_rate = self._rate = self._peak_rate = 0.0
         self._state: Mapping[str, Any] = {}
         self._divisor: str | None = None  # a key of the state
@@ -80,30 +90,17 @@ class Response:
         self._size: Tensor | None = None  # the root mean square of recent gradients, before their correction
         self._measured: Tensor | None = None  # that of corrected gradients, and of the steps that a rate of 1 gives
 
-    @staticmethod
-    def see_gradients(gradients: Mapping[Response, Tensor], loss_scale: Tensor | None) -> None:
-        """Record the sizes and the zeros of gradients that have not been corrected yet."""
-        for bundle in bundles(gradients.items(), itemgetter(1)):
-            if divided := {each: gradient for each, gradient in bundle if each._divisor is not None}:
-                Response._see_zeros(divided)
-            if due := {each: gradient for each, gradient in bundle if each._is_size_due}:
-                Response._see_sizes(due, loss_scale)
-
     @property
-    def _is_size_due(self) -> bool:
-        return self._size is None or self._steps % _SIZE_STEPS == 0
+    def has_divisor(self) -> bool:
+        """Whether the optimizer divides its steps by the size of the gradients, and so magnifies a tiny one."""
+        return self._divisor is not None
 
     @staticmethod
-    def _see_zeros(gradients: Mapping[Response, Tensor]) -> None:
-        reals = [torch.view_as_real(each.resolve_conj()) if each.is_complex() else each for each in gradients.values()]
-        found, masks = [torch.empty_like(real, dtype=torch.bool) for real in reals], []
-        for response, new in zip(gradients, found, strict=True):
-            if response.has_gradient is None:
-                response.has_gradient = torch.zeros_like(new)
-            masks.append(response.has_gradient.view(torch.uint8))
-        torch._foreach_copy_(found, reals)
-        # A logical or. torch has none for lists, and adding booleans is slow on the CPU.
-        torch._foreach_maximum_(masks, [new.view(torch.uint8) for new in found])
+    def see_gradients(responses: Sequence[Response], gradients: Sequence[Tensor], loss_scale: Tensor | None) -> None:
+        """Record the sizes of dense gradients of one device and dtype, which have not been corrected yet."""
+        pairs = zip(responses, gradients, strict=True)
+        if due := {each: gradient for each, gradient in pairs if each._size is None or each._steps % _SIZE_STEPS == 0}:
+            Response._see_sizes(due, loss_scale)
 
     @staticmethod
     def _see_sizes(gradients: Mapping[Response, Tensor], loss_scale: Tensor | None) -> None:
@@ -114,18 +111,17 @@ class Response:
         for response, size in zip(gradients, torch.maximum(sizes, _SIZE_DECAY * torch.stack(earlier)), strict=True):
             response._size = size
 
-    def see_step(
-        self, optimizer: Optimizer, group: Mapping[str, Any], parameter: Tensor, profile: OptimizerProfile
-    ) -> None:
-        """Record the step that an optimizer is about to take."""
-        self.idle_steps = 0 if parameter.grad is not None else self.idle_steps + 1
+    def see_step(self, parameter: Tensor, state: Mapping[str, Any], step: GroupStep) -> None:
+        """Record the step that an optimizer with this `state` of the parameter is about to take."""
+        has_gradient = parameter.grad is not None
+        self.idle_steps = 0 if has_gradient else self.idle_steps + 1
         self._seen_steps += 1
-        self.frequency += ((not self.idle_steps) - self.frequency) / min(self._seen_steps, _FREQUENCY_STEPS)
-        state = getattr(optimizer, "state", {}).get(parameter, {})
-        rate, divisor = group.get("lr"), _divisor_in(state, parameter)
-        momentum = min(float(group.get("momentum") or 0.0), 0.999)
-        first_beta, second_beta, *_ = (float(each or 0.0) for each in group.get("betas") or (momentum, 0.0))
-        gain = 1 / (1 - momentum)
+        self.frequency += (has_gradient - self.frequency) / min(self._seen_steps, _FREQUENCY_STEPS)
+        rate, profile, divisor = step.rate, step.profile, self._divisor
+        if state is not self._state or divisor not in state:
+            divisor = _divisor_in(state, parameter)
+        first_beta, second_beta = step.betas
+        gain = 1 / (1 - step.momentum)
         if rate is None or not (divisor or profile.step == "proportional"):
             if profile.state_names and not state:  # the first step has yet to make it
                 return
@@ -135,15 +131,19 @@ class Response:
         self._state, self._divisor = state, divisor
         self.lag_steps = first_beta / (1 - first_beta) + 1 / self.frequency - 1
         self._beta = second_beta if divisor in (*SECOND_MOMENTS, LOCAL_KEY) else 0.0
-        self._eps = eps if isinstance(eps := group.get("eps"), float) else 0.0
-        self.sign = -1 if group.get("maximize") else 1
-        self._batch_rate += gain * (1.0 if rate is None else float(rate))
-        self._steps += parameter.grad is not None
+        self._eps, self.sign = step.eps, step.sign
+        self._batch_rate += gain * (1.0 if rate is None else rate)
+        self._steps += has_gradient
 
-    def measure_step(self, parameter: Tensor, rate: float | Tensor | None) -> list[Callable[[], None]]:
+    @property
+    def is_measured(self) -> bool:
+        """Whether the optimizer's state does not tell the response, so that some steps must be measured."""
+        return self._divisor == _MEASURED
+
+    def measure_step(self, parameter: Tensor, rate: float | None) -> list[Callable[[], None]]:
         """Begin to measure a step whose gradient has been corrected, if that is due; returns what to call after it."""
-        is_due = self._divisor == _MEASURED and (self._measured is None or self._steps % _SIZE_STEPS == 0)
-        if not is_due or parameter.grad is None or not (unit := 1.0 if rate is None else float(rate)):
+        is_due = self._measured is None or self._steps % _SIZE_STEPS == 0
+        if not is_due or parameter.grad is None or not (unit := 1.0 if rate is None else rate):
             return []
         gradient_size, before = _root_mean_square(parameter.grad.to_dense()), parameter.detach().clone()
 
@@ -166,26 +166,35 @@ class Response:
         return self._rate > 0 and self._steps > 0 and (self._divisor != _MEASURED or self._measured is not None)
 
     @staticmethod
-    def write_blocks(pieces: Sequence[Piece]) -> None:
-        """Write the response of each block, times its piece's factor, to the piece's target."""
-        for bundle in bundles(pieces, Response._source, key=lambda piece: (piece.factor, piece.response._settings)):
-            first, counts = bundle[0], [len(piece.target) for piece in bundle]
-            values = first.response._of_blocks(bundle) * first.factor
-            if not isinstance(values, Tensor):
-                values = first.target.new_full((sum(counts),), values)
-            torch._foreach_copy_([piece.target for piece in bundle], values.split(counts))
+    def write_blocks(pieces: Sequence[Piece], biases: Tensor, targets: Tensor) -> None:
+        """Write the response of each block of the pieces, times its piece's factor.
 
-    @staticmethod
-    def _source(piece: Piece) -> Tensor:
-        """Return the largest tensor that is touched for a piece: the divisor in the optimizer's state, if any."""
-        divisor = piece.response._state.get(piece.response._divisor or "", piece.target)
-        source: Tensor = divisor["exp_avg_sq"] if isinstance(divisor, Mapping) else divisor
+        Args:
+            pieces: some of a span's pieces.
+            biases: the size of the correction in each block of the span. Where it is large, the response is smaller.
+            targets: gets the product for each block of the span.
+        """
+        sources = [piece.response._source for piece in pieces]
+        pairs = [(it, targets[it.rows] if its is None else its) for it, its in zip(pieces, sources, strict=True)]
+        for bundle in bundles(pairs, itemgetter(1), key=lambda pair: (pair[0].factor, pair[0].response._settings)):
+            alike, its_sources = zip(*bundle, strict=True)
+            owners, rows = _index_blocks(alike, targets.device)
+            values = alike[0].response._of_blocks(alike, its_sources, owners, biases[rows]) * alike[0].factor
+            if not isinstance(values, Tensor):
+                values = targets.new_full(rows.shape, values)
+            targets.index_copy_(0, rows, values.to(targets.dtype))
+
+    @property
+    def _source(self) -> Tensor | None:
+        """The divisor in the optimizer's state, if there is one."""
+        divisor = self._state.get(self._divisor or "")
+        source: Tensor | None = divisor["exp_avg_sq"] if divisor is not None and self._divisor == LOCAL_KEY else divisor
         return source
 
     @property
     def _settings(self) -> Hashable:
         """All that `_of_blocks` takes from this response for the others of its bundle too."""
-        step = None if isinstance(self._step, Tensor) else self._step
+        step = None if isinstance(step := self._step, Tensor) else step
         return self._rate, self._divisor, self._divisor in self._state, self._size is None, self._beta, self._eps, step
 
     @property
@@ -195,27 +204,32 @@ class Response:
         step = state.get("step", self._steps)
         return float(step) if isinstance(step, Tensor) and step.is_cpu else step
 
-    def _of_blocks(self, pieces: Sequence[Piece]) -> Tensor | float:
-        """Return the response of each block of pieces that share this one's settings, or one number for all."""
+    def _of_blocks(
+        self, pieces: Sequence[Piece], sources: Sequence[Tensor], owners: Tensor, biases: Tensor
+    ) -> Tensor | float:
+        """Return the response of each block of pieces that share this one's settings, or one number for all.
+
+        `sources` has the divisor of each piece. `owners` and `biases` have each block's piece and correction.
+        """
         if self._divisor is None or self._size is None:
             return self._rate
         if self._divisor not in (_MEASURED, *self._state):  # the program has cleared the state
             return math.inf
 
         def for_each_block(numbers: Iterable[Any]) -> Tensor:
-            return torch.cat([each.expand(len(piece.target)) for each, piece in zip(numbers, pieces, strict=True)])
+            return torch.stack([*numbers]).to(owners.device)[owners]
 
         rates: Tensor | float = self._rate
         if self._divisor == _MEASURED:
             measured: list[Any] = [piece.response._measured for piece in pieces]
-            divisors, step_sizes = map(for_each_block, torch.stack(measured).T)
+            divisors, step_sizes = for_each_block(measured).T.contiguous()
             rates = self._rate * step_sizes
         elif self._divisor == LOCAL_KEY:
-            means = torch._foreach_norm([*map(self._source, pieces)], 1)  # the moments are not negative
-            torch._foreach_div_(means, [self._source(piece).numel() for piece in pieces])
+            means = torch._foreach_norm([*sources], 1)  # the moments are not negative
+            torch._foreach_div_(means, [source.numel() for source in sources])
             divisors = for_each_block(means).sqrt_().to(self._size)
         else:
-            moments = [read_elements(self._source(piece), piece.elements) for piece in pieces]
+            moments = [read_elements(source, piece.elements) for source, piece in zip(sources, pieces, strict=True)]
             divisors = _block_means(moments, DIVISORS[self._divisor]).to(self._size.device)
         if isinstance(step := self._step, Tensor):
             step = for_each_block(piece.response._step for piece in pieces)
@@ -223,7 +237,6 @@ class Response:
         # A correction that swings raises the second moment. Without the limit that would make it swing ever more.
         sizes = for_each_block(piece.response._size for piece in pieces)
         divisors.clamp_(max=_MOST_DIVISOR * sizes).add_(self._eps)
-        biases = torch.cat([piece.biases for piece in pieces])
         return rates / torch.hypot(divisors, _BIAS_WEIGHT * biases).clamp_(max=_MOST_RISE * divisors)
 
     def state_dict(self) -> dict[str, Any]:
@@ -238,19 +251,26 @@ class Response:
         self._state = next(filter(None, states), {})
 
 
+def _index_blocks(pieces: Sequence[Piece], device: torch.device) -> tuple[Tensor, Tensor]:
+    """Return for each block of some pieces the place of its piece among them, and its own place in the span."""
+    starts, stops = np.array([(piece.rows.start, piece.rows.stop) for piece in pieces], np.int64).T
+    ends = (stops - starts).cumsum()
+    counts, shifts = upload(torch.from_numpy(np.stack([stops - starts, stops - ends])), device)
+    owners = torch.repeat_interleave(counts, output_size=int(ends[-1]))
+    return owners, torch.arange(len(owners), device=device).add_(shifts[owners])
+
+
 def _block_means(tensors: Sequence[Tensor], power: float) -> Tensor:
     """Return the mean of a power of the numbers in each block of flat tensors, each of which begins a new block."""
-    zeros, parts, ends, blocks = tensors[0].new_zeros(BLOCK), [], {}, 0
-    for tensor in tensors:
-        parts.append(tensor)
-        blocks += math.ceil(len(tensor) / BLOCK)
-        if tail := len(tensor) % BLOCK:
-            parts.append(zeros[tail:])
-            ends[blocks - 1] = BLOCK / tail
+    sizes, zeros = [tensor.numel() for tensor in tensors], tensors[0].new_zeros(BLOCK)
+    padding = {tail: [zeros[tail:]] if tail else [] for tail in {size % BLOCK for size in sizes}}
+    parts = [part for tensor, size in zip(tensors, sizes, strict=True) for part in (tensor, *padding[size % BLOCK])]
     means = torch.cat(parts).float().pow_(power).view(-1, BLOCK).mean(1)
-    if ends:  # their padding must not count
-        torch._foreach_mul_([means[block] for block in ends], [*ends.values()])
-    return means
+    # The padding of each tensor's last block must not count.
+    last_blocks = torch.tensor([*accumulate(divide_up(size, BLOCK) for size in sizes)], device=CPU) - 1
+    factors = torch.tensor([BLOCK / (size % BLOCK or BLOCK) for size in sizes], dtype=means.dtype, device=CPU)
+    last_blocks, factors = upload(last_blocks, means.device), upload(factors, means.device)
+    return means.index_copy_(0, last_blocks, means[last_blocks] * factors)
 
 
 def _root_mean_square(tensor: Tensor) -> Tensor:

@@ -99,12 +99,14 @@ class _Bundle:
         leads = [*compress(self.leads, is_stepping)]
         originals = [parameter.data for parameter in compress(self.parameters, is_stepping)]
         weights, starts = _laid_out_like(leads, originals), _laid_out_like(leads, starts)
-        if isinstance(kept, Tensor) or not kept:  # the fused operation takes only a positive number
+        # Within the fused operation the two factors cost no pass. But they round differently there, and seeded runs on
+        # a CPU keep their bits. It also takes only positive numbers.
+        is_cpu = self._flat.is_cpu
+        if isinstance(kept, Tensor) or not kept or (is_cpu and kept != 1):
             torch._foreach_mul_(leads, kept)
             kept = 1.0
+        fused_decay = 1.0 if is_cpu else decay
         self._clear_at_zeros(weights, starts, [*compress(self._masks, is_stepping)], is_torchs)
-        # Within the fused operation the decay costs no pass, but rounds differently, which seeded CPU runs must not.
-        fused_decay = 1.0 if self._flat.is_cpu else decay
         # With these settings, SGD's "gradient" is `start - x`, and its momentum buffer is the lead.
         torch._fused_sgd_(
             weights,
