@@ -116,6 +116,34 @@ def test_settling_applies_two_answers_that_do_not_fit_into_one_exchange(lab):
     assert one.swaps == other.swaps
 
 
+@pytest.mark.parametrize(("has_collectives", "least_share", "most_growth"), [(False, 0.8, 0.02), (True, 0.15, 0.3)])
+@simulated
+def test_with_rounds_a_gpu_fills_its_line_unless_that_holds_up_collectives(
+    lab, has_collectives, least_share, most_growth
+):
+    rounds.has_streams, step_seconds, nodes = lambda device: True, 0.1, []
+
+    def work():
+        module = torch.nn.ParameterList([torch.zeros(500_000)])
+        optimizer = torch.optim.SGD(module.parameters())
+        nodes.append(node := Node(module, [optimizer], compression="auto"))
+        while True:
+            kernel.sleep(step_seconds / 2)
+            if has_collectives:
+                node.engine.peers.collectives.gather_values("the loss", 0.0)  # its latency is a quarter of a step
+            kernel.sleep(step_seconds / 2)
+            optimizer.step()
+            node.step()
+
+    lab.torchrun(work, [lab.network.add(mbit=MBIT) for _ in range(2)])
+    lab.wait(8)
+    totals = nodes[0].engine.gossiper.totals
+    steps, sent_bytes = totals.steps, totals.bytes_sent
+    lab.wait(8)
+    assert 8e-6 * (totals.bytes_sent - sent_bytes) / 8 > least_share * MBIT
+    assert 8 / (totals.steps - steps) < (1 + most_growth) * step_seconds
+
+
 @simulated
 def test_max_mbit_applies_only_between_machines(lab):
     def work():

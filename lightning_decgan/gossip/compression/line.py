@@ -32,6 +32,7 @@ class Line(NamedTuple):
         every: the least number of batches from one exchange to the next.
         lead_seconds: on a GPU, how long before a batch's end the host needs the result. That margin is the same however
             many steps an exchange takes, so the rest of the time is filled as with streamed messages.
+        most_seconds: the longest that a message may be on the line.
     """
 
     bytes_a_second: float
@@ -40,6 +41,7 @@ class Line(NamedTuple):
     busy_seconds: float = 0.0
     every: int = 1
     lead_seconds: float = 0.0
+    most_seconds: float = math.inf
 
     def __str__(self) -> str:
         if math.isfinite(self.bytes_a_second):
@@ -70,7 +72,8 @@ class Line(NamedTuple):
             >>> [(line.steps, round(line.room_bytes)) for line in (Line(1.25e6, s, 0.1) for s in (0, 0.02, 0.05))]
             [(1, 100000), (1, 75000), (2, 137500)]
         """
-        return self.bytes_a_second * (self._fill * self.steps * self.step_seconds - self._idle_seconds)
+        seconds = self._fill * self.steps * self.step_seconds - self._idle_seconds
+        return self.bytes_a_second * min(seconds, self.most_seconds)
 
     def allowed_bytes(self, most_bytes_a_second: float) -> float:
         """Return the size of the largest message with which the average rate stays below a limit.

@@ -35,6 +35,7 @@ _LOG_RATIO = 3.0  # the message size is logged again when it has grown or shrunk
 _HOST_PART = 0.1  # the fraction of the steps that exchanges may take from a host that has no time to spare
 _HOST_BYTES_A_SECOND = 1.25e9  # the host copies each message several times, so no link counts as faster than this
 _MOST_INTERVAL_STEPS, _MOST_INTERVAL_SECONDS = 16, 0.5
+_LEAST_WINDOW = 0.15  # a message may take this fraction of a step, even if a collective must wait for it
 _WORTH_DOUBLING = 1.1  # the interval doubles if the line then carries this many times as much
 _STEADY, _IN_A_ROW = 5, 3  # the exchanges whose median cost chooses the interval, and those that shrink the messages
 _MOST_AGE = 20  # an interval that no worker asks for any more is forgotten at this age
@@ -92,6 +93,8 @@ class Budget:
         self._is_remote = deque[bool](maxlen=_MESSAGES)  # whether each recent message has left the machine
         self._clocks = deque[tuple[float, float]](maxlen=2 * _EXCHANGES)  # wall time and the training thread's CPU time
         self._pauses = deque[float](maxlen=_EXCHANGES)
+        self._began = 0.0  # when the last exchange has begun
+        self._windows = deque([math.inf], maxlen=_EXCHANGES)  # the time from each exchange to the next collective
         self._is_core_idle = False  # whether the training thread mostly waits, as it does for Apple's GPU
         self._logged_sizes: list[int] = []  # the last two message sizes that were logged, in bytes
         # Per neighbour, the exchanges since the bandwidth was measured; message sizes adapt with a delay.
@@ -113,6 +116,15 @@ class Budget:
         """Record the part of a step for which training has paused for gossip. Open swaps use the line meanwhile."""
         if self._device_bytes is None:  # a device would have gone on with its batch
             self._pauses.append(steps)
+
+    def begin_exchange(self) -> None:
+        """Note that the training thread starts an exchange."""
+        self._began = time.perf_counter()
+        self._windows.append(math.inf)
+
+    def see_collective(self) -> None:
+        """Note that the training thread has come to a collective, which waits for the exchange in flight."""
+        self._windows[-1] = min(self._windows[-1], time.perf_counter() - self._began)
 
     def count_post(self, codec: AutoCodec | None, is_ahead: bool = False) -> None:
         """Count a message that is about to be encoded, and its blocks."""
@@ -181,14 +193,17 @@ class Budget:
         """Return the part of a measured line that the codec's messages can use."""
         paused_part = min(statistics.median_low([*self._pauses] or [0.0]) / self.every, _MOST_PART)
         rate = (1 + paused_part) * self.codec_part * line.bytes_a_second / self._rounds
-        lead_seconds = 0.0
         if self._device_bytes is not None:
             rate = min(rate, _HOST_BYTES_A_SECOND)
-            lead_seconds = LEAD_PART * self.step_seconds
         if not self.has_rounds:
             return line._replace(bytes_a_second=rate, latency_seconds=0.0, busy_seconds=0.0)
-        latency_seconds = self._rounds * line.latency_seconds
-        return line._replace(bytes_a_second=rate, latency_seconds=latency_seconds, lead_seconds=lead_seconds)
+        line = line._replace(bytes_a_second=rate, latency_seconds=self._rounds * line.latency_seconds)
+        if self._device_bytes is None:
+            return line
+        # If a collective follows most exchanges, the device stands still for as long as a message takes beyond it.
+        free_seconds = statistics.median_high([*self._windows]) - line.latency_seconds - line.busy_seconds
+        most_seconds = max(free_seconds, _LEAST_WINDOW * self.step_seconds)
+        return line._replace(lead_seconds=LEAD_PART * self.step_seconds, most_seconds=most_seconds)
 
     def _blocks_on_cpu(self, cost: _Cost) -> float:
         """Return how many blocks of one link a CPU can process without holding up the training."""

@@ -252,6 +252,7 @@ class Gossiper:
         budget.step_seconds = self.emulated_step_seconds or self._timer.seconds
         budget.spare_seconds = self._timer.spare_seconds
         budget.every, budget.may_span = self.every, self.overlap
+        budget.begin_exchange()
         self.exchange.prepare(self.number, has_snapshot)
         self._in_flight = self._thread.submit(self.exchange.run, self.number, self.totals.steps, self.tamper)
         self.number += 1
@@ -264,6 +265,7 @@ class Gossiper:
 
     def pause(self) -> int:
         """Wait for the exchange in flight before a collective; returns the number of the next exchange."""
+        self.exchange.budget.see_collective()
         self.wait()
         return self.number
 
