@@ -11,7 +11,7 @@ The photographs are those of `photographs.py`, and CIFAR-10. The judge needs the
 - `sagan`: the same for SAGAN at 128 pixels with the batch of one of its eight workers, on the flowers, without classes.
 - `pictures`: a folder's defaults, ended 90 seconds after the command. The start and the run's own scores count. The
   score is the Frechet distance between 1,000 samples and all real images, on DINOv2-small's features at 70 pixels.
-  Then `decgan evaluate --memorization` looks for copies of training images.
+  Then `decgan evaluate --memorization` looks for copies of training images. The flowers are drawn in float32 too.
 - `presets`: the same at 32, 64 and 128 pixels, for other optimizers, learning rates and batches. It takes many hours.
 - `paper`: the sweeps of docs/sweeps.md for the paper's three methods and our defaults, with the residual WGAN-GP.
 - `homes`: one machine, and four and sixteen homes with DDP and with gossip, on the spectral residual GAN. Like `paper`,
@@ -25,6 +25,7 @@ import functools
 import itertools
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -60,14 +61,14 @@ STUDIES = "steps", "sagan", "pictures", "presets", "paper", "homes"
 _SPECTRAL = "data=cifar10 data.root={cifar} model=resnet_spectral loss=hinge optim=osoap num_classes=10 lr=5e-4"
 TIMED = {
     "flowers at 64 pixels, batch 32": ("{flowers}", 420, 300),
-    "experiment=cifar10": ("experiment=cifar10 data.root={cifar} trainer=gpu_bf16", 420, 600),
+    "experiment=cifar10": ("experiment=cifar10 data.root={cifar} trainer=gpu", 420, 600),
     "resnet_spectral with SOAP, batch 64": (f"{_SPECTRAL} batch_size=64 trainer=gpu_bf16", 420, 180),
     "r3gan at 128 pixels, batch 8": ("{flowers} image_size=128", 20, 80),
     "sagan at 128 pixels, batch 32": (
         "data=image_folder data.root={flowers} image_size=128 model=sagan loss=hinge batch_size=32 lr=1e-4"
         " discriminator.lr=4e-4 trainer=gpu_bf16",
         20,
-        280,
+        200,
     ),
 }
 """The options of each timed run, its steps of warm-up, and its timed steps."""
@@ -96,7 +97,8 @@ def cases_of(study: str) -> list[Result]:
     if study == "sagan":
         return [{"study": study, "run": sagan, "form": "alone"}]
     if study == "pictures":
-        return [{"study": study, "run": data, "form": ""} for data in ("flowers", "mountains")]
+        runs = ("flowers", ""), ("mountains", ""), ("flowers", "trainer.precision=32")
+        return [{"study": study, "run": data, "form": form} for data, form in runs]
     if study == "presets":
         sizes = [("cifar", 32), *itertools.product(("flowers", "mountains"), (64, 128))]
         grid = itertools.product(sizes, ("osoap", "oadam"), (2e-4, 5e-4, 1e-3, 2e-3), (8, 16, 32, 64))
@@ -186,7 +188,7 @@ def draw_pictures(case: Result, folder: Path, options: argparse.Namespace) -> Re
     for snapshot in found["snapshots"]:
         pixels = torch.from_numpy(np.load(folder / f"{snapshot[0]}.npy"))
         snapshot.append(distance(root, pixels))
-    if case["study"] == "pictures":
+    if not case["form"]:
         grid = pixels[:72].unflatten(0, (-1, 12)).permute(0, 3, 1, 4, 2).flatten(2, 3).flatten(0, 1)
         Image.fromarray(grid.numpy()).save(options.output / f"{options.name}_{case['run']}.png")
         words = f"evaluate run/checkpoints/last.ckpt --memorization --json copies.json --device {DEVICE}".split()
@@ -219,6 +221,7 @@ def _row_of_steps(run: str, results: Sequence[Result]) -> list[str]:
     cells = [f"{by_form[form]['step_ms']:.1f}" if form in by_form else "" for form in FORMS]
     alone, beside = by_form.get("alone"), by_form.get("with a peer")
     cells.append(f"{beside['step_ms'] / alone['step_ms']:.2f}" if alone and beside else "")
+    cells.append(f"{beside['mbit']:.0f}" if beside else "")
     return [run, *cells, f"{alone['gigabytes']:.1f}" if alone else ""]
 
 
@@ -233,7 +236,7 @@ def tables(results: Sequence[Result]) -> str:
     """Return a table for each kind of result that there is."""
     timed = group([each for each in results if "step_ms" in each], "run")
     headings_and_rows = [
-        (["ms a step", *FORMS, "peer / alone", "GB"], [_row_of_steps(*each) for each in timed.items()]),
+        (["ms a step", *FORMS, "peer / alone", "Mbit/s sent", "GB"], [_row_of_steps(*each) for each in timed.items()]),
         (
             ["pictures", "first step, s", "steps", "DINOv2 score", "distance to training images / held-out ones'"],
             [_row_of_pictures(each) for each in results if "snapshots" in each],
@@ -253,7 +256,7 @@ def parse_options() -> argparse.Namespace:
     for data in ("flowers", "mountains", "cifar"):
         parser.add_argument(f"--{data}", type=_absolute, required=True, help="their folder")
     parser.add_argument("--studies", nargs="+", choices=STUDIES, default=STUDIES[:3])
-    parser.add_argument("--only", default="", help="measure only the cases whose name holds this text")
+    parser.add_argument("--only", default="", help="measure only the cases whose name matches this regular expression")
     parser.add_argument("--seconds", type=float, default=90, help="of a run that draws pictures")
     parser.add_argument("--samples", type=int, default=1000, help="of a score; at least 100")
     parser.add_argument("--most-steps", type=int, default=1000, help="of a warm-up, and of a timing")
@@ -267,7 +270,8 @@ def main() -> None:
     """Measure, and write the tables and the pictures."""
     options = parse_options()
     options.output.mkdir(parents=True, exist_ok=True)
-    cases = [case for study in options.studies for case in cases_of(study) if options.only in " ".join(case.values())]
+    cases = [case for study in options.studies for case in cases_of(study)]
+    cases = [case for case in cases if re.search(options.only, " ".join(case.values()))]
     together = options.together if all(case["run"] in TIMED for case in cases) else 1
     results = measure_all(cases, functools.partial(measure, options=options), options, "options", together=together)
     write_report(tables(results), options)

@@ -16,6 +16,7 @@ from lightning_decgan.callbacks.sample_grid import undisturbed
 from lightning_decgan.peers.protocols.swaps import Swaps
 
 FOUND = "found.json"
+_PACE = "pace"
 _SAMPLES_AT_A_TIME = 100
 
 
@@ -27,8 +28,9 @@ def _clock(gan: Any) -> float:
 
 
 class TimeSteps(Callback):
-    """Times `steps` batches after `warm_up` others, and ends the run. A second worker gossips, but trains nothing.
+    """Times `steps` batches after `warm_up` others, and ends the run. A second worker gossips, but sleeps in each step.
 
+    That worker's folder lies in the first one's.
     Several runs may start together. From its first batch on, each has the device to itself, by locking the file `turn`.
     """
 
@@ -42,12 +44,23 @@ class TimeSteps(Callback):
             self._lock = open(self._turn, "w")  # noqa: SIM115
             fcntl.flock(self._lock, fcntl.LOCK_SH)
         else:
-            gan.training_step = lambda *_: [optimizer.step() for optimizer in gan.optimizers()] and None
+            gan.training_step = lambda *_: self._sleep_and_step(gan)
+
+    def _sleep_and_step(self, gan: Any) -> None:
+        """Keep the pace of the first worker, which appends a byte to a file at the start of each batch."""
+        pace = Path("..", _PACE)
+        while not pace.exists() or pace.stat().st_size <= self._batches:
+            time.sleep(0.0005)
+        for optimizer in gan.optimizers():
+            optimizer.step()
 
     def on_train_batch_start(self, trainer: Trainer, *_: Any) -> None:
         if trainer.is_global_zero and not self._batches:
             fcntl.flock(self._lock, fcntl.LOCK_UN)
             fcntl.flock(self._lock, fcntl.LOCK_EX)
+            self._pace = open(_PACE, "wb", buffering=0)  # noqa: SIM115
+        if trainer.is_global_zero:
+            self._pace.write(b".")
 
     def on_train_batch_end(self, trainer: Trainer, gan: Any, *_: Any) -> None:
         self._batches += 1
