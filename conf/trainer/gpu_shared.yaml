@@ -6,6 +6,6 @@ defaults:
 trainer:
   accelerator: gpu
   devices: 1
-  benchmark: true
+  benchmark: false
 strategy:
   workers_per_device: ${workers}

@@ -207,8 +207,13 @@ def test_a_deterministic_run_does_not_let_cudnn_choose_by_time(is_deterministic,
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", "")  # Lightning sets it
     request.addfinalizer(lambda: torch.use_deterministic_algorithms(False))
-    words = ["trainer=gpu", "trainer.accelerator=cpu", f"+trainer.deterministic={is_deterministic}", "logger=none"]
-    make_run(compose([*words, "callbacks=none"], run_dir=tmp_path))
+    words = [
+        "trainer=gpu",
+        "trainer.accelerator=cpu",
+        "trainer.benchmark=true",
+        f"+trainer.deterministic={is_deterministic}",
+    ]
+    make_run(compose([*words, "logger=none", "callbacks=none"], run_dir=tmp_path))
     assert torch.backends.cudnn.benchmark is not is_deterministic
 
 
