@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,11 +19,13 @@ from lightning_decgan.gan.losses import LOSSES
 from lightning_decgan.gan.networks.pretrained import _NORMS, WIDTHS
 from lightning_decgan.gan.penalties import PENALTIES, LazyPenalty
 from lightning_decgan.optim import OptimisticSOAP
+from lightning_decgan.utils.temporary import changed
 from tests.replaying import replaying_on_the_cpu
 from tests.unit.networks import CHANNELS, DISCRIMINATORS, GENERATORS, LATENT_DIM
 
 CLASSES, BATCH_SIZE = 3, 4
 _DISCRIMINATORS = DISCRIMINATORS | {"patches": lambda classes: PatchDiscriminator(CHANNELS, 16, 4, classes)}
+_WEAK_GP = LazyPenalty("wgan_gp", 0.1)  # with the usual weight, SGD diverges
 
 NETWORKS = {
     "dcgan": {"networks": ("dcgan", "dcgan"), "classes": None},
@@ -32,15 +33,14 @@ NETWORKS = {
     "patches": {"networks": ("dcgan_modulated", "patches")},
     "r3gan": {"networks": ("r3gan", "r3gan"), "loss": "relativistic_pairing", "penalty": ["r1", "r2"]},
     "resnet": {"networks": ("resnet", "resnet")},
-    "resnet_layer": {"networks": ("resnet", "resnet_layer"), "loss": "wasserstein", "penalty": "wgan_gp"},
+    "resnet_layer": {"networks": ("resnet", "resnet_layer"), "loss": "wasserstein", "penalty": _WEAK_GP},
     "resnet_spectral": {"networks": ("resnet", "resnet_spectral")},
     "sagan": {"networks": ("sagan", "sagan")},
 }
 OPTIMIZERS = {
     **{name: {"optimizer": name} for name in ("OptimisticSGD", "OptimisticAdam", "Adam", "RMSprop")},
     **{name: {"optimizer": name, "schedule": "extragradient"} for name in ("ExtraSGD", "ExtraAdam")},
-    # With the default `eps`, SOAP lets rounding errors grow in directions that have no gradient.
-    "OptimisticSOAP": {"optimizer": partial(OptimisticSOAP, eps=1e-3, refresh_every_steps=8)},
+    "OptimisticSOAP": {"optimizer": partial(OptimisticSOAP, refresh_every_steps=8)},
 }
 EVERYTHING = {
     "penalty": [LazyPenalty("r1", 1.0, 2), LazyPenalty("dragan", 1.0, 4)],
@@ -143,7 +143,8 @@ def fit(
     quiet = {"enable_progress_bar": False, "enable_model_summary": False}
     trainer = Trainer(accelerator=accelerator, callbacks=[record, *callbacks], **usual | quiet | arguments)
     shape = {name: getattr(gan.generator, name) for name in ("channels", "image_size")}
-    with replaying_on_the_cpu() if accelerator == "cpu" else nullcontext():
+    # SOAP's first bases depend on the last bit of a gradient, so cuDNN must not add in a random order.
+    with replaying_on_the_cpu() if accelerator == "cpu" else changed(torch.backends.cudnn, deterministic=True):
         trainer.fit(gan, Noise(**shape, partition=partition), ckpt_path=ckpt_path)
     losses = {f"{name} {step}": loss for step, each in enumerate(record.losses) for name, loss in each.items()}
     return trainer, {name: value.cpu() for name, value in (gan.state_dict() | losses).items()}
@@ -156,7 +157,7 @@ def assert_replayed(gan: DecentralizedGANModule, least: int) -> None:
 
 
 def assert_same_run(found: dict[str, Tensor], expected: dict[str, Tensor], accelerator: str) -> None:
-    """On a CPU the bits are the same. A GPU adds in any order, so its runs are compared in double precision."""
+    """On a CPU the bits are the same. A GPU may add in any order, so its runs are in double precision."""
     tolerance = 0.0 if accelerator == "cpu" else 1e-6
     torch.testing.assert_close(found, expected, rtol=tolerance, atol=tolerance / 100)
 
@@ -166,7 +167,7 @@ def precision_for(accelerator: str) -> Any:
 
 
 def compare(settings: dict[str, Any], accelerator: str, steps: int, strategy: dict[str, Any] | None = None) -> None:
-    """Assert that a run with graphs ends as one without, and that its second half was replayed."""
+    """Assert that a run with graphs ends as one without, and that passes were replayed."""
     settings, runs = dict(settings), []
     arguments = {"partition": settings.pop("partition", "iid"), "precision": precision_for(accelerator)}
     for cuda_graphs in (False, None):
@@ -176,7 +177,7 @@ def compare(settings: dict[str, Any], accelerator: str, steps: int, strategy: di
             arguments["strategy"] = DecentralizedGossipStrategy(**strategy, **sharing)
             arguments["devices"] = 1 if sharing else 2
         runs.append(fit(gan, accelerator, steps, **arguments)[1])
-    assert_replayed(gan, steps // 2)
+    assert_replayed(gan, steps // gan.generator_every_steps)  # more than the updates of the average
     assert_same_run(runs[1], runs[0], accelerator)
 
 
@@ -200,5 +201,5 @@ def compare_resumed(settings: dict[str, Any], accelerator: str, folder: Path) ->
         gan = make_gan(**settings, cuda_graphs=cuda_graphs)
         runs.append(fit(gan, accelerator, 20, ckpt_path=path, precision=precision)[1])
     assert gan.batches_seen == 20
-    assert_replayed(gan, 4)
+    assert_replayed(gan, 10 // gan.generator_every_steps)
     assert_same_run(runs[1], runs[0], accelerator)

@@ -8,7 +8,9 @@ their own kernels.
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Hashable
+from itertools import chain
 from typing import Any
 
 import torch
@@ -29,7 +31,8 @@ from lightning_decgan.utils.graphs import Graphs, can_capture
 MOST_CHANGES = 20
 """How often a fit may change the networks' settings or tensors. Each change costs new captures."""
 
-_NUMBERS_AND_TEXTS = {bool, int, float, str}
+_TABLES_OF_LAYERS = "_modules", "_parameters", "_buffers", *HOOKS_OF_LAYERS
+_hooks_of = operator.attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 _AROUND_BACKWARD = "on_before_backward", "on_after_backward"
 
 
@@ -45,7 +48,7 @@ class Capture:
         self._device: torch.device | None = None  # None outside of a fit that captures
         self._optimizers: list[Any] = []  # those that have been given graphs
         self._gradients: dict[Tensor, Tensor] = {}
-        self._settings: list[Any] = []
+        self._snapshot: _Snapshot | None = None
         self._changes = 0
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -70,14 +73,14 @@ class Capture:
             optimizer.graphs = None
         self.graphs.clear()
         self._device = None
-        self._optimizers, self._gradients, self._settings = [], {}, []
+        self._optimizers, self._gradients, self._snapshot = [], {}, None
 
     def follow_changes(self, gan: Any) -> None:
         """Drop the graphs if something that they have frozen is different now. Call this before each step."""
         if not self.is_active:
             self.close()
             return
-        if self._settings and _settings(gan) == self._settings:
+        if self._snapshot is not None and self._snapshot.holds(gan):
             return
         device = self._device
         self.close()
@@ -87,7 +90,7 @@ class Capture:
         elif obstacle := _obstacle(gan):
             self.graphs.give_up(obstacle)
         else:
-            self._device, self._settings = device, _settings(gan)
+            self._device, self._snapshot = device, _Snapshot(gan)
             self._optimizers = [each for each in gan.trainer.optimizers if hasattr(each, "graphs")]
             for optimizer in self._optimizers:
                 optimizer.graphs = Graphs(f"the step of {type(optimizer).__name__}")
@@ -133,33 +136,38 @@ class Capture:
         return [(parameter, fixed.get(parameter)) for group in groups for parameter in group["params"]]
 
 
-def _settings(gan: Any) -> list[Any]:
-    """Return what the graphs freeze and a program may change between two steps. This runs in every step."""
-    optimizers = gan.trainer.optimizers
-    settings = [gan.joint, gan.relative, gan.schedule, gan._undone_sigmoids, gan.loss, gan.augment, *gan._penalties]
-    settings += [*optimizers, *(len(group["params"]) for each in optimizers for group in each.param_groups)]
-    settings += [len(getattr(torch_module, f"_global{name}")) for name in HOOKS_OF_LAYERS]
-    for part in (gan.loss, gan.augment):
-        settings += [value for value in getattr(part, "__dict__", {}).values() if type(value) in _NUMBERS_AND_TEXTS]
-    layers = [*gan.children()]
-    for layer in layers:  # this list grows, which is several times as fast as `modules()` and `parameters()`
-        attributes = vars(layer)
-        layers += filter(_is_given, attributes["_modules"].values())
-        settings.append(layer)
-        settings += [value for value in attributes.values() if type(value) in _NUMBERS_AND_TEXTS]
-        settings += [_address(value) for value in attributes.values() if type(value) is Tensor]
-        settings += [len(attributes[name]) for name in HOOKS_OF_LAYERS]
-        for tensor in filter(_is_given, (*attributes["_parameters"].values(), *attributes["_buffers"].values())):
-            settings += _address(tensor), tensor.requires_grad, len(tensor._backward_hooks or ())
-    return settings
+class _Snapshot:
+    """What the graphs freeze, and a program may change between two steps.
 
+    It is compared in every step, so it is kept in flat lists, which need no loop in Python.
+    """
 
-def _address(tensor: Tensor) -> int:
-    return tensor.data_ptr() if tensor.layout is torch.strided else id(tensor)
+    def __init__(self, gan: Any) -> None:
+        layers = [layer for layer in gan.modules() if layer is not gan]
+        self._tables = [vars(part) for part in (gan.loss, gan.augment, *layers) if hasattr(part, "__dict__")]
+        self._tables += [vars(layer)[name] for layer in (gan, *layers) for name in _TABLES_OF_LAYERS]
+        self._tables += [getattr(torch_module, f"_global{name}") for name in HOOKS_OF_LAYERS]
+        entries = [entry for table in self._tables for entry in table.values()]
+        self._tensors = [each for each in entries if isinstance(each, Tensor) and each.layout is torch.strided]
+        self._tables += [hooks for tensor in self._tensors for hooks in _hooks_of(tensor) if hooks is not None]
+        self._objects, self._numbers = self._read(gan)
 
+    def holds(self, gan: Any) -> bool:
+        """Whether the module is as it was."""
+        objects, numbers = self._read(gan)
+        return numbers == self._numbers and all(map(operator.is_, objects, self._objects))
 
-def _is_given(value: object) -> bool:
-    return value is not None
+    def _read(self, gan: Any) -> tuple[list[Any], list[Any]]:
+        """Return what must stay the same object, and what must stay equal."""
+        optimizers = gan.trainer.optimizers
+        objects = [gan.loss, gan.augment, *gan._penalties, *optimizers]
+        objects += chain.from_iterable(map(operator.methodcaller("values"), self._tables))
+        objects += chain.from_iterable(map(_hooks_of, self._tensors))
+        numbers = [len(objects), gan.joint, gan.relative, gan.schedule, gan._undone_sigmoids]
+        numbers += [len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups]
+        numbers += map(Tensor.data_ptr, self._tensors)
+        numbers += map(operator.attrgetter("requires_grad"), self._tensors)
+        return objects, numbers
 
 
 def _obstacle(gan: Any) -> str:

@@ -46,11 +46,11 @@ def precisely(change: Callable[[Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
 
 
 @torch.no_grad()
-def update_average(average: nn.Module, network: nn.Module, decay: float, with_statistics: bool = True) -> None:
+def update_average(average: nn.Module, network: nn.Module, decay: float | Tensor, with_statistics: bool = True) -> None:
     """``average = decay * average + (1 - decay) * value``, for parameters and the statistics of normalisation layers.
 
     Other buffers (counters, the singular vectors of spectral normalisation) are copied. Without ``with_statistics``
-    the statistics are left as they are.
+    the statistics are left as they are. In a CUDA graph, a ``decay`` that changes must be a tensor on the device.
 
     Source: Karras et al. 2018, "Progressive Growing of GANs" (arXiv:1710.10196), section A.1; Yazıcı et al. 2019,
     "The Unusual Effectiveness of Averaging in GAN Training" (arXiv:1806.04498).
@@ -66,7 +66,12 @@ def update_average(average: nn.Module, network: nn.Module, decay: float, with_st
         elif with_statistics:
             means.append(mean)
             values.append(buffer)
-    get_ema_multi_avg_fn(decay)(means, [value.to(mean.dtype) for mean, value in zip(means, values, strict=True)], 0)
+    values = [value.to(mean.dtype) for mean, value in zip(means, values, strict=True)]
+    if isinstance(decay, Tensor):
+        weights = {dtype: (1 - decay).to(dtype) for dtype in {mean.dtype for mean in means}}
+        torch._foreach_lerp_(means, values, [weights[mean.dtype] for mean in means])
+    else:
+        get_ema_multi_avg_fn(decay)(means, values, 0)
 
 
 def can_measure_statistics(network: nn.Module, decay: float) -> bool:

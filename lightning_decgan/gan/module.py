@@ -205,7 +205,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         keep_memory: bool = True,
         compile_networks: bool = False,
         mirror: bool = False,
-        cuda_graphs: bool | None = False,
+        cuda_graphs: bool | None = None,
     ) -> None:
         super().__init__()
         self.automatic_optimization = False
@@ -521,7 +521,12 @@ class DecentralizedGANModule(LightningModule, Objective):
         most = (1 + updates) / (10 + updates) if self.ema_warmup else 1.0
         decay = min(self.ema_decay, most) ** self._turns_since_average()
         measures = type(self).generate is Objective.generate and can_measure_statistics(self.generator, self.ema_decay)
-        update_average(self.ema_generator, self.generator, decay, with_statistics=not measures)
+        update = functools.partial(update_average, self.ema_generator, self.generator, with_statistics=not measures)
+        if self._capture.is_active:
+            on_device = torch.full((), decay, dtype=torch.float64, device=self.device)
+            self._capture.run(("average", measures), update, on_device)
+        else:
+            update(decay)
         if not measures or updates % MEASURE_EVERY:
             return
         if labels is not None and (more := self.more_labels(labels)) is not None:  # the mixture of the training

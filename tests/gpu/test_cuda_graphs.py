@@ -60,7 +60,7 @@ def test_so_does_an_average_that_measures_its_statistics() -> None:
         gan = make_gan(cuda_graphs=cuda_graphs)
         gan.batches_seen = 1000
         runs.append(fit(gan, "gpu", 1020, precision="64-true")[1])
-    assert gan._capture.graphs.replays == (20 - 2) + (5 - 2)
+    assert gan._capture.graphs.replays == 2 * (20 - 2) + (5 - 2)  # passes and averages, and statistics
     assert_same_run(runs[1], runs[0], "gpu")
 
 
@@ -71,7 +71,7 @@ def test_in_bfloat16_a_captured_run_stays_as_near_as_rounding_allows(name: str) 
         gan = make_gan(**NETWORKS[name], optimizer="SGD", cuda_graphs=cuda_graphs)
         fit(gan, "gpu", 10, precision=precision)
         if cuda_graphs is None:
-            assert_replayed(gan, 8)
+            assert_replayed(gan, 16)
         return torch.nn.utils.parameters_to_vector(gan.parameters()).detach()
 
     exact, ordinary = weights_after("32-true", False), weights_after("bf16-mixed", False)
@@ -91,7 +91,7 @@ def test_the_host_waits_for_nothing_in_a_replayed_step() -> None:
         fit(gan, "gpu", 40, ForbidWaits(), precision="bf16-mixed")
     finally:
         torch.cuda.set_sync_debug_mode("default")
-    assert_replayed(gan, 30)
+    assert_replayed(gan, 50)
 
 
 @pytest.mark.parametrize("groups", [None, 2])

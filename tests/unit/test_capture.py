@@ -49,7 +49,7 @@ def both_runs(steps, *callbacks, cuda_graphs=None, prepare=lambda gan: None, **s
 
 def test_an_old_average_measures_its_statistics_from_a_graph():
     gan = both_runs(1016, prepare=lambda gan: setattr(gan, "batches_seen", 1000))
-    assert gan._capture.graphs.replays == (16 - 2) + (4 - 2)
+    assert gan._capture.graphs.replays == 2 * (16 - 2) + (4 - 2)  # passes and averages, and statistics
 
 
 class Changing(Callback):
@@ -78,7 +78,7 @@ CHANGES = {
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_change_during_the_fit_is_captured_anew(name):
     gan = both_runs(8, Changing(CHANGES[name]), augment="color")
-    assert gan._capture.graphs.replays == 2 + 2
+    assert gan._capture.graphs.replays == 2 * (2 + 2)
 
 
 def test_a_hook_that_is_added_later_is_called(caplog):
@@ -117,7 +117,7 @@ class AfterBackward(Callback):
 
 
 def test_a_users_network_is_replayed_when_asked():
-    assert_replayed(both_runs(4, networks=(Own, "dcgan"), cuda_graphs=True), 2)
+    assert_replayed(both_runs(4, networks=(Own, "dcgan"), cuda_graphs=True), 4)
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_a_copy_that_is_made_during_the_fit_has_no_graphs():
     copies = []
     gan = make_gan(cuda_graphs=None)
     fit(gan, "cpu", 6, Changing(lambda gan: copies.append(pickle.loads(pickle.dumps(gan._capture)))))
-    assert_replayed(gan, 4)
+    assert_replayed(gan, 8)
     assert not copies[0].is_active
     assert not gan._capture.is_active
 
