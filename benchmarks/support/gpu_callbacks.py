@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import json
+import os
 import time
 from pathlib import Path
 from typing import Any
@@ -13,11 +14,14 @@ import torch
 from lightning.pytorch import Callback, Trainer
 
 from lightning_decgan.callbacks.sample_grid import undisturbed
-from lightning_decgan.peers.protocols.swaps import Swaps
+from lightning_decgan.peers.transport import mesh
 
 FOUND = "found.json"
 _PACE = "pace"
 _SAMPLES_AT_A_TIME = 100
+
+if "NODE_RANK" in os.environ:  # the two workers stand for two machines, from before they meet
+    mesh.machine_name = lambda: f"machine {os.environ['NODE_RANK']}"
 
 
 def _clock(gan: Any) -> float:
@@ -39,7 +43,6 @@ class TimeSteps(Callback):
         self._batches = 0
 
     def setup(self, trainer: Trainer, gan: Any, stage: str) -> None:
-        Swaps.is_local = lambda *_: False  # the two workers stand for two machines
         if trainer.is_global_zero:
             self._lock = open(self._turn, "w")  # noqa: SIM115
             fcntl.flock(self._lock, fcntl.LOCK_SH)
