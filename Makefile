@@ -19,7 +19,8 @@ OLD_PYTHON := 3.12.3
 OLD_VENV := .venv-torch-$(OLD_TORCH)
 # The two tiers. Workers take the files in order, so the short ones come last and even out the end.
 QUICK := tests/core tests/unit lightning_decgan
-REST := tests $(QUICK:%=--ignore=%) --ignore=tests/fidelity --ignore=tests/versions/test_environments.py
+REST := tests $(QUICK:%=--ignore=%) --ignore=tests/fidelity \
+	--ignore=tests/versions/test_environments.py --ignore=tests/versions/test_hydra.py
 PYTEST_PARALLEL := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 ON_OLD_TORCH := tests/versions/test_lightning.py tests/core/test_groups.py tests/core/test_local_backend.py \
 	tests/cli/test_exit_codes.py tests/cli/test_topology.py::test_a_picture_tells_the_weights_and_the_rounds \
@@ -28,6 +29,10 @@ ON_OLD_TORCH := tests/versions/test_lightning.py tests/core/test_groups.py tests
 	tests/peers/test_collectives.py::test_collectives_are_those_of_torch_distributed \
 	tests/distributed/test_joining.py::test_whoever_joins_ends_the_epoch_of_a_stream_with_the_others \
 	tests/cli/test_export.py::test_an_exported_generator_draws_what_the_original_draws
+ON_NEW_HYDRA := tests/versions/test_hydra.py tests/cli/test_parse.py \
+	tests/cli/test_configs.py::test_what_cannot_be_used_is_said_in_one_line_that_names_the_place \
+	tests/cli/test_sweeps.py::test_an_interrupted_search_finishes_its_jobs_and_repeats_none \
+	tests/cli/test_takeover.py::test_the_workers_of_a_script_for_ddp_train_one_model_in_one_folder
 # A forked worker need not import torch again, but forking is safe only on Linux.
 START_METHOD := $(if $(filter Linux,$(shell uname)),fork,spawn)
 SEEDS ?= 0 50
@@ -37,7 +42,7 @@ export OMP_NUM_THREADS ?= 1
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: install install-old-torch demo test test-all test-rest test-fidelity test-old test-old-torch test-seeds
-.PHONY: test-environments coverage lint format reference docs wheel generator clean help
+.PHONY: test-environments test-new-hydra coverage lint format reference docs wheel generator clean help
 
 help:  ## what can be made
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 20
@@ -56,6 +61,11 @@ $(OVERLAYS)/fidelity/.ready: constraints.txt | $(READY)  # a torchvision that do
 $(OVERLAYS)/environments/.ready: pyproject.toml constraints.txt | $(READY)  # virtualenv 20 asks for an older filelock
 	rm -rf $(@D)
 	$(INSTALL) --no-deps --target $(@D) -c constraints.txt --group environments
+	touch $@
+
+$(OVERLAYS)/new-hydra/.ready: pyproject.toml | $(READY)
+	rm -rf $(@D)
+	$(INSTALL) --no-deps --target $(@D) --group new-hydra
 	touch $@
 
 $(OVERLAYS)/%/.ready: | $(READY)  # before 2.3 Lightning imports pkg_resources, which newer setuptools lack
@@ -89,7 +99,7 @@ generator: $(READY)  ## train the small generator that comes with the package an
 test: $(READY)  ## the quick tests, to run before a commit
 	$(PYTEST_PARALLEL) -n 2 $(QUICK)
 
-test-all: test test-rest test-fidelity test-old test-old-torch test-environments  ## every test, as CI runs them
+test-all: test test-rest test-fidelity test-old test-old-torch test-environments test-new-hydra  ## every test, as CI runs them
 
 test-rest: $(READY)  ## faults, launchers, commands, programs and stored files; a part of `make test-all`
 	$(PYTEST_PARALLEL) -n 4 $(REST)
@@ -109,6 +119,9 @@ test-old-torch: $(OLD_VENV)/.ready  ## whole runs on the oldest torch; a part of
 
 test-environments: $(OVERLAYS)/environments/.ready  ## the wheel under uv and virtualenv; a part of `make test-all`
 	PYTHONPATH=$(CURDIR)/$(OVERLAYS)/environments:$(CURDIR) $(BIN)/python -m pytest tests/versions/test_environments.py
+
+test-new-hydra: $(OVERLAYS)/new-hydra/.ready  ## commands, sweeps and a script under Hydra 1.4; a part of `make test-all`
+	PYTHONPATH=$(CURDIR)/$(OVERLAYS)/new-hydra:$(CURDIR) $(BIN)/python -m pytest $(ON_NEW_HYDRA)
 
 test-seeds: $(READY)  ## look for faults with seeds that the tests do not run: make test-seeds SEEDS="50 100"
 	SEEDS="$(SEEDS)" $(PYTEST_PARALLEL) -n 2 --timeout 0 tests/peers/test_members.py tests/peers/test_routers.py \

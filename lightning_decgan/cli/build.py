@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import logging
 import math
-import os
 import re
 import warnings
 from collections.abc import Iterator
@@ -20,7 +19,6 @@ from typing import Any
 
 import torch
 from hydra.errors import HydraException, InstantiationException
-from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import MissingMandatoryValue, OmegaConfBaseException
 from torch.nn import Module
@@ -41,6 +39,7 @@ from lightning_decgan.cli.changes import Changes
 from lightning_decgan.cli.contradictions import contradictions
 from lightning_decgan.cli.options import joining
 from lightning_decgan.cli.options.spelling import nearest
+from lightning_decgan.compat.hydra_api import instantiate
 from lightning_decgan.compat.lightning_api import (
     Checkpoint,
     LightningEnvironment,
@@ -62,6 +61,7 @@ from lightning_decgan.strategy import DecentralizedGossipStrategy
 from lightning_decgan.strategy.introspection.hooks import is_library
 from lightning_decgan.utils.errors import UsageError, as_usage_error, one_line
 from lightning_decgan.utils.files import import_from_here
+from lightning_decgan.utils.quiet import silence_warnings
 
 log = logging.getLogger(__name__)
 
@@ -178,7 +178,7 @@ def make(config: DictConfig, key: str, **arguments: Any) -> Any:
         hint = nearest(name, set(OmegaConf.select(config, group)) - {name}) if group else ""
         raise UsageError(f"{key} must say what to make by a _target_, found {section}{hint}")
     try:
-        return instantiate(section, _convert_="all", **arguments)
+        return instantiate(section, **arguments)
     except InstantiationException as error:
         cause = error.__cause__
         # Hydra wraps whatever a constructor raises; only a refusal of arguments is bad input
@@ -192,13 +192,6 @@ def make(config: DictConfig, key: str, **arguments: Any) -> Any:
         raise UsageError(f"{error.full_key} must be given: add {error.full_key}=... to the command") from error
     except OmegaConfBaseException as error:
         raise UsageError(f"{key}: {one_line(error)}") from error
-
-
-def silence_warnings(beginning: str) -> None:
-    """Leave out warnings that begin so, in this process and in the workers that it starts."""
-    beginning = re.split("[,:\n]", beginning.strip())[0]  # the first two separate the parts of the variable
-    warnings.filterwarnings("ignore", re.escape(beginning))
-    os.environ["PYTHONWARNINGS"] = ",".join(filter(None, [f"ignore:{beginning}", os.environ.get("PYTHONWARNINGS")]))
 
 
 @contextmanager

@@ -66,7 +66,9 @@ class Search(_impl.OptunaSweeperImpl):
         """Run the search. Optuna gets the options without the `++` that Hydra needs before them."""
         self._forced = {word[2:].partition("=")[0] for word in arguments if word.startswith("++")}
         words = [word.removeprefix("++") for word in arguments]
-        space, self._fixed = _impl.create_params_from_overrides([*self._parse_sweeper_params_config(), *words])
+        parsed = _impl.create_params_from_overrides([*self._parse_sweeper_params_config(), *words])
+        space, self._fixed = parsed[:2]
+        self._deletions = parsed[2] if len(parsed) > 2 else []  # from Hydra 1.4 on, options such as `~callbacks.x`
         self._space = _as_json({name: values for name, values in space.items() if name not in self._fixed})
         self._file = Path(self.sweep_dir, SEARCH)
         self._file.parent.mkdir(parents=True, exist_ok=True)  # the storage may be a file in it
@@ -99,7 +101,7 @@ class Search(_impl.OptunaSweeperImpl):
         while jobs := self._jobs[self.job_idx : self.job_idx + self.n_jobs]:
             for job in jobs:
                 _pass_over(study, job.as_trial())
-            overrides = [self._for_hydra(job.words(self._fixed)) for job in jobs]
+            overrides = [self._for_hydra([*job.words(self._fixed), *self._deletions]) for job in jobs]
             results = self.launcher.launch(overrides, initial_job_idx=self.job_idx)
             for job, result in zip(jobs, results, strict=True):
                 _tell(study, job, result.return_value)
@@ -107,14 +109,13 @@ class Search(_impl.OptunaSweeperImpl):
         self.n_trials -= len(self._jobs)
         return study
 
-    def _configure_trials(
-        self, trials: list[Trial], search_space_distributions: dict[str, BaseDistribution], fixed_params: dict[str, Any]
-    ) -> Sequence[Sequence[str]]:
+    def _configure_trials(self, trials: list[Trial], *options: Any) -> Sequence[Sequence[str]]:
         """Let Optuna choose the values of the next jobs, and write them down before the jobs begin."""
-        overrides = super()._configure_trials(trials, search_space_distributions, fixed_params)
+        overrides = super()._configure_trials(trials, *options)
         for trial in trials:
-            trial.set_system_attr(_JOB_ID, secrets.token_hex(8))
-            self._jobs.append(_Job(trial.params, _as_json(trial.distributions), trial.system_attrs))
+            trial.storage.set_trial_system_attr(trial._trial_id, _JOB_ID, secrets.token_hex(8))
+            notes = trial.storage.get_trial_system_attrs(trial._trial_id)
+            self._jobs.append(_Job(trial.params, _as_json(trial.distributions), notes))
         write_json_atomically(self._file, {"space": self._space, "jobs": [*map(asdict, self._jobs)]})
         return [*map(self._for_hydra, overrides)]
 

@@ -28,6 +28,7 @@ from lightning_decgan.cli.options.own_networks import drop_recipe_settings
 from lightning_decgan.cli.options.parse import CommandLine, quoted
 from lightning_decgan.cli.options.spelling import check_keys, drop_other_strategies_options
 from lightning_decgan.cli.options.stored_run import RESUMED, keep_stored_betas, register_resumed, trained_steps
+from lightning_decgan.compat.hydra_api import register_resolver
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.runs.folder import CONFIG, find_checkpoint, path_option
@@ -282,4 +283,4 @@ def _new_folder(path: str) -> str:
     raise AssertionError
 
 
-OmegaConf.register_new_resolver("new_folder", _new_folder, use_cache=True, replace=True)
+register_resolver("new_folder", _new_folder, use_cache=True)

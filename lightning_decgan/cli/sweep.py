@@ -20,6 +20,7 @@ from omegaconf import DictConfig, OmegaConf
 from lightning_decgan.cli.last_lines import explain_briefly
 from lightning_decgan.cli.options.parse import CommandLine, parse
 from lightning_decgan.cli.options.stored_run import trained_steps
+from lightning_decgan.compat.hydra_api import deletions_in_sweeps
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.runs.folder import CONFIG, JOB_ERROR, leaves, load_config, read_summary
 from lightning_decgan.utils.errors import UsageError, one_line
@@ -44,6 +45,7 @@ class SweepFolder(Callback):
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Hydra calls this in the command's own process, before the first job."""
         SweepFolder.path = Path(config.hydra.sweep.dir).absolute()
+        SweepFolder.until_end.enter_context(deletions_in_sweeps())
         if _is_search(config.hydra):
             from lightning_decgan.cli import search
 

@@ -3,7 +3,8 @@
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
 Python's code is not compared: `strategy/signals/requeue.py` wraps `Process.start`, `cli/commands/train.py` turns off a
-check of argparse, and `cli/comparing/protection.py` wraps `open`.
+check of argparse, and `cli/comparing/protection.py` wraps `open`. Nor is that of Hydra 1.4, whose partials
+`hydra_api.py` lets `decgan train` send to its workers.
 """
 
 from __future__ import annotations
@@ -98,6 +99,8 @@ PATCHES = {
     "lightning.pytorch:Trainer.__init__": "gives a script the strategy and the workers that are compared",
     "lightning.pytorch:Trainer.fit": "ends the script when it has trained",
     "torch:save": "leaves the user's files as they are",
+    # ---- only during a sweep, by compat/hydra_api.py ----
+    "hydra._internal.core_plugins.basic_sweeper:BasicSweeper.get_job_batch": "passes `~key` on as it was typed",
     # ---- only during a search with Optuna, by cli/search.py ----
     "hydra_plugins.hydra_optuna_sweeper._impl:OptunaSweeperImpl": "writes down the values of each job",
     "optuna:create_study": "finishes the jobs of an interrupted search, and gives the study their scores",

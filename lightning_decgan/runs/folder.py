@@ -15,6 +15,7 @@ import yaml  # type: ignore[import-untyped]
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from lightning_decgan.compat.hydra_api import register_resolver
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.errors import UsageError
 
@@ -172,7 +173,7 @@ def path_option(path: str | Path) -> str:
     return f"${{decgan_path:'{quote(os.fsencode(path))}'}}" if "${" in str(path) else str(path)
 
 
-OmegaConf.register_new_resolver("decgan_path", lambda text: Path(unquote(text, errors="surrogateescape")), replace=True)
+register_resolver("decgan_path", lambda text: Path(unquote(text, errors="surrogateescape")))
 
 
 def claim_folder(config: DictConfig, typed: Mapping[str, str] | None = None) -> Path:

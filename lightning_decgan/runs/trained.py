@@ -17,11 +17,11 @@ from typing import Any
 
 import torch
 import yaml  # type: ignore[import-untyped]
-from hydra.utils import instantiate
 from omegaconf import OmegaConf
 from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
+from lightning_decgan.compat.hydra_api import instantiate
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import ClassTable
@@ -183,7 +183,7 @@ def load_trained(run: str | Path, *, trust_targets: bool = False) -> TrainedMode
         import_from_here()
     try:
         manifest = shards.verify(path, content) or {"shards": []}
-        model = instantiate(OmegaConf.create(config["model"]), _convert_="all")
+        model = instantiate(OmegaConf.create(config["model"]))
         weights = content["state_dict"]
         if all(name.startswith("generator.") for name in weights):  # of `TrainedModel.without_training`
             model.generator.load_state_dict({name.removeprefix("generator."): value for name, value in weights.items()})

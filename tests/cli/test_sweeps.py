@@ -283,7 +283,8 @@ def test_an_interrupted_search_finishes_its_jobs_and_repeats_none(search, tmp_pa
     found = OmegaConf.load(tmp_path / "search" / "optimization_results.yaml")
     assert (found.best_params, found.best_value) == ({"lr": min(search.rates)}, min(search.rates))
     if has_storage:
-        assert [trial.value for trial in optuna.load_study("rates", storage).trials] == [first, second, finished, new]
+        study = optuna.load_study(study_name="rates", storage=storage)
+        assert [trial.value for trial in study.trials] == [first, second, finished, new]
     else:
         assert "same Optuna search, found one over other values of lr" in search("lr=interval(0.1, 0.2)").err
         assert "same Optuna search, found another run" in search(*words, "steps=5").err

@@ -52,5 +52,6 @@ def main(config):
 
 
 if __name__ == "__main__":
-    argparse.ArgumentParser._check_help = lambda *_: None  # Hydra 1.3 needs this from Python 3.14 on
+    if hydra.__version__.startswith("1.3."):  # it needs this from Python 3.14 on
+        argparse.ArgumentParser._check_help = lambda *_: None
     main()

@@ -190,8 +190,8 @@ def evaluate(arguments: argparse.Namespace, trained: TrainedModel) -> dict[str, 
 def _load_data(arguments: argparse.Namespace, trained: TrainedModel) -> ImageDataModule:
     """The data of a run, if it holds back the images that the run did."""
     from hydra.errors import HydraException
-    from hydra.utils import instantiate
 
+    from lightning_decgan.compat.hydra_api import instantiate
     from lightning_decgan.data import ImageDataModule
 
     options = dict(trained.config["data"])
@@ -203,7 +203,7 @@ def _load_data(arguments: argparse.Namespace, trained: TrainedModel) -> ImageDat
 
     def make(**more: Any) -> Any:
         try:
-            return instantiate(options | more, _convert_="all")
+            return instantiate(options | more)
         except HydraException as error:
             reason = one_line(error.__cause__ or error)
             raise UsageError(f"data: {reason}; --data-root says where it is on this machine") from error

@@ -34,6 +34,7 @@ from lightning_decgan.cli.options.conf_folder import config_dir
 from lightning_decgan.cli.options.parse import parse
 from lightning_decgan.cli.options.spelling import check_typed
 from lightning_decgan.cli.settle import Request, Settled, prepare, settle
+from lightning_decgan.compat.hydra_api import MIGRATION_WARNINGS, let_workers_receive_partials
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.exits import WORKERS_LOST
 from lightning_decgan.launch.invitation import is_open_run
@@ -43,6 +44,7 @@ from lightning_decgan.runs.folder import RESULTS, claim_folder, failed_jobs, hol
 from lightning_decgan.runs.race import Goal, races
 from lightning_decgan.runs.results_file import write_results
 from lightning_decgan.utils.errors import UsageError
+from lightning_decgan.utils.quiet import silence_warnings
 from lightning_decgan.utils.temporary import changed, restored_environment
 from lightning_decgan.utils.terminal import after_failure, log_detail
 
@@ -78,9 +80,8 @@ def main(argv: Sequence[str]) -> int:
         return jobs.run(config)
 
     sweep.SweepFolder.path = None
-    application = hydra.main(version_base="1.3", config_path=str(config_dir()), config_name=request.config_name)(job)
     try:
-        _run_hydra(application, [*request.flags, *request.overrides])
+        _run_hydra(job, request.config_name, [*request.flags, *request.overrides])
     except BaseException:  # a run that has failed or was interrupted has a page too
         with after_failure("writing the report"):
             jobs.write_page()
@@ -176,8 +177,8 @@ def _write_page(folders: Sequence[Path], sweep_folder: Path | None) -> list[Run]
     return runs
 
 
-def _run_hydra(application: Callable[[], Any], words: Sequence[str]) -> None:
-    """Runs a Hydra application with these words as its command line, and lets its errors reach the caller."""
+def _run_hydra(job: Callable[[DictConfig], Any], config_name: str, words: Sequence[str]) -> None:
+    """Runs a job as a Hydra application with these words as its command line, and lets its errors reach the caller."""
     with ExitStack() as changes:
         # Hydra reads its command line from sys.argv alone, and prints errors unless it is asked to raise them.
         changes.enter_context(changed(sys, argv=["decgan train", *words]))
@@ -186,10 +187,12 @@ def _run_hydra(application: Callable[[], Any], words: Sequence[str]) -> None:
         changes.enter_context(
             changed(logging, raiseExceptions=False)
         )  # or a full disk prints a traceback for each line
-        # From Python 3.14 on, argparse checks each help text when it is added, and one of Hydra's is not a string.
+        # From Python 3.14 on, argparse checks each help text when it is added, and one of Hydra 1.3 is no string.
         if hasattr(ArgumentParser, "_check_help"):
             changes.enter_context(changed(ArgumentParser, _check_help=lambda *_: None))
-        application()
+        for beginning in MIGRATION_WARNINGS:
+            silence_warnings(beginning)
+        hydra.main(version_base="1.3", config_path=str(config_dir()), config_name=config_name)(job)()
 
 
 def train(job: Settled, told: str = "") -> dict[str, Any] | None:
@@ -326,12 +329,11 @@ def _remove_unused(folder: Path) -> None:
 @contextmanager
 def _environment() -> Iterator[None]:
     """Sets the start method and the environment variables that workers inherit. The caller restores the variables."""
-    from lightning_decgan.cli.build import silence_warnings
-
     start_method = multiprocessing.get_start_method(allow_none=True)
     if start_method not in (None, "fork", "forkserver", "spawn"):
         # In a process of Hydra's joblib launcher it is "loky", which processes started from there have never heard of
         multiprocessing.set_start_method("spawn", force=True)
+    let_workers_receive_partials()
     silence_warnings("The dirpath has changed from")  # a resumed run has a new folder
     silence_warnings("GossipMonitor has nothing to show")  # it is among the default callbacks of every strategy
     quiet = "ignore::FutureWarning:lightning.pytorch.utilities._pytree"  # of Lightning about torch

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import sys
 import warnings
-from collections.abc import Callable
 from functools import cache, wraps
 from pathlib import Path
 from types import ModuleType
@@ -87,11 +86,11 @@ def _as_list(given: Any) -> list[Any]:
 
 def _make_strategy(job: Job, scripts_strategy: Any, workers_per_device: int) -> Any:
     """Make the job's preset. A gossip strategy of the script's own keeps its settings."""
-    import hydra
     from omegaconf import OmegaConf
 
     from lightning_decgan.cli.comparing.job import ALONE
     from lightning_decgan.cli.options.conf_folder import preset
+    from lightning_decgan.compat.hydra_api import instantiate
     from lightning_decgan.strategy import DecentralizedGossipStrategy
 
     if job.method == ALONE:
@@ -103,5 +102,4 @@ def _make_strategy(job: Job, scripts_strategy: Any, workers_per_device: int) -> 
     options = preset("strategy", job.method)
     # Values that link to the options of `decgan train` take the class's defaults.
     own = {key: options[key] for key in options if not OmegaConf.is_interpolation(options, str(key))}
-    make: Callable[..., Any] = hydra.utils.instantiate
-    return make(own, start_method="popen", workers_per_device=workers_per_device, _convert_="all")
+    return instantiate(own, start_method="popen", workers_per_device=workers_per_device)

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hydra.core.config_store import ConfigStore
 from omegaconf import OmegaConf
 
 from lightning_decgan.cli.arguments import usable_cores
@@ -31,6 +30,7 @@ from lightning_decgan.cli.options.recipe import (
 )
 from lightning_decgan.cli.options.spelling import nearest
 from lightning_decgan.cli.options.stored_run import optim_option, similar_model, stored_recipe
+from lightning_decgan.compat.hydra_api import store_config
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.runs.folder import holds_run, leaves, path_option
 from lightning_decgan.utils.errors import UsageError, one_line
@@ -290,7 +290,7 @@ def _register(root: Path, folder: Folder, options: dict[str, Any], fixed: _Fixed
             OmegaConf.update(values, name, option, force_add=True)
         elif name not in fixed.typed:
             defaults.append({f"override /{name}": option})
-    ConfigStore.instance().store(RECIPE, OmegaConf.merge({"defaults": defaults}, values), "experiment", "_global_")
+    store_config(RECIPE, OmegaConf.merge({"defaults": defaults}, values), group="experiment", package="_global_")
 
 
 def _describe(folder: Folder, options: Mapping[str, Any], fixed: _Fixed) -> list[str]:

@@ -8,12 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from hydra.core.config_store import ConfigStore
 from omegaconf import DictConfig, OmegaConf
 
 from lightning_decgan.cli.options.advice import Advice
 from lightning_decgan.cli.options.conf_folder import config_dir, defaults
 from lightning_decgan.cli.options.parse import CommandLine
+from lightning_decgan.compat.hydra_api import store_config
 from lightning_decgan.runs.folder import CONFIG, leaves, run_folder
 from lightning_decgan.runs.migration import read_options
 from lightning_decgan.utils.errors import UsageError
@@ -57,7 +57,7 @@ def register_resumed(checkpoint: str, line: CommandLine) -> list[str]:
             groups.append(name)
         elif (config_dir() / name).is_dir() or name.startswith(_NOT_TO_RESUME_WITH):
             raise _cannot_change(name, Advice.of(line.typed, checkpoint, config.data), checkpoint)
-    ConfigStore.instance().store(RESUMED, OmegaConf.merge({"defaults": ["_self_"], "hydra": defaults().hydra}, config))
+    store_config(RESUMED, OmegaConf.merge({"defaults": ["_self_"], "hydra": defaults().hydra}, config))
     return groups
 
 
