@@ -260,7 +260,7 @@ class Group:
                     run(backend, flattened(first), check)
                     continue
                 flat = first.new_empty(sum(map(Tensor.numel, bucket)))
-                views = _unflatten_dense_tensors(flat, bucket)  # type: ignore[no-untyped-call]
+                views = _unflatten_dense_tensors(flat, bucket)
                 # In one list with the others, a tensor with channels last would make a GPU copy each by itself.
                 lists = defaultdict[bool, list[tuple[Tensor, Tensor]]](list)
                 for view, tensor in zip(views, bucket, strict=True):
