@@ -32,7 +32,7 @@ from lightning_decgan.peers.protocols.collectives import Share, as_tensor
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.peers.transport.link import Lane
-from lightning_decgan.utils.checksum import checksum
+from lightning_decgan.utils.checksum import checksums
 
 _PERIOD_STEPS = 16
 _BYTES_IN_A_STEP = 1 << 15  # on average, for one buffer; a larger one gets a longer period
@@ -69,7 +69,7 @@ class Broadcasts:
         # A buffer that is still None counts too.
         registered = (id(each) for layer in self._module.modules() for each in layer._buffers.values())
         self._is_needed = not statistics(self._module).issuperset(registered)
-        self._checksums = {name: checksum(buffer) for name, buffer in self._buffers().items()}
+        self._checksums = checksums(self._buffers())
         self._last_step, self._last_sent_step = steps, 0
         if self._sites.compares_data and (names := self._undecided()):
             self._mesh.note(buffers=token_for(str([self._checksums[name] for name in names]))[:_MARK_DIGITS])
@@ -125,8 +125,8 @@ class Broadcasts:
 
     def _find_changed(self, buffers: Buffers) -> Buffers:
         """Return those of these buffers that the training has ever changed, and that may be sent."""
-        for name, buffer in buffers.items():
-            if (now := checksum(buffer)) != self._checksums.get(name):
+        for name, now in checksums(buffers).items():
+            if now != self._checksums.get(name):
                 self._checksums[name] = now
                 self._changes[name] += 1
         changed = {name: buffer for name, buffer in buffers.items() if self._changes[name]}
@@ -195,10 +195,12 @@ class Broadcasts:
     @torch.no_grad()
     def _load(self, received: Mapping[str, Tensor]) -> None:
         buffers, sharing = self._buffers() if received else {}, self._sites.sharing(self._module)
+        loaded = {}
         for name, value in received.items():
             if name in buffers and buffers[name].shape == value.shape and sharing.allows(name, buffers[name]):
                 buffers[name].data.copy_(value)  # a backward pass may still need the buffer
-                self._checksums[name] = checksum(buffers[name])
+                loaded[name] = buffers[name]
+        self._checksums |= checksums(loaded)
 
 
 def _refuse(finding: str, name: str) -> NoReturn:

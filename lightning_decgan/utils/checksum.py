@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+from collections import defaultdict
+from collections.abc import Mapping
 from functools import cache
 
 import numpy as np
@@ -13,6 +15,7 @@ from lightning_decgan.utils.casting import flattened
 
 _ROW = 1024
 _WORDS_AT_A_TIME = 1024 * _ROW  # limits the temporary memory on a GPU
+_SMALL_BYTES = 1 << 16
 _FACTORS = np.frombuffer(hashlib.shake_128(b"checksum").digest(8 * _ROW), "<i8") | 1
 
 
@@ -34,6 +37,19 @@ def checksum(tensor: Tensor) -> str:
     sums = [_sum_rows(table) for table in tables if table.numel()]
     content = torch.cat(sums).cpu().numpy().tobytes() if sums else b""
     return hashlib.sha256(len(words).to_bytes(8) + content).hexdigest()[:16]
+
+
+def checksums(tensors: Mapping[str, Tensor]) -> dict[str, str]:
+    """Return the `checksum` of each tensor. A GPU's small tensors are copied to the host together, with one wait."""
+    small = defaultdict[tuple[torch.device, torch.dtype], dict[str, Tensor]](dict)
+    for name, tensor in tensors.items():
+        if not tensor.is_cpu and tensor.nbytes <= _SMALL_BYTES:
+            small[tensor.device, tensor.dtype][name] = flattened(tensor)
+    on_host: dict[str, Tensor] = {}
+    for alike in small.values():
+        parts = torch.cat([*alike.values()]).cpu().split([len(flat) for flat in alike.values()])
+        on_host.update(zip(alike, parts, strict=True))
+    return {name: checksum(on_host.get(name, tensor)) for name, tensor in tensors.items()}
 
 
 def _sum_rows(table: Tensor) -> Tensor:

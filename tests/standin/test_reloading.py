@@ -4,6 +4,8 @@ import pytest
 import torch
 
 from lightning_decgan import Node
+from lightning_decgan.gossip.model.reloads import Reloads
+from lightning_decgan.utils.checksum import checksum, checksums
 from tests import standin
 from tests.distributed.workers import run_workers
 
@@ -29,7 +31,18 @@ def reload_on_the_device():
                 if step >= 10:
                     worst = worst.maximum((layer.weight.data - 1).abs().max())
             found.append((standin.waits() - waits, worst.item()))
+    check_several_dtypes(device)
     return found
+
+
+def check_several_dtypes(device):
+    """Tensors are read by dtype, but samples keep their order, as checkpoints have it, and checksums their values."""
+    tensors = [torch.randn(5).to(dtype) for dtype in (torch.bfloat16, torch.float32, torch.bfloat16, torch.float32)]
+    weights = [torch.nn.Parameter(tensor.to(device)) for tensor in tensors]
+    reloads = Reloads(lambda: weights)
+    reloads.begin_update()
+    assert reloads.state_dict()["samples"][0].equal(torch.cat(tensors))
+    assert [*checksums(dict(zip("abcd", weights, strict=True))).values()] == [*map(checksum, tensors)]
 
 
 def test_nothing_is_added_to_reloaded_weights_and_the_host_does_not_wait():

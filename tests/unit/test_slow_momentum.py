@@ -129,6 +129,33 @@ def test_a_weight_that_the_program_keeps_at_zero_stays_there(run):
     assert [one.step(0.0).item() for _ in range(3)] == [0, 0, 0]
 
 
+def test_a_weight_that_the_optimizer_sets_to_zero_stays_there(run):
+    class Proximal(torch.optim.Optimizer):
+        def __init__(self, weights, **settings):
+            super().__init__(weights, settings | {"momentum": 0.9})
+
+        @torch.no_grad()
+        def step(self, closure=None):
+            for group in self.param_groups:
+                for weight in group["params"]:
+                    weight.copy_(nn.functional.hardshrink(weight - group["lr"] * weight.grad.sign(), RATE / 10))
+
+    one = run(Proximal)
+    one.weight.data += 1.05 * RATE
+    assert one.is_slow
+    assert one.weight.item() == 0
+
+
+@pytest.mark.parametrize("view", [lambda values: values.T, lambda values: values[:, ::2]], ids=["transposed", "gaps"])
+def test_the_layout_of_a_weight_does_not_matter(run, view):
+    values = view(torch.rand(3, 4, dtype=torch.float64))
+    plain, odd = run(module=nn.ParameterList([values.contiguous()])), run(module=nn.ParameterList([values]))
+    for _ in range(3):
+        gradient = torch.randn(values.shape, dtype=torch.float64)
+        torch.testing.assert_close(odd.step(gradient), plain.step(gradient), rtol=0, atol=1e-10)
+    assert odd.is_slow
+
+
 def test_a_hook_after_the_step_has_the_last_word_on_the_weights(run):
     one = run()
     one.optimizers[0].register_step_post_hook(lambda *_: one.weight.data.clamp_(min=-0.1))
