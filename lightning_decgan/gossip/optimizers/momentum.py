@@ -64,7 +64,8 @@ class Momentum:
 
     def advance(self, steps: float, copies: Sequence[Copy]) -> list[Copy]:
         """Write where momentum takes the values in `steps` steps, and return the copies that have no prediction."""
-        unchanged, chunks = [], []
+        unchanged: list[Copy] = []
+        chunks: list[tuple[Tensor, ...]] = []  # a parameter, and equally long pieces of the four flat tensors
         for copy in copies:
             parameter = copy.tensor
             if not self._is_predicted(parameter) or self._updates(parameter, steps) <= _LEAST_UPDATES:
