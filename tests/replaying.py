@@ -81,6 +81,9 @@ class CpuRecorder:
     def warming_up(self) -> AbstractContextManager[None]:
         return nullcontext()
 
+    def has_room(self) -> bool:
+        return True
+
     def record(self, function: Callable[[], Any]) -> tuple[Callable[[], None], Any]:
         recording = _Recording()
         try:

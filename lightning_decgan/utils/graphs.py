@@ -23,6 +23,9 @@ WARM_UP_CALLS = 2
 MOST_GRAPHS = 32
 """Calls of further kinds run as ordinary code, so that batches of ever new shapes cannot fill the memory."""
 
+ROOM = 3
+"""A capture needs this many times the warm-up's memory to be free. Graphs keep theirs, which other work then lacks."""
+
 _log = logging.getLogger("lightning_decgan")
 _failed_graphs: list[torch.cuda.CUDAGraph] = []  # torch's allocators may still point to them
 
@@ -148,6 +151,9 @@ class Graphs:
         self, recorder: Recorder, kind: _Kind, function: Callable[..., Any], inputs: Iterable[Tensor | None]
     ) -> None:
         """Give a kind its graph, or give up. No kernel of the function runs."""
+        if not recorder.has_room():
+            self.give_up("the GPU has too little free memory")
+            return
         kind.inputs = [None if each is None else each.detach().clone() for each in inputs]
         before = RandomState.capture(torch.device("cpu"))
         try:
@@ -173,6 +179,7 @@ class Recorder:
     def __init__(self, device: torch.device) -> None:
         self._stream = torch.cuda.Stream(device)  # the default stream cannot be captured
         self._pool = torch.cuda.graph_pool_handle()
+        self._needed_bytes = 0  # the most that one call has reserved
 
     @staticmethod
     def serves(device: torch.device) -> bool:
@@ -183,16 +190,23 @@ class Recorder:
     def warming_up(self) -> Iterator[None]:
         """Run the block on the stream of the captures, in order with the work on the current stream."""
         current = torch.cuda.current_stream(self._stream.device)
+        reserved_bytes = torch.cuda.memory_reserved(current.device)
         self._stream.wait_stream(current)
         try:
             with torch.cuda.stream(self._stream), _without_autocast_cache():
                 yield
         finally:
             current.wait_stream(self._stream)
+        self._needed_bytes = max(self._needed_bytes, torch.cuda.memory_reserved(current.device) - reserved_bytes)
+
+    def has_room(self) -> bool:
+        """Free what the warm-up has left, as torch cannot during a capture. Return whether a graph has room then."""
+        torch.cuda.empty_cache()
+        free_bytes, _ = torch.cuda.mem_get_info(self._stream.device)
+        return free_bytes >= ROOM * self._needed_bytes
 
     def record[Result](self, function: Callable[[], Result]) -> tuple[Callable[[], None], Result]:
         """Capture a function's kernels. Return what replays them, and the result that each replay fills."""
-        torch.cuda.empty_cache()  # during a capture, torch cannot free what the warm-up has left
         graph = torch.cuda.CUDAGraph()
         with self.warming_up(), _without_garbage_collection():
             graph.capture_begin(self._pool, capture_error_mode="thread_local")

@@ -124,6 +124,18 @@ def test_after_a_capture_that_cuda_rejects_everything_still_works() -> None:
     compare({}, "gpu", steps=6)
 
 
+@pytest.mark.parametrize(("free_mebibytes", "replays"), [(512, 0), (1024, 2)])
+def test_a_graph_leaves_memory_for_other_work(
+    free_mebibytes: int, replays: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (free_mebibytes << 20, 0))
+    torch.cuda.empty_cache()
+    graphs = Graphs("the sum")
+    for _ in range(4):
+        assert graphs.run("", lambda: torch.ones(1 << 26, device=GPU).max(), device=GPU, uses=[]) == 1  # 256 MiB
+    assert graphs.replays == replays
+
+
 def test_another_thread_may_use_and_wait_for_its_own_stream_during_a_capture() -> None:
     graphs, total, sums = Graphs("the sum"), torch.zeros((), device=GPU), []
 

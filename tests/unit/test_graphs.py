@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.utils.graphs import MOST_GRAPHS, WARM_UP_CALLS, Graphs
-from tests.replaying import replaying_on_the_cpu
+from tests.replaying import CpuRecorder, replaying_on_the_cpu
 
 CPU = torch.device("cpu")
 
@@ -79,6 +79,14 @@ def test_random_numbers_of_the_host_are_never_frozen(graphs: Graphs) -> None:
     random.seed(0)
     assert found == pytest.approx([random.random() for _ in range(6)])
     assert "random numbers" in graphs.obstacle
+
+
+def test_without_room_nothing_is_captured(graphs: Graphs, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(CpuRecorder, "has_room", lambda _: False)
+    total = torch.zeros(())
+    for _ in range(4):
+        graphs.run("", lambda: total.add_(1), device=CPU, uses=[total])
+    assert (total, graphs.replays, graphs.obstacle) == (4, 0, "the GPU has too little free memory")
 
 
 def test_a_copy_has_no_graphs(graphs: Graphs) -> None:
