@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+import gan_on_a_gpu
 import learning
 import numpy as np
 import pytest
@@ -246,3 +247,16 @@ def test_theory_predicts_what_is_simulated(method: str, topology: str) -> None:
 
 def test_theory_writes_its_table(run: Any) -> None:
     assert len(run(theory.main, "--steps 20 --runs 2", "theory")) == len(theory.all_cases())
+
+
+# ---- the GAN on a GPU ----
+
+
+@pytest.mark.processes
+def test_a_step_of_decgan_train_is_timed(run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gan_on_a_gpu, "TIMED", {"digits": ("strategy=single logger=none", 2, 3), "sagan": ()})
+    monkeypatch.setattr(gan_on_a_gpu, "_WITHOUT_VALIDATIONS", "callbacks=none trainer.limit_val_batches=0")
+    words = f"--flowers . --mountains . --cifar . --runs {tmp_path} --studies steps --only alone"
+    (result,) = run(gan_on_a_gpu.main, words, "gan_on_a_gpu")
+    assert (result["run"], result["replays"], result["mbit"]) == ("digits", 0, 0)
+    assert result["step_ms"] > 0

@@ -220,7 +220,10 @@ def _has_bfloat16(given: Mapping[str, str]) -> bool:
 
     if "strategy.start_method" in given or not torch.version.cuda or not torch.cuda.is_available():
         return False
-    return all(torch.cuda.get_device_capability(gpu) >= (8, 0) for gpu in range(torch.cuda.device_count()))
+    try:
+        return all(torch.cuda.get_device_capability(gpu) >= (8, 0) for gpu in range(torch.cuda.device_count()))
+    except RuntimeError:  # the driver does not work, which the Trainer reports
+        return False
 
 
 def _numbers_in(given: Mapping[str, str]) -> dict[str, int]:
