@@ -32,7 +32,8 @@ _ONLY_UNIX = {
 
 
 def pretend(platform: str, libraries: str = "") -> None:
-    for name in ("asyncio", "ssl", "uuid", "tempfile", "filelock", "psutil", "importlib.metadata", *libraries.split()):
+    usual = "asyncio ssl uuid tempfile filelock psutil importlib.metadata multiprocessing"
+    for name in (*usual.split(), *libraries.split()):
         importlib.import_module(name)
     # Python's own ways on Linux need two of the names.
     shutil._win_path_needs_curdir = lambda *_: False  # it would ask Windows

@@ -176,8 +176,15 @@ class Crashes:
         """The run never goes back behind a checkpoint that it has saved. After its end, nobody is left to say so.
 
         A newcomer that is left alone goes on from its copy: it cannot know whether a dead machine will come back.
+        A worker that has loaded no checkpoint finds that out in its first batch, and ends there.
         """
-        batches = sorted(batch for climber in self.climbers for batch in climber.batches)
+        batches = []
+        for climber in self.climbers:
+            if climber.worker.said("It ends here rather than begin again"):
+                assert len(climber.batches) <= 1
+                assert not climber.saves
+            else:
+                batches += climber.batches
         lines = (line for climber in self.climbers for line in climber.worker.said("goes back from step"))
         copies = [int(re.search(r"to step (\d+)", line)[1]) for line in lines]
         for saved_at, step in (saved for climber in self.climbers for saved in climber.saves if saved[1] < STEPS):
