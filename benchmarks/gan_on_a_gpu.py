@@ -5,13 +5,13 @@
 The photographs are those of `photographs.py`, and CIFAR-10. The judge needs the extra `[hub]`. Every case is a command
 `decgan train ...`, and `--studies` chooses among these:
 
-- `steps`: the time of a step after the warm-up, without validations. It is measured with the defaults, with
-  `model.cuda_graphs=false`, and with a peer. The peer is a second machine on a line of 100 Mbit/s, which gossips on the
+- `steps`: the time of a step after the warm-up, without validations. It is measured without CUDA graphs, with
+  them, and with them and a peer. The peer is a second machine on a line of 100 Mbit/s, which gossips on the
   CPU and trains nothing, so that it never takes the GPU.
 - `sagan`: the same for SAGAN at 128 pixels with the batch of one of its eight workers, on the flowers, without classes.
-- `pictures`: a folder's defaults, ended 90 seconds after the command. The start and the run's own scores count. The
-  score is the Frechet distance between 1,000 samples and all real images, on DINOv2-small's features at 70 pixels.
-  Then `decgan evaluate --memorization` looks for copies of training images. The flowers are drawn in float32 too.
+- `pictures`: a folder's defaults with graphs, ended 90 seconds after the command. The start and the run's own scores
+  count. The score is the Frechet distance between 1,000 samples and all real images, on DINOv2-small's features at 70
+  pixels. Then `decgan evaluate --memorization` looks for copies. The flowers are drawn in bfloat16 too.
 - `presets`: the same at 32, 64 and 128 pixels, for other optimizers, learning rates and batches. It takes many hours.
 - `paper`: the sweeps of docs/sweeps.md for the paper's three methods and our defaults, with the residual WGAN-GP.
 - `homes`: one machine, and four and sixteen homes with DDP and with gossip, on the spectral residual GAN. Like `paper`,
@@ -73,9 +73,10 @@ TIMED = {
 }
 """The options of each timed run, its steps of warm-up, and its timed steps."""
 
-FORMS = {"without graphs": "workers=1 model.cuda_graphs=false", "alone": "workers=1", "with a peer": "workers=1"}
+_GRAPHS = "workers=1 model.cuda_graphs=true"
+FORMS = {"without graphs": "workers=1 model.cuda_graphs=false", "alone": _GRAPHS, "with a peer": _GRAPHS}
 _WITHOUT_VALIDATIONS = "callbacks=no_scores trainer.limit_val_batches=0 strategy.world_timeout=3600"
-_SHARED_GPU = "trainer=gpu_shared trainer.precision=bf16-mixed callbacks=resnet"
+_SHARED_GPU = "trainer=gpu_shared trainer.precision=bf16-mixed model.cuda_graphs=true callbacks=resnet"
 _PAPER = f"experiment=cifar10_wgan_gp data.root={{cifar}} {_SHARED_GPU} workers=16 batch_size=4 network=datacenter"
 _PAPER += " network.latency_ms=0.05,10 steps=10000 validate_every_steps=1000"
 _HOMES = f"{_SPECTRAL} {_SHARED_GPU} batch_size=16 network=home steps=8000 validate_every_steps=500"
@@ -97,7 +98,7 @@ def cases_of(study: str) -> list[Result]:
     if study == "sagan":
         return [{"study": study, "run": sagan, "form": "alone"}]
     if study == "pictures":
-        runs = ("flowers", ""), ("mountains", ""), ("flowers", "trainer.precision=32")
+        runs = ("flowers", ""), ("mountains", ""), ("flowers", "trainer.precision=bf16-mixed")
         return [{"study": study, "run": data, "form": form} for data, form in runs]
     if study == "presets":
         sizes = [("cifar", 32), *itertools.product(("flowers", "mountains"), (64, 128))]
@@ -181,7 +182,7 @@ def draw_pictures(case: Result, folder: Path, options: argparse.Namespace) -> Re
     """Return steps, seconds and score of each snapshot. Of the defaults, keep a picture and look for copies."""
     root = getattr(options, case["run"])
     seconds = [options.seconds * part / 3 for part in (1, 2, 3)]
-    words = ["train", str(root), *words_of(f"workers=1 {case['form']}", options)]
+    words = ["train", str(root), *words_of(f"{_GRAPHS} {case['form']}", options)]
     words += callback("TakeSnapshots", began=time.time(), seconds=seconds, samples=options.samples)
     finish(start(folder, words, DECGAN_CACHE_DIR=str(folder / "cache")), folder)  # as at a user's first command
     found = json.loads((folder / FOUND).read_text())

@@ -3,4 +3,4 @@ defaults:
   - cpu
 
 accelerator: gpu
-benchmark: false  # true lets cuDNN time its algorithms, which delays the first step by up to a minute
+benchmark: true  # cuDNN times its algorithms once, as all batches have one shape

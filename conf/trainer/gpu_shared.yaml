@@ -6,6 +6,6 @@ defaults:
 trainer:
   accelerator: gpu
   devices: 1
-  benchmark: false
+  benchmark: true
 strategy:
   workers_per_device: ${workers}

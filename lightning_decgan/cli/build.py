@@ -114,7 +114,7 @@ def make_run(
         logger=loggers or False,
         enable_progress_bar=any(isinstance(callback, ProgressBar) for callback in callbacks),
         enable_checkpointing=saves,
-        # cuDNN's fastest algorithm differs from run to run, and stored runs on GPUs ask for it.
+        # cuDNN's fastest algorithm differs from run to run, and the options for GPUs ask for it.
         **({"benchmark": False} if config.trainer.get("deterministic") else {}),
     )
     _declare_speed(config, trainer)

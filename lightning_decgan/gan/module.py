@@ -205,7 +205,7 @@ class DecentralizedGANModule(LightningModule, Objective):
         keep_memory: bool = True,
         compile_networks: bool = False,
         mirror: bool = False,
-        cuda_graphs: bool | None = None,
+        cuda_graphs: bool | None = False,
     ) -> None:
         super().__init__()
         self.automatic_optimization = False

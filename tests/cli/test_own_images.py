@@ -7,7 +7,6 @@ import sys
 
 import numpy as np
 import pytest
-import torch
 from hydra.core.config_store import ConfigStore
 from omegaconf import OmegaConf
 from PIL import Image
@@ -99,17 +98,6 @@ def test_on_a_gpu_larger_images_get_no_smaller_generator(classes, monkeypatch):
     configs = [compose([f"data={classes}", f"image_size={size}"]) for size in (64, 256)]
     small, large = (sum(each.numel() for each in make(config, "model.generator").parameters()) for config in configs)
     assert 5e6 < small < large
-
-
-@pytest.mark.parametrize(("capability", "precision"), [((7, 5), None), ((8, 0), "bf16-mixed")])
-def test_photographs_train_in_bfloat16_on_gpus_that_have_it(classes, resnet, monkeypatch, capability, precision):
-    for name, answer in {"device_count": 1, "is_available": True, "get_device_capability": capability}.items():
-        monkeypatch.setattr(torch.cuda, name, lambda *_, answer=answer: answer)
-    monkeypatch.setattr(torch.version, "cuda", "13.0")
-    words = [f"data={classes}", "model=projected"]
-    assert compose(words).trainer.get("precision") == precision
-    assert "precision" not in compose([*words, "trainer=cpu"]).trainer
-    assert "precision" not in compose([*words, "strategy.start_method=fork"]).trainer
 
 
 def test_a_run_on_a_gpu_may_end_sooner_unless_its_steps_were_typed_or_others_may_join(classes, monkeypatch):

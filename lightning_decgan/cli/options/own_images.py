@@ -214,18 +214,6 @@ def _count_gpus(given: Mapping[str, str]) -> int:
     return 0 if given.get("trainer") == "cpu" else torch.cuda.device_count() or int(torch.backends.mps.is_available())
 
 
-def _has_bfloat16(given: Mapping[str, str]) -> bool:
-    """Whether all GPUs compute in bfloat16. Workers that may be forked could not use them after this question."""
-    import torch
-
-    if "strategy.start_method" in given or not torch.version.cuda or not torch.cuda.is_available():
-        return False
-    try:
-        return all(torch.cuda.get_device_capability(gpu) >= (8, 0) for gpu in range(torch.cuda.device_count()))
-    except RuntimeError:  # the driver does not work, which the Trainer reports
-        return False
-
-
 def _numbers_in(given: Mapping[str, str]) -> dict[str, int]:
     return {name: int(given[name]) for name in _DECIDING if given.get(name, "").isdecimal()}
 
@@ -243,8 +231,6 @@ def _choose_options(folder: Folder, model: str, fixed: _Fixed) -> dict[str, Any]
         options = {name: option for name, option in options.items() if not name.startswith("model.penalty")}
     if fixed.callbacks in ("no_scores", "none", "early_stopping") or "steps" in given:
         options.pop("patience", None)
-    if "trainer.precision" in options and not _has_bfloat16(given):
-        del options["trainer.precision"]
     options |= fixed.required
     stored = {name: option for name, option in fixed.stored.items() if name != "num_classes" or not folder.classes}
     stored["steps"] = max(stored.get("steps", 0), options["steps"])  # a short trial goes on to the recipe's length

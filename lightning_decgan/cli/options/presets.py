@@ -59,7 +59,6 @@ _PROJECTED = _NARROW | {
 }
 # Its pictures get worse again when the rate nears zero.
 _SHORT_PROJECTED = _PROJECTED | {"lr_schedule": "linear_part", "validate_every_steps": 250}
-_FAST_PROJECTED = _PROJECTED | {"trainer.precision": "bf16-mixed", "validate_every_steps": 1000}
 _R1 = {"loss": "r1", "model.penalty_every_steps": 4}
 _R3GAN = {
     "loss": "relativistic_pairing",
@@ -75,7 +74,7 @@ _ANY = math.inf
 PRESETS = (
     #      model           device pixels optim lr      widths        batch             steps   options
     Preset("projected",    "cpu", _ANY,  SOAP, 2.5e-3, (24, 32),     8,                1900,   _SHORT_PROJECTED),
-    Preset("projected",    "gpu", _ANY,  SOAP, 1e-3,   (64, 32),     32,               20_000, _FAST_PROJECTED),
+    Preset("projected",    "gpu", _ANY,  SOAP, 1e-3,   (64, 32),     32,               20_000, _PROJECTED),
     Preset("patches",      "cpu", _ANY,  SOAP, 2.5e-3, (8, 8),       8,                8000,   _NARROW),
     Preset("patches",      "gpu", _ANY,  SOAP, 2.5e-3, (8, 8),       16,               20_000, _NARROW),
     Preset("dcgan_resize", "cpu", 32,    ADAM, 1e-3,   (16, 16),     8,                10_000, _HINGE),
