@@ -141,5 +141,6 @@ def go_on(config: DictConfig) -> dict[str, Any] | None:
 
 
 def _options(config: Any) -> dict[str, Any]:
-    """Return what a run was asked for, wherever it writes."""
-    return {key: value for key, value in leaves(OmegaConf.to_container(config)) if key != "run_dir"}
+    """Return what a run was asked to learn, wherever it writes. An option that is null counts as one that it lacks."""
+    options = leaves(OmegaConf.to_container(config))
+    return {key: value for key, value in options if value is not None and key not in ("run_dir", "trainer.benchmark")}

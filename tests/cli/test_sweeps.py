@@ -134,6 +134,9 @@ def test_a_sweep_that_was_interrupted_goes_on_in_its_folder(sweep, decgan, tmp_p
     shutil.copytree(sweep, tmp_path / "sweep")
     finished = tmp_path / "sweep" / "0"
     (tmp_path / "sweep" / "1" / "summary.json").unlink()
+    options = finished / "config.yaml"  # as a release without this option has written it
+    assert "patience: null\n" in options.read_text()
+    options.write_text(options.read_text().replace("patience: null\n", ""))
     before = {path: path.read_bytes() for path in finished.rglob("*") if path.is_file()}
     words = (*SHORT, "hydra.sweep.dir=sweep")
     ended = decgan(*command("topology=ring,complete", *words, "topology=ring"), cwd=tmp_path)
