@@ -15,7 +15,7 @@ import torch
 
 from lightning_decgan.cli.commands.sample_files import Classes, write_folder
 from lightning_decgan.data.folder.sources import open_source
-from lightning_decgan.data.folder.tables import read_tables
+from lightning_decgan.data.folder.tables import _jsonl_as_csv, read_tables
 from tests.pictures import classes_of, fill, read, write
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -307,6 +307,12 @@ def test_json_lines_with_a_key_for_each_image_are_refused_with_an_example(tmp_pa
     found, said = labels(tmp_path)
     assert found is None
     assert '{"file_name": "1.png", "label": "cat"}, found 300 different keys in 300 lines' in said
+
+
+def test_json_lines_keep_their_labels_beside_keys_that_only_one_line_has():
+    own_keys = [dict.fromkeys((f"tag {line} {n}" for n in range(3)), 1) for line in range(900)]
+    lines = ({"file_name": f"{line}.png", "label": "ab"[line % 2]} | keys for line, keys in enumerate(own_keys))
+    assert _jsonl_as_csv("\n".join(map(json.dumps, lines))).splitlines()[:2] == ['"file_name","label"', '"0.png","a"']
 
 
 def test_json_lines_may_mark_each_class_with_a_key_of_its_own(tmp_path):

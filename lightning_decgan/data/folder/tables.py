@@ -300,8 +300,10 @@ def _jsonl_as_csv(text: str) -> str:
         lines += 1
     keys = [*uses]
     if len(keys) * lines > _MOST_KEYS_FOR_EACH_VALUE * uses.total():  # nearly all cells would be empty
+        keys = [key for key in uses if _MOST_KEYS_FOR_EACH_VALUE * uses[key] > lines]
+    if uses and not keys:
         raise ValueError(
-            f'must have the same keys in its lines, as in {{"file_name": "1.png", "label": "cat"}}, found {len(keys):,}'
+            f'must have the same keys in its lines, as in {{"file_name": "1.png", "label": "cat"}}, found {len(uses):,}'
             f" different keys in {lines:,} lines"
         )
     table = io.StringIO()
