@@ -259,12 +259,12 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
 
     @override
     def process_dataloader(self, dataloader: DataLoader) -> DataLoader:
-        allow_default_device(dataloader)
         """Tell the other workers about the first loader, which is assumed to be the training loader.
 
         They get its size and perhaps hashes of some samples. From these they find out which workers have the same data,
         and how much weight each data set gets.
         """
+        allow_default_device(dataloader)
         if self._peers is not None and not self._has_published:
             is_compared = self.settings.data is None and not self.settings.mode.has_rounds
             Sites(self._peers, self.settings).publish(own_data.describe(dataloader, is_compared))
