@@ -21,7 +21,12 @@ from lightning_decgan.gossip.exchange.pauses import Pauses
 from lightning_decgan.gossip.exchange.rounds import is_exact_on_device, uses_fragments
 from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.model.layout import Layout, caches
-from lightning_decgan.gossip.model.memory import check_fits, check_fits_device, whole_model_bytes
+from lightning_decgan.gossip.model.memory import (
+    check_fits,
+    check_fits_device,
+    has_room_for_exact_swaps,
+    whole_model_bytes,
+)
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.optimizers.profile import is_known
@@ -133,12 +138,16 @@ class Exchanges:
 
     def _count_exact_swaps(self, vector: FlatVector) -> int:
         """Return how many exact swaps an exchange has as a rule, if the device does their arithmetic; otherwise 0."""
+        settings = self._settings
         topology, rounds = self._merge_rounds()
-        if not is_exact_on_device(vector, self._compression, rounds, self._settings.outer):
+        if not is_exact_on_device(vector, self._compression, rounds, settings.outer):
             return 0
-        if not self._settings.mode.has_rounds:
-            return min(max(self._peers.world.size - 1, 1), 2)  # it may answer one neighbour, and begin with another
-        return max(map(topology.degree, topology.members))
+        if settings.mode.has_rounds:
+            swaps = max(map(topology.degree, topology.members))
+        else:  # it may answer one neighbour, and begin with another
+            swaps = min(max(self._peers.world.size - 1, 1), 2)
+        may_correct = settings.corrects(has_sites=settings.data == "own" or settings.mode.is_open)
+        return swaps if has_room_for_exact_swaps(vector, swaps, may_correct) else 0
 
     def follow_group(self, on_machine: Sharers, on_device: Sharers) -> None:
         """Adapt to the groups, which have just been formed. A follower's exchange is empty, as it never swaps.
@@ -306,6 +315,7 @@ class Exchanges:
             "origin": self.origin,
             "count_swap": self._recorder.count_swap,
             "momentum": self._optimizers.momentum,
+            "has_device_room": self._count_exact_swaps(vector) > 0,
         }
         if not self._group.is_leader:  # with fragments it has no buffers
             arguments |= {"compression": Auto(), "rounds": 1, "outer": None}

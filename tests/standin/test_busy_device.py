@@ -288,7 +288,8 @@ def test_an_exchange_waits_once_each_way_and_its_launches_do_not_grow_with_the_t
         assert [waits for _, waits in many.values()] == [0, 0, 1, 1, 0]
 
 
-def swap_whole_snapshots():
+def swap_whole_snapshots(total_bytes=standin.TOTAL_BYTES):
+    standin.TOTAL_BYTES = total_bytes
     layer = nn.Linear(1000, 1000, bias=False).to(standin.load())
     with Node(layer, [torch.optim.SGD(layer.parameters())]) as node:
         standin.take_peak_bytes()
@@ -304,6 +305,11 @@ def test_exact_swaps_take_two_more_models_on_the_device():
     assert memory.device_bytes(4_000_000, has_fragments=False, exact_swaps=1) == 8_000_000
 
 
+def test_on_a_device_with_little_memory_they_take_one():
+    standin.build()
+    assert run_workers(2, swap_whole_snapshots, 100_000_000) == [pytest.approx(2, abs=0.01)] * 2
+
+
 def begin_on_a_small_device():
     layer = nn.Linear(1000, 1000, bias=False).to(standin.load())
     standin.TOTAL_BYTES = 18_000_000
@@ -315,8 +321,8 @@ def begin_on_a_small_device():
 def test_a_model_that_does_not_fit_is_refused_at_the_start_with_the_sum():
     standin.build()
     assert run_workers(2, begin_on_a_small_device)[0].startswith(
-        "this worker needs at least 0.028 GB of memory on standin:0 (0.004 GB for weights + 0.004 GB for gradients"
-        " + 0.008 GB for Adam's moments + 0.004 GB for slow momentum + 0.008 GB for gossip), and has 0.018 GB."
+        "this worker needs at least 0.024 GB of memory on standin:0 (0.004 GB for weights + 0.004 GB for gradients"
+        " + 0.008 GB for Adam's moments + 0.004 GB for slow momentum + 0.004 GB for gossip), and has 0.018 GB."
     )
 
 

@@ -72,6 +72,7 @@ class Exchange:
         origin: the weights that all workers began with, for the links of `Auto`.
         count_swap: is called for each swap with the neighbour, the fraction of the model, and the bytes sent.
         momentum: predicts the next updates, which fragments include (`forecast.py`).
+        has_device_room: whether a GPU has the memory for the arithmetic of exact swaps. Otherwise the CPU does it.
 
     Attributes:
         budget: limits the time and the bytes that `Auto` uses.
@@ -94,6 +95,7 @@ class Exchange:
         origin: Origin | None = None,
         count_swap: Callable[[int, float, int], None] = lambda *_: None,
         momentum: Momentum | None = None,
+        has_device_room: bool = True,
     ) -> None:
         self._count_swap = count_swap
         self._forecast = Forecast(momentum or Momentum())
@@ -113,7 +115,7 @@ class Exchange:
         if has_fragments:
             self._new_buffer = partial(Fragments, vector, self._recycler)
         self._exact = ExactMessages(vector, lambda size_bytes: cast("Swaps", messenger).new_payload(size_bytes))
-        self._is_exact_on_device = is_exact_on_device(vector, compression, rounds, outer)
+        self._is_exact_on_device = has_device_room and is_exact_on_device(vector, compression, rounds, outer)
         self.snapshot: Any = _NO_BUFFER
         self.increments: Any = _NO_BUFFER
         if self._is_exact_on_device:  # `prepare` takes the memory, so that a worker without neighbours needs none

@@ -20,6 +20,7 @@ from lightning_decgan.peers.transport import limits
 _FREE_BYTES = 256_000_000  # this much memory is not worth saving
 _LEAST_FRAGMENT_BYTES = 128 << 20  # so that a small model is swapped whole
 _WORK_BYTES = 128 << 20  # on a device, for the part of a fragment that is being rounded or unpacked
+_SPARE_PART = 1 / 32  # of a device's memory, which exact swaps may take beyond one model
 
 TRAINING_MODELS = 4
 """The model copies that training needs: weights, gradients and the two moments of Adam."""
@@ -77,6 +78,18 @@ def device_bytes(model_bytes: int, has_fragments: bool, exact_swaps: int = 0, is
     return models * model_bytes + min(model_bytes, DEVICE_PIECE_BYTES)
 
 
+def has_room_for_exact_swaps(vector: FlatVector, swaps: int, is_corrected: bool) -> bool:
+    """Whether a device can do the arithmetic of exact swaps without taking memory that the training may need."""
+    extra_bytes = device_bytes(vector.size_bytes, False, swaps, is_corrected) - vector.size_bytes
+    return extra_bytes <= _SPARE_PART * _total_bytes(vector.device)
+
+
+def _total_bytes(device: torch.device) -> float:
+    """Return the memory of a device; it is infinite if the device does not tell."""
+    mem_get_info = getattr(getattr(torch, device.type, None), "mem_get_info", None)
+    return math.inf if mem_get_info is None else mem_get_info(device)[1]
+
+
 def whole_model_bytes(modules: Sequence[Module], vector: FlatVector) -> int:
     """Return the size of a model with its frozen parameters and its buffers, and at least that of what gossips."""
     tensors = {tensor for module in modules for tensor in (*module.parameters(), *module.buffers())}
@@ -128,10 +141,7 @@ def check_fits_device(
     `has_fragments` and `exact_swaps` are the arguments of `device_bytes`.
     The keywords are those of `check_fits`, but `workers` and `gossiping` count only the workers that share this device.
     """
-    mem_get_info = getattr(getattr(torch, vector.device.type, None), "mem_get_info", None)
-    if mem_get_info is None:
-        return
-    _, total_bytes = mem_get_info(vector.device)
+    total_bytes = _total_bytes(vector.device)
     needs = _training_bytes(vector, optimizers, is_corrected, has_leads, gradients=1)
     gossip_bytes = device_bytes(vector.size_bytes, has_fragments, exact_swaps, is_corrected)
     may_compress = not has_fragments and gossiping != 0
