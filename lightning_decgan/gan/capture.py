@@ -1,9 +1,8 @@
 """Replays the forward and backward passes of a GAN from CUDA graphs.
 
-The passes are those of `step.py`, with one graph for each kind of step: who moves, and which penalties are due. They
-leave the gradients at fixed addresses. All that follows is ordinary code: a group's mean of the gradients, the sites'
-correction, clipping, Lightning's hooks around the optimizers, schedulers and gossip. This package's optimizers replay
-their own kernels.
+The passes are those of `step.py`, with one graph for each kind of step: who moves, and which penalties are due. All
+that follows is ordinary code: a group's mean of the gradients, the sites' correction, clipping, Lightning's hooks
+around the optimizers, schedulers and gossip. SOAP replays its own kernels.
 """
 
 from __future__ import annotations
@@ -119,10 +118,11 @@ class Capture:
         due = gan._due_penalties() if players.discriminator is not None else []
         key = *(optimizer is None for optimizer in players), *map(id, due)
         names, losses, gradients = self.run(key, passes, *batch)
+        # A program may keep a gradient or a loss, and the next replay overwrites the graph's own. So it gets copies.
+        copies = iter(torch._foreach_mul([gradient for _, gradient in gradients if gradient is not None], 1))
         for parameter, gradient in gradients:
-            if parameter.grad is not gradient:
-                parameter.grad = gradient
-        return dict(zip(names, losses.clone().unbind(), strict=True))  # the next replay overwrites the graph's own
+            parameter.grad = None if gradient is None else next(copies)
+        return dict(zip(names, losses.clone().unbind(), strict=True))
 
     def _take_gradients(self, objective: Tensor, players: Players) -> list[tuple[Tensor, Tensor | None]]:
         """Return each parameter of the players with its gradient. That is None where `backward` would leave it so."""

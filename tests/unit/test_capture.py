@@ -116,6 +116,22 @@ class AfterBackward(Callback):
         next(gan.generator.parameters()).grad.zero_()
 
 
+class KeepGradients(Callback):
+    def __init__(self):
+        self.kept = []
+
+    def on_before_optimizer_step(self, trainer, gan, optimizer):
+        self.kept.append(optimizer.param_groups[0]["params"][0].grad)
+
+
+def test_a_gradient_that_a_callback_keeps_is_not_overwritten():
+    ordinary, replayed = KeepGradients(), KeepGradients()
+    fit(make_gan(cuda_graphs=False), "cpu", 5, ordinary)
+    fit(gan := make_gan(cuda_graphs=True), "cpu", 5, replayed)
+    assert_replayed(gan, 6)
+    torch.testing.assert_close(replayed.kept, ordinary.kept, rtol=0, atol=0)
+
+
 def test_a_users_network_is_replayed_when_asked():
     assert_replayed(both_runs(4, networks=(Own, "dcgan"), cuda_graphs=True), 4)
 
