@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.processes, standin.needs_compiler]
 
 
 def train(device):
-    """Train weights of all layouts at a falling rate. One is pruned, and one often has no gradient."""
+    """Train weights of all layouts at a falling rate. One is pruned, also by a hook, and one often has no gradient."""
     torch.manual_seed(0)
     values = [torch.randn(shape).double().to(device) for shape in [(5,), (7,), (4, 3, 2, 2), (6, 4)]]
     weights = nn.ParameterList([*values[:2], values[2].to(memory_format=torch.channels_last), values[3][:, ::2]])
@@ -35,6 +35,8 @@ def train(device):
                 optimizer.state[weights[0]]["exp_avg"][:2].zero_()
             if step >= 10:
                 weights[0].grad[:2].zero_()
+            if step == 18:
+                optimizer.register_step_post_hook(lambda *_: weights[0].data[2].zero_())
             optimizer.step()
             optimizer.param_groups[0]["lr"] *= 0.95
     return torch.cat([weight.detach().cpu().flatten() for weight in weights]).tolist()
@@ -64,5 +66,5 @@ def test_a_device_gets_the_cpus_result_in_few_launches():
     standin.build()
     ((on_device, on_cpu, few, many),) = run_workers(1, train_and_count)
     assert on_device == pytest.approx(on_cpu, abs=1e-12)
-    assert on_device[:2] == [0, 0]
+    assert on_device[:3] == [0, 0, 0]
     assert few == many == (0, 10)

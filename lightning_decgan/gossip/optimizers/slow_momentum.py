@@ -31,6 +31,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.optimizer import _global_optimizer_post_hooks
 
 from lightning_decgan.gossip.optimizers.probe import is_third_party, with_inner
 from lightning_decgan.gossip.optimizers.profile import OptimizerProfile, profiles
@@ -68,6 +69,13 @@ def _is_suitable(group: Mapping[str, Any], profile: OptimizerProfile) -> bool:
     return all(each.dtype in (torch.float32, torch.float64) for each in group["params"] if each.requires_grad)
 
 
+def _is_only_torchs(optimizer: Optimizer) -> bool:
+    """Whether no code of the program runs within an optimizer's step, where it might prune or clamp the weights."""
+    hooks = *optimizer._optimizer_step_post_hooks.values(), *_global_optimizer_post_hooks.values()
+    are_ours = (getattr(hook, "__module__", "").startswith("lightning_decgan.") for hook in hooks)
+    return all(are_ours) and not is_third_party(optimizer)
+
+
 class _Bundle:
     """The leads of some parameters of one group, in one flat tensor. All have the same device and dtype.
 
@@ -93,7 +101,7 @@ class _Bundle:
     def _end_step(
         self, is_stepping: list[bool], starts: Tensors, kept: Any, share: float, decay: float, is_torchs: bool
     ) -> None:
-        """Do `v = kept * v + x - start`, `x += share * v` and `v *= decay`; `is_torchs` is said of the optimizer."""
+        """Do `v = kept * v + x - start`, `x += share * v` and `v *= decay`; `is_torchs` is said of the step."""
         if not starts:
             return
         leads = [*compress(self.leads, is_stepping)]
@@ -219,7 +227,7 @@ class SlowMomentum:
         kept = self._follow_rate(place, rate)
         share, decay = (1 - 1 / factor) / self.steps, 1 - 1 / (factor * self.steps)
         ends = [bundle.begin_step() for bundle in self._bundles[place]]
-        return partial(self._end_step, ends, kept, share, decay, not is_third_party(optimizer))
+        return partial(self._end_step, ends, kept, share, decay, _is_only_torchs(optimizer))
 
     @torch.compiler.disable
     def _end_step(self, ends: list[Callable[..., None]], *settings: Any) -> None:
