@@ -1,10 +1,11 @@
 """On a device, slow momentum takes shortcuts. They give the CPU's result, with no wait and in few launches."""
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 import torch
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
@@ -15,13 +16,16 @@ from tests.distributed.workers import run_workers
 pytestmark = [pytest.mark.processes, standin.needs_compiler]
 
 
-def train(device):
-    """Train weights of all layouts at a falling rate. One is pruned, also by a hook, and one often has no gradient."""
+def train(device, has_hook=False):
+    """Train weights of all layouts at a falling rate. One is pruned, and one often has no gradient."""
     torch.manual_seed(0)
     values = [torch.randn(shape).double().to(device) for shape in [(5,), (7,), (4, 3, 2, 2), (6, 4)]]
     weights = nn.ParameterList([*values[:2], values[2].to(memory_format=torch.channels_last), values[3][:, ::2]])
     optimizer = torch.optim.AdamW(weights, lr=0.01)
-    with closing(Optimizers(weights, lambda: [optimizer], LearningRateScale(None))) as watch:
+    hook = nullcontext()
+    if has_hook:
+        hook = register_optimizer_step_post_hook(lambda *_: weights[0].data[2].mul_(step < 19))
+    with closing(Optimizers(weights, lambda: [optimizer], LearningRateScale(None))) as watch, hook:
         watch.is_training, watch.scale.workers = True, 16
         for step in range(20):
             watch.choose_slow_momentum(None, 1)
@@ -35,8 +39,6 @@ def train(device):
                 optimizer.state[weights[0]]["exp_avg"][:2].zero_()
             if step >= 10:
                 weights[0].grad[:2].zero_()
-            if step == 18:
-                optimizer.register_step_post_hook(lambda *_: weights[0].data[2].zero_())
             optimizer.step()
             optimizer.param_groups[0]["lr"] *= 0.95
     return torch.cat([weight.detach().cpu().flatten() for weight in weights]).tolist()
@@ -59,12 +61,13 @@ def count(device, tensors):
 
 def train_and_count():
     device = standin.load()
-    return train(device), train("cpu"), count(device, 2), count(device, 40)
+    return train(device), train("cpu"), train(device, has_hook=True), count(device, 2), count(device, 40)
 
 
 def test_a_device_gets_the_cpus_result_in_few_launches():
     standin.build()
-    ((on_device, on_cpu, few, many),) = run_workers(1, train_and_count)
+    ((on_device, on_cpu, pruned_by_hook, few, many),) = run_workers(1, train_and_count)
     assert on_device == pytest.approx(on_cpu, abs=1e-12)
-    assert on_device[:3] == [0, 0, 0]
+    assert on_device[:2] == [0, 0]
+    assert pruned_by_hook[:3] == [0, 0, 0]
     assert few == many == (0, 10)

@@ -71,7 +71,7 @@ def _is_suitable(group: Mapping[str, Any], profile: OptimizerProfile) -> bool:
 
 def _is_only_torchs(optimizer: Optimizer) -> bool:
     """Whether no code of the program runs within an optimizer's step, where it might prune or clamp the weights."""
-    hooks = *optimizer._optimizer_step_post_hooks.values(), *_global_optimizer_post_hooks.values()
+    hooks = _global_optimizer_post_hooks.values()
     are_ours = (getattr(hook, "__module__", "").startswith("lightning_decgan.") for hook in hooks)
     return all(are_ours) and not is_third_party(optimizer)
 
