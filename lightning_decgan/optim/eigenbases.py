@@ -4,26 +4,24 @@ A tensor is rotated one side at a time. Each product takes the first side and ma
 for each side they are in their order again, and no product needs a transposed copy.
 
 On an accelerator, launching a product takes longer than computing it. So tensors of one shape are stacked there, and
-each product serves a whole stack. On a CPU, each tensor is a stack of its own.
+each product or decomposition serves a whole stack. On a CPU, each tensor is a stack of its own.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from itertools import chain, islice
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from lightning_decgan.utils.casting import convert
+
 type Matrices = Sequence[Tensor | None]
 """A square matrix for each side of a tensor; None for a side that is not rotated."""
 
-_NUMBERS_A_TASK = 128**2  # smaller matrices go to a thread in batches of this size
-_MOST_THREADS = 16
+_WITHOUT_EIGH = ("mps",)  # the CPU decomposes for these devices
 
 
 def sides_of(shape: Sequence[int]) -> tuple[int, ...]:
@@ -111,69 +109,33 @@ class Bases:
 
 
 def eigenbases(covariances: Sequence[Tensor]) -> list[Tensor | None]:
-    """Return the eigenvectors of each covariance as columns, or None if they cannot be found. The host waits.
-
-    The CPU decomposes for every device. A GPU's solver takes about as long for a matrix of this size as one core does,
-    and the cores can take several matrices at once.
-    """
-    if not covariances:
-        return []
-    like = covariances[0]
-    stacks = [*_alike(dict(enumerate(map(len, covariances))), covariances)]
-    stacks.sort(key=lambda members: -len(covariances[members[0]]))  # the longest tasks begin first
-    tasks: list[Tensor] = []
-    for members in stacks:
-        matrices = _normalized(torch.stack([covariances[member] for member in members])).cpu()
-        tasks += matrices.split(max(1, _NUMBERS_A_TASK // matrices[0].numel()))
-    results = _in_threads(_eigenvectors, tasks) if _is_accelerated(like) else map(_eigenvectors, tasks)
-    found = chain.from_iterable(results)
-
-    bases: dict[int, Tensor] = {}
-    for members in stacks:
-        pairs = zip(members, islice(found, len(members)), strict=True)
-        if solved := {member: vectors for member, vectors in pairs if vectors is not None}:
-            bases.update(zip(solved, torch.stack([*solved.values()]).to(like.device), strict=True))
-    return [bases.get(index) for index in range(len(covariances))]
+    """Return the eigenvectors of each covariance as columns, or None if they cannot be found. The host waits."""
+    bases: list[Tensor | None] = [None] * len(covariances)
+    for members in _alike(dict(enumerate(map(len, covariances))), covariances):
+        stack = _stack([covariances[member] for member in members])
+        numbers = torch.finfo(stack.dtype)
+        largest = stack.diagonal(0, -2, -1).amax(-1).clamp(min=numbers.tiny)
+        matrices = stack / largest[..., None, None]
+        matrices.diagonal(0, -2, -1).add_(numbers.eps)  # this changes no eigenvector, and helps with rows of zeros
+        if matrices.device.type in _WITHOUT_EIGH:
+            matrices = matrices.cpu()
+        found = _eigenvectors(matrices)
+        for member, matrix, vectors in zip(members, _unstack(matrices, members), found, strict=True):
+            if vectors is None:  # solvers for single precision can fail where many eigenvalues are nearly equal
+                (vectors,) = _eigenvectors(convert(matrix, "cpu", torch.float64))
+            bases[member] = None if vectors is None else vectors.to(stack.dtype).to(stack.device)
+    return bases
 
 
-def _normalized(covariances: Tensor) -> Tensor:
-    """Return a stack of matrices with the same eigenvectors, whose largest entries are about 1."""
-    numbers = torch.finfo(covariances.dtype)
-    largest = covariances.diagonal(0, 1, 2).amax(1).clamp(min=numbers.tiny)
-    matrices = covariances / largest[:, None, None]
-    matrices.diagonal(0, 1, 2).add_(numbers.eps)  # this helps solvers with rows of zeros
-    return matrices
-
-
-def _eigenvectors(matrices: Tensor) -> list[Tensor | None]:
-    """Return the eigenvectors of each matrix in a stack, with None where the solver fails."""
-    with suppress(torch.linalg.LinAlgError):
-        _, vectors = torch.linalg.eigh(matrices)
-        if math.isfinite(vectors.sum()):
-            return [*vectors]
-    if len(matrices) > 1:
-        return [vectors for matrix in matrices.split(1) for vectors in _eigenvectors(matrix)]
-    if matrices.dtype == torch.float64:
-        return [None]
-    # Solvers for single precision can fail where many eigenvalues are nearly equal.
-    return [None if each is None else each.to(matrices.dtype) for each in _eigenvectors(matrices.double())]
-
-
-def _in_threads[Result](function: Callable[[Tensor], Result], tasks: Sequence[Tensor]) -> list[Result]:
-    """Run tasks side by side on as many cores as torch may use, each task on one of them."""
-    threads = torch.get_num_threads()
-    if threads == 1:
-        return [*map(function, tasks)]
+def _eigenvectors(matrices: Tensor) -> Sequence[Tensor | None]:
+    """Return the eigenvectors of a matrix or of each in a stack, with None where the solver fails."""
     try:
-        with ThreadPoolExecutor(min(threads, _MOST_THREADS), initializer=_use_one_core) as pool:
-            return [*pool.map(function, tasks)]
-    finally:
-        torch.set_num_threads(threads)  # threads that start later take the number that was set last
-
-
-def _use_one_core() -> None:
-    torch.get_num_threads()  # torch initializes a thread at its first use, which would undo the next line
-    torch.set_num_threads(1)
+        _, vectors = torch.linalg.eigh(matrices)
+    except torch.linalg.LinAlgError:
+        return [None] * matrices.shape[:-2].numel()
+    vectors = vectors.contiguous().view(-1, *matrices.shape[-2:])
+    are_finite = vectors.sum((1, 2)).isfinite().tolist()
+    return [each if is_finite else None for each, is_finite in zip(vectors, are_finite, strict=True)]
 
 
 def _is_accelerated(tensor: Tensor) -> bool:

@@ -91,10 +91,10 @@ class OptimisticSOAP(OptimisticOptimizer):
     third basis, for the positions in its kernel. Vectors, such as biases, get the steps of optimistic Adam.
 
     The first gradient gives the first bases. They are computed anew before the steps 3, 6 and 11, and after every
-    `refresh_every_steps`. Only in those steps does the host wait for the device. The CPU computes them also for a GPU,
-    on up to `torch.get_num_threads()` cores. A decomposition that fails is repeated in float64, and if that fails too,
-    the old basis stays. `v` stays as it is, in the order of the eigenvalues. With momentum, `m` is rotated into the new
-    bases, and `v` follows it as if its entries were uncorrelated.
+    `refresh_every_steps`. Only in those steps does the host wait for the device. A decomposition that fails is
+    repeated in float64, and if that fails too, the old basis stays. `v` stays as it is, in the order of the
+    eigenvalues. With momentum, `m` is rotated into the new bases, and `v` follows it as if its entries were
+    uncorrelated.
 
     Directions without a gradient do not follow rounding noise. The step itself uses neither autocast nor TF32. If the
     program allows TF32, or the gradients hold numbers of half precision, directions whose gradients are not well above
@@ -120,7 +120,7 @@ class OptimisticSOAP(OptimisticOptimizer):
         max_side: Longer sides are not rotated, which bounds memory and time. With 1 this is optimistic Adam. It is read
             at a parameter's first step.
         foreach: Update parameters by lists (more memory, fewer kernels) or one by one. On a CPU the results are the
-            same bit for bit. On a GPU, lists also rotate the tensors of one shape together.
+            same bit for bit. On a GPU, lists also rotate and decompose the tensors of one shape together.
         maximize: Ascend instead of descend.
         decoupled_weight_decay: Weight decay as in AdamW instead of L2.
 

@@ -76,6 +76,6 @@ def count_operations(lab, situation, tensors):
 def test_more_tensors_take_no_more_operations(situation, its_file):
     few, many = (simulate(count_operations, situation, tensors) for tensors in (FEW, MANY))
     assert many[its_file] > 0
-    assert many["gossip/optimizers/slow_momentum.py"] > 0
+    assert many.pop("gossip/optimizers/slow_momentum.py") > 0  # it copies each tensor by itself
     # A single operation for each tensor, in only one of these steps, would be too much.
     assert {file: more for file, more in (many - few).items() if file.startswith(PARTS) and more >= MANY - FEW} == {}

@@ -2,7 +2,6 @@
 
 import copy
 import math
-from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -353,20 +352,12 @@ def test_tensors_of_one_shape_take_the_same_steps_in_a_stack(first_beta, monkeyp
     torch.testing.assert_close(eventful_run("cpu", torch.float64, first_beta), alone, rtol=0, atol=1e-9)
 
 
-def test_threads_find_each_basis_and_a_failure_costs_the_others_nothing(monkeypatch):
+def test_a_failed_decomposition_in_a_stack_costs_the_others_nothing(monkeypatch):
     monkeypatch.setattr(eigenbases, "_is_accelerated", lambda tensor: True)
-    good = [normal(side, 200, seed=seed).cov() for seed, side in enumerate((4, 100, 4, 100, 7))]
-    threads = torch.get_num_threads()
-    torch.set_num_threads(3)
-    try:
-        failed, *bases = eigenbases.eigenbases([good[0] * math.nan, *good])
-        with ThreadPoolExecutor(1) as later:
-            assert torch.get_num_threads() == later.submit(torch.get_num_threads).result() == 3
-    finally:
-        torch.set_num_threads(threads)
+    good = normal(4, 9).cov()
+    basis, failed = eigenbases.eigenbases([good, good * math.nan])
     assert failed is None
-    for covariance, basis in zip(good, bases, strict=True):
-        torch.testing.assert_close(basis.T @ covariance @ basis, torch.linalg.eigvalsh(covariance).diag())
+    torch.testing.assert_close(basis.T @ good @ basis, torch.linalg.eigvalsh(good).diag())
 
 
 @pytest.mark.parametrize("event", EVENTS)

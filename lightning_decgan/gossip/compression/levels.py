@@ -20,8 +20,7 @@ BITS = (1, 2, 4, 8)
 # The step size as a multiple of the block's root mean square. It minimizes the squared error for normally distributed
 # numbers (Max, "Quantizing for minimum distortion", 1960). With more bits the levels span the block's largest number.
 _STEPS = {1: 1.6, 2: 1.0}
-# The levels of one packed byte fill an integer, a byte each. Its product with the number has them in its highest byte.
-_WORDS = {1: (torch.int64, 0x0102040810204080), 2: (torch.int32, 0x01041040), 4: (torch.int16, 0x0110)}
+_GATHER_PAIRS = np.uint32(0x01041040)  # a product with it has the lowest two bits of four bytes in its highest byte
 _SMALLEST_STEP = 1e-30  # so that 1 / step is finite for a block of zeros
 
 
@@ -37,60 +36,37 @@ def quantize(errors: Tensor, bits: int) -> tuple[Tensor, Tensor]:
         steps = torch.linalg.vector_norm(errors, dim=1).mul_(_STEPS[bits] / BLOCK**0.5).to(torch.bfloat16)
     else:
         steps = errors.abs().amax(1).div_(2 ** (bits - 1)).to(torch.bfloat16)
-    if bits == 1:
-        levels = torch.from_numpy(errors.numpy() >= 0) if errors.is_cpu else errors >= 0
-    else:
-        errors.mul_(steps.to(errors.dtype).clamp_(min=_SMALLEST_STEP).reciprocal_()[:, None])
-        levels = errors.add_(2 ** (bits - 1)).clamp_(0, 2**bits - 1).to(torch.int16).to(torch.uint8)
-    return steps, _pack(levels, bits)
-
-
-def _pack(levels: Tensor, bits: int) -> Tensor:
-    """Pack levels of a byte each into `bits` each, the first one lowest; overwrites `levels`."""
-    if bits == 8:
-        return levels
-    if bits == 1 and levels.is_cpu:
-        return torch.from_numpy(np.packbits(levels.numpy(), bitorder="little")).view(-1, BLOCK // 8)
-    word, gatherer = _WORDS[bits]
-    return levels.view(word).mul_(gatherer).bitwise_right_shift_(8 * (word.itemsize - 1)).to(torch.uint8)
+    if bits == 1 and errors.is_cpu:
+        return steps, torch.from_numpy(np.packbits(errors.numpy() >= 0, bitorder="little")).view(-1, BLOCK // 8)
+    errors.mul_(steps.to(errors.dtype).clamp_(min=_SMALLEST_STEP).reciprocal_()[:, None])
+    levels = errors.add_(2 ** (bits - 1)).clamp_(0, 2**bits - 1).to(torch.int16).to(torch.uint8)
+    if bits == 2 and errors.is_cpu:
+        fours = levels.numpy().view(np.uint32)
+        return steps, torch.from_numpy((fours * _GATHER_PAIRS >> 24).astype(np.uint8))
+    while bits < 8:  # pack two adjacent levels into one value of twice the bits
+        pairs = levels.view(torch.int16)
+        levels = (pairs >> (8 - bits)).bitwise_or_(pairs).to(torch.uint8)
+        bits *= 2
+    return steps, levels
 
 
 def unpack(levels: Tensor, bits: int, out: Tensor) -> Tensor:
     """Unpack the levels from `quantize` into `out`, float32 of shape (blocks, 256), in units of their steps."""
     if bits > 2:  # a table costs more for each byte than arithmetic does for two numbers
-        if bits == 4:  # give each half of a byte a byte of its own
-            pairs = levels.to(torch.int16)
-            levels = (pairs << 4).bitwise_or_(pairs).bitwise_and_(0x0F0F).view(torch.uint8)
-        return _centered(levels, bits, out)
+        unpacked = levels.to(torch.int16)
+        if bits != 8:  # give each half of a byte a byte of its own
+            unpacked = (unpacked << 4).bitwise_or_(unpacked).bitwise_and_(0x0F0F).view(torch.uint8)
+        return out.copy_(unpacked).sub_((2**bits - 1) / 2)
+    table, rows = _table(bits, levels.device), out.view(-1, 8 // bits)
     if levels.is_cpu:
-        rows = out.view(-1, 8 // bits).numpy()
-        _numbers_by_byte(bits).take(levels.numpy().reshape(-1), axis=0, out=rows, mode="clip")
-        return out
-    # A GPU is slow to gather short rows, so it gathers one integer for each byte.
-    words = _words_by_byte(bits, levels.device).index_select(0, levels.reshape(-1).to(torch.int32))
-    return _centered(words.view(torch.uint8).view(out.shape), bits, out)
-
-
-def _centered(levels: Tensor, bits: int, out: Tensor) -> Tensor:
-    """Write levels of a byte each to `out`, as numbers around zero."""
-    middle = (2**bits - 1) / 2
-    if levels.is_cpu:  # it would first convert the levels to a new tensor
-        return out.copy_(levels).sub_(middle)
-    return torch.sub(levels, torch.tensor(middle, dtype=out.dtype, device=CPU), out=out)
-
-
-def _levels_by_byte(bits: int) -> Tensor:
-    """Return the levels that are packed in each value of a byte, as `uint8` of shape (256, 8 / bits)."""
-    rows = [[(byte >> shift) % 2**bits for shift in range(0, 8, bits)] for byte in range(256)]
-    return torch.tensor(rows, dtype=torch.uint8, device=CPU)
+        table.numpy().take(levels.numpy().reshape(-1), axis=0, out=rows.numpy(), mode="clip")
+    else:
+        torch.index_select(table, 0, levels.view(-1).to(torch.int32), out=rows)
+    return out
 
 
 @cache
-def _numbers_by_byte(bits: int) -> np.ndarray:
-    return _levels_by_byte(bits).numpy().astype(np.float32) - np.float32((2**bits - 1) / 2)
-
-
-@cache
-def _words_by_byte(bits: int, device: torch.device) -> Tensor:
-    word, _ = _WORDS[bits]
-    return move(_levels_by_byte(bits).view(word).view(-1), device)
+def _table(bits: int, device: torch.device) -> Tensor:
+    """Return a lookup table from each byte value to the levels that are packed in it."""
+    rows = [[(byte >> shift) % 2**bits - (2**bits - 1) / 2 for shift in range(0, 8, bits)] for byte in range(256)]
+    return move(torch.tensor(rows, dtype=torch.float32, device=CPU), device)

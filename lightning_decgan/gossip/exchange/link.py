@@ -80,9 +80,6 @@ class Posted:
 class Link:
     """This worker's end of the link to one neighbour.
 
-    Args:
-        new_payload: returns pinned memory for each message of `Auto`, if a GPU writes and reads them.
-
     Attributes:
         posted: this end's half of the swap that is read next.
         ahead: its half of a second swap, which it has begun while the first was open.
@@ -94,17 +91,11 @@ class Link:
     """
 
     def __init__(
-        self,
-        neighbor: int,
-        vector: FlatVector,
-        make_codec: Callable[[], Codec | None],
-        round_number: int,
-        new_payload: Callable[[int], Tensor] | None = None,
+        self, neighbor: int, vector: FlatVector, make_codec: Callable[[], Codec | None], round_number: int
     ) -> None:
         self.neighbor = neighbor
         self._vector = vector
         self._make_codec = make_codec
-        self._new_payload = new_payload
         self.last = round_number
         self.gap = 0.0
         self.posted = Posted(0, Head(version=0, norm=0.0, stake=0.0))
@@ -176,12 +167,9 @@ class Link:
             return whole.bytes
         if self.auto and self.is_pending:
             return self.auto.encode_ahead(point)
-        message = self.posted.take_message()
-        if self.auto and self._new_payload:
-            del message  # so that its memory can be used again, if no neighbour still reads it
-            message = self._new_payload(self.message_bytes)
-        elif len(message) != self.message_bytes or not self.is_sent.is_set():
-            # At own pace the neighbour's message may complete a swap while this end's message is still being sent.
+        message = self.posted.message
+        # At own pace the neighbour's message may complete a swap while this end's message is still being sent.
+        if len(message) != self.message_bytes or not self.is_sent.is_set():
             message = torch.zeros(self.message_bytes, dtype=torch.uint8, device="cpu")
         self._codec.encode(number, whole, message)
         return message

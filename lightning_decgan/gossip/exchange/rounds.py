@@ -473,8 +473,7 @@ class Exchange:
         if neighbor not in self._links:
             worker = self.neighborhood.worker
             make_codec = partial(_make_codec, self._compression, self._vector, worker, neighbor, self._seed)
-            new_payload = self._messenger.new_payload if has_streams(self._vector.device) else None
-            self._links[neighbor] = Link(neighbor, self._vector, make_codec, round_number, new_payload)
+            self._links[neighbor] = Link(neighbor, self._vector, make_codec, round_number)
         return self._links[neighbor]
 
     def state_dict(self) -> dict[str, Any]:

@@ -363,7 +363,7 @@ class Optimizers:
         scale, slow_scale = self.scale.risen(optimizer, full_scale), 1.0
         if self.slow_momentum.has(group):  # it takes effect slowly in any case, and cannot shorten a step
             scale, slow_scale = min(full_scale, 1.0), max(full_scale, 1.0)
-            step.adjustments.append(partial(self.slow_momentum.begin_step, optimizer, group, users_rate, slow_scale))
+            step.adjustments.append(partial(self.slow_momentum.begin_step, group, users_rate, slow_scale))
         missing_factor = self._missing_factor(step, group, scale)
         if rate is not None and missing_factor != 1.0:
             if profile.starts_proportional and scale > 1:
