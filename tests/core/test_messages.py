@@ -7,7 +7,18 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "lightning_decgan"
-PARTS = ("strategy", "engine", "gossip", "peers", "launch", "torchrun", "compat", "node.py", "fabric.py")
+PARTS = (
+    "strategy",
+    "engine",
+    "gossip",
+    "peers",
+    "launch",
+    "torchrun",
+    "compat",
+    "node.py",
+    "fabric.py",
+    "utils/graphs.py",
+)
 COMMAND = ("cli/agent", "cli/commands/run.py")  # `decgan run` prints its lines, and logs nothing
 
 WARNS = re.compile(
