@@ -39,7 +39,6 @@ PATCHES = {
     "lightning.pytorch.profilers:Profiler.profile": "tells whose hook reads a rank or the length of an epoch",
     f"{_CONNECTORS}.data_connector:_DataLoaderSource.dataloader": "builds all workers' loaders from one random state",
     "lightning.pytorch.callbacks:ModelCheckpoint.on_train_batch_end": "avoids comparing clocks in each batch",
-    "lightning.pytorch.callbacks:ModelCheckpoint.file_exists": "shares its collective with the save that follows",
     "lightning.pytorch.callbacks:Timer.on_train_batch_end": "avoids comparing clocks in each batch",
     # ---- on Lightning and torch, by strategy/added_hooks.py ----
     "lightning.pytorch.trainer.call:_call_lightning_module_hook": "sees whether on_train_batch_start ends the epoch",

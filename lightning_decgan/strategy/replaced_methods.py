@@ -12,7 +12,6 @@ from typing import Any, Protocol
 
 import torch
 
-from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.compat.patches import patch
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
@@ -69,10 +68,6 @@ def _resume(strategy: Parts, _: Any) -> Callable[..., None]:
     return strategy.checkpoints.resume
 
 
-def _file_exists(strategy: Parts, saver: Any) -> Callable[..., bool]:
-    return partial(strategy.checkpoints.file_exists, saver)
-
-
 def _log(strategy: Parts, _: Any) -> Callable[..., None]:
     return strategy.logs.log
 
@@ -108,8 +103,6 @@ def install(trainer: Any) -> None:
         _replace(loop._data_source, "dataloader", trainer, _make_loaders)
     for callback in stop_and_save_callbacks(trainer):
         _replace(callback, "on_train_batch_end", None, _run_batch_end_hook)
-        if type(callback) is ModelCheckpoint:  # a subclass may change the model between that call and its save
-            _replace(callback, "file_exists", None, _file_exists)
 
 
 def _replace(owner: Any, name: str, trainer: Any, route: Route) -> None:

@@ -1,8 +1,6 @@
 """Lets the workers agree on a checkpoint's name, and on whether it holds their mean (`evaluation/means.py`).
 
 Callbacks may name a file after a metric that differs between workers; the first worker's name is then used.
-
-A `ModelCheckpoint` asks all workers whether a name is taken, and saves next. Their offers travel with that question.
 """
 
 from __future__ import annotations
@@ -11,7 +9,7 @@ import os
 import uuid
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.strategy.evaluation import means
@@ -36,28 +34,6 @@ class Agreement:
     average: dict[str, Any] | None = None
 
 
-class Inquiry(NamedTuple):
-    """Whether the first worker has a file at `path`, and all workers' offers for saving there.
-
-    The offers hold at the point of the program that `when` names, until the next collective.
-    """
-
-    path: str
-    exists: bool
-    offers: list[Any]
-    when: tuple[Any, ...]
-
-
-def inquire(run: Run, evaluations: Evaluations, path: str | Path, exists: bool) -> Inquiry:
-    """Tell the others whether this worker has found a file, and what it offers. All workers must call this."""
-    answers = run.gather_values([exists, _make_offer(run, evaluations, path)], "file_exists")
-    return Inquiry(str(path), any(found for found, _ in answers), [offer for _, offer in answers], _now(run))
-
-
-def _now(run: Run) -> tuple[Any, ...]:
-    return run.peers.mesh.session, run.peers.world.moment, run.peers.collectives.count
-
-
 def _make_offer(run: Run, evaluations: Evaluations, path: str | Path) -> list[Any]:
     engine = run.engine
     if engine and engine.consensus.is_applied and not run.trainer.state.finished and engine.consensus.is_changed():
@@ -67,7 +43,7 @@ def _make_offer(run: Run, evaluations: Evaluations, path: str | Path) -> list[An
     return [name, uuid.uuid4().hex[:16], is_recent, evaluations.vote()]
 
 
-def agree(run: Run, evaluations: Evaluations, path: str | Path, inquiry: Inquiry | None = None) -> Agreement | None:
+def agree(run: Run, evaluations: Evaluations, path: str | Path) -> Agreement | None:
     """Agree with the others on the checkpoint's name and model. Return None if this worker saves alone."""
     engine, trainer, world = run.engine, run.trainer, run.peers.world
     # The workers cannot meet after an interrupt, so the first one saves its own state.
@@ -76,10 +52,7 @@ def agree(run: Run, evaluations: Evaluations, path: str | Path, inquiry: Inquiry
     if run.peers.collectives.is_alone:
         return None
     try:
-        if inquiry and (inquiry.path, inquiry.when) == (str(path), _now(run)):
-            offers = inquiry.offers
-        else:
-            offers = run.gather_values(_make_offer(run, evaluations, path), "save_checkpoint")
+        offers = run.gather_values(_make_offer(run, evaluations, path), "save_checkpoint")
     except WorkerLost:
         if not trainer.state.finished:
             raise

@@ -18,7 +18,7 @@ from lightning_decgan.launch.activity import Activity
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model, own_files, own_state, site_filter
 from lightning_decgan.strategy.checkpoints import format as stored
-from lightning_decgan.strategy.checkpoints.agreement import Agreement, Inquiry, agree, inquire
+from lightning_decgan.strategy.checkpoints.agreement import Agreement, agree
 from lightning_decgan.strategy.checkpoints.catalog import Catalog, Record, renamed
 from lightning_decgan.strategy.checkpoints.disk_tasks import DiskTasks
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
@@ -51,7 +51,6 @@ class Checkpoints:
         self.catalog, self._tasks = Catalog(run, files), DiskTasks(run)
         self.loader = Loader(run, files, self.catalog, self._tasks)
         self._together: Agreement | None = None
-        self._inquiry: Inquiry | None = None
         self._removed: set[str] = set()  # removed checkpoints whose shards other machines have yet to remove
         self._has_warned = False  # whether the user was warned of objects that torch does not load by default
         self._has_warned_of_shards = False
@@ -60,14 +59,6 @@ class Checkpoints:
     def elsewhere(self) -> str | None:
         """The last checkpoint as MACHINE:FILE, in a run that others can join, where another worker may write it."""
         return ":".join(self.written) if self.written and self._run.settings.mode.is_open else None
-
-    def file_exists(self, saver: Any, original: Callable[..., bool], filepath: str | Path, trainer: Any) -> bool:
-        """Replace `ModelCheckpoint.file_exists`, so that the save which follows needs no meeting of its own."""
-        if self._run.connection is None or self._run.peers.collectives.is_alone:
-            return original(filepath, trainer)
-        exists = bool(trainer.is_global_zero and saver._fs.exists(filepath))
-        self._inquiry = inquire(self._run, self._evaluations, filepath, exists)
-        return self._inquiry.exists
 
     def save(self, original: Callable[..., None], filepath: str | Path, *args: Any, **kwargs: Any) -> None:
         """Replace `Trainer.save_checkpoint`: meet the others, and call the original while the model holds the mean.
@@ -79,9 +70,8 @@ class Checkpoints:
         # A worker that is still joining leaves the saving to those that train.
         elif not (self._run.is_outside and self._run.stage is Stage.TRAINING):
             world, engine = self._run.peers.world, self._run.engine
-            inquiry, self._inquiry = self._inquiry, None
             with world.among(world.participants):
-                together = agree(self._run, self._evaluations, filepath, inquiry)
+                together = agree(self._run, self._evaluations, filepath)
                 holding = engine.consensus.applied() if engine and together and together.has_mean else nullcontext()
                 # A hook may save another checkpoint meanwhile. `changed` restores this one's agreement after that.
                 with holding, changed(self, _together=together):
