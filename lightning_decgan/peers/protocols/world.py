@@ -7,7 +7,7 @@ ranks change only in `enter`, and a joining worker counts only from a batch that
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from lightning_decgan.peers.membership.members import State
@@ -52,6 +52,7 @@ class World:
         self.on_enter: Callable[[], None] = lambda: None
         self.on_ranks: Callable[[int, int], None] = lambda rank, size: None
         self._position: tuple[int, ...] = (0,)  # session, epoch and batch
+        self._left_out = frozenset[int]()
         self.workers: tuple[int, ...] = ()
 
     @property
@@ -123,12 +124,22 @@ class World:
         with mesh.changed:
             mesh.worker = mesh.members.own.number
             workers = mesh.view.workers if self.is_outside else self.present()
-            self.workers = tuple(sorted({*workers, mesh.worker}))
+            self.workers = tuple(sorted({*workers} - self._left_out | {mesh.worker}))
         self._tell_ranks()
 
     def _tell_ranks(self) -> None:
         workers = [self._mesh.worker] if self.is_solo else self.workers
         self.on_ranks(workers.index(self._mesh.worker), len(workers))
+
+    @contextmanager
+    def without(self, workers: Iterable[int]) -> Iterator[None]:
+        """Give these workers no rank within the block. They are still members, but their programs are elsewhere."""
+        self._left_out = frozenset(workers)
+        self.refresh()
+        try:
+            yield
+        finally:
+            self._left_out = frozenset()
 
     def solo(self) -> AbstractContextManager[None]:
         """Return a context within which this worker is rank 0 of 1, and its collectives reach nobody."""
