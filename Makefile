@@ -94,7 +94,7 @@ demo: $(READY)  ## four workers learn to draw digits, decentralized
 generator: $(READY)  ## train the small generator that comes with the package anew, in half an hour
 	rm -rf outputs/clothes
 	$(BIN)/decgan train experiment=fashion_mnist_conditional callbacks=no_scores hydra.run.dir=outputs/clothes
-	$(BIN)/decgan export outputs/clothes -o lightning_decgan/runs/clothes.ckpt
+	$(BIN)/decgan export outputs/clothes -o lightning_decgan/gan_trainer/runs/clothes.ckpt
 
 test: $(READY)  ## the quick tests, to run before a commit
 	$(PYTEST_PARALLEL) -n 2 $(QUICK)

@@ -35,7 +35,7 @@ from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.baselines import DDP, PowerSGD
 from lightning_decgan.callbacks.emulated_clock import EmulatedClock
 from lightning_decgan.callbacks.step_timer import StepTimer
-from lightning_decgan.cli.options.conf_folder import preset
+from lightning_decgan.cli.conf_folder import preset
 from lightning_decgan.peers.transport.emulation import Network
 
 WORKERS, SLEEP_SECONDS, WIDTH = 4, 0.1, 500

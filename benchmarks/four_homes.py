@@ -41,8 +41,8 @@ from support.shaped_network import HOME, ShapedNetwork
 from torch import Tensor
 
 from lightning_decgan import load_generator
-from lightning_decgan.cli.options.stored_run import trained_steps
 from lightning_decgan.gan.networks.pretrained import feature_maps
+from lightning_decgan.gan_trainer.options.stored_run import trained_steps
 
 HOMES, DEFAULT_STEPS, MORE_STEPS = 4, 1900, 1.25
 LINK = HOME | {"mbit": 5.0, "down_mbit": 25.0}

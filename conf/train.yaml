@@ -45,7 +45,7 @@ hydra:
     subdir: ${hydra.job.num}
   callbacks:
     sweep_folder:           # so that a sweep gets its page with any launcher
-      _target_: lightning_decgan.cli.sweep.SweepFolder
+      _target_: lightning_decgan.gan_trainer.sweep.SweepFolder
   job:
     name: train
     chdir: false

@@ -16,11 +16,11 @@ from lightning_decgan.version import __version__ as __version__
 if TYPE_CHECKING:
     from lightning_decgan.callbacks import FaultInjector
     from lightning_decgan.gan import DecentralizedGANModule
+    from lightning_decgan.gan_trainer.runs.trained import load_generator
     from lightning_decgan.gossip import OuterNesterov
     from lightning_decgan.gossip.compression import PowerGossip, Sparse
     from lightning_decgan.node import Node
     from lightning_decgan.optim import OptimisticAdam, OptimisticSGD, OptimisticSOAP
-    from lightning_decgan.runs.trained import load_generator
     from lightning_decgan.strategy import DecentralizedGossipStrategy
     from lightning_decgan.topology import build_topology
 
@@ -36,7 +36,7 @@ _HOMES = {
     "PowerGossip": "gossip.compression",
     "Sparse": "gossip.compression",
     "build_topology": "topology",
-    "load_generator": "runs.trained",
+    "load_generator": "gan_trainer.runs.trained",
 }
 __all__ = [
     "DecentralizedGANModule",

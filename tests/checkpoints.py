@@ -8,8 +8,8 @@ from pathlib import Path
 import torch
 from lightning.pytorch import Trainer
 
-from lightning_decgan.cli.build import make
-from lightning_decgan.cli.callbacks.embed_config import EmbedConfig
+from lightning_decgan.gan_trainer.build import make
+from lightning_decgan.gan_trainer.callbacks.embed_config import EmbedConfig
 from lightning_decgan.strategy.checkpoints.format import MANIFEST_KEY, make_manifest, shard_entry, write_shard
 from tests.cli.options import compose
 

@@ -20,7 +20,7 @@ MODULES = [
 
 # What `decgan train` and the examples import besides.
 COMMANDS = [
-    "lightning_decgan.cli.commands.train",
+    "lightning_decgan.gan_trainer.commands.train",
     "lightning_decgan.fabric",
     "sklearn.datasets",
     "torch.utils.tensorboard",

@@ -29,8 +29,11 @@ from PIL import Image
 from torch.utils.data import DataLoader
 
 PRELOADED = [
-    *(f"lightning_decgan.{name}" for name in ("cli.commands.train", "strategy.gossip_strategy", "gan", "callbacks")),
-    *("lightning_decgan.cli.drawing.pictures", "torch._dynamo", "networkx", "cryptography.x509", "spake2"),
+    *(
+        f"lightning_decgan.{name}"
+        for name in ("gan_trainer.commands.train", "strategy.gossip_strategy", "gan", "callbacks")
+    ),
+    *("lightning_decgan.gan_trainer.drawing.pictures", "torch._dynamo", "networkx", "cryptography.x509", "spake2"),
 ]
 ONE_STEP = "data.labels=true workers=1 steps=1 strategy=single callbacks=no_scores logger=csv"
 QUIET = {"accelerator": "cpu", "logger": False, "enable_progress_bar": False, "enable_model_summary": False}

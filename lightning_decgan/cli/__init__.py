@@ -1,1 +1,1 @@
-"""The command `decgan`, each sub-command in a module of its name; nothing heavy is imported before it is known."""
+"""The command `decgan` and its commands for gossip. Nothing heavy is imported before the command is known."""

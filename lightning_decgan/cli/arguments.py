@@ -9,10 +9,9 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from lightning_decgan.launch.invitation import Invitation, is_open_run
-from lightning_decgan.runs.folder import SMALL_GENERATOR
 from lightning_decgan.utils.errors import UsageError
 
 
@@ -32,35 +31,6 @@ class Parser(argparse.ArgumentParser):
         """Raises what `main` prints."""
         raise UsageError(message)
 
-    def add_run(self, several: bool = False) -> None:
-        """RUN, which every command takes alike."""
-        text = "the folder of a run of decgan train, or a checkpoint" + "; or a sweep's folder" * several
-        self.add_argument("run", metavar="RUN", type=_existing, nargs="+" if several else None, help=text)
-
-    def add_model(self) -> None:
-        """RUN and how images are drawn from its model."""
-        text = "the folder of a run, or a checkpoint (default: a small generator of clothes, part of this package)"
-        self.add_argument("run", metavar="RUN", nargs="?", default=SMALL_GENERATOR, type=_existing, help=text)
-        self.add_argument("--seed", type=integer(0, 2**31), default=0, metavar="S", help="of the samples (default: 0)")
-        self.add_argument(
-            "--trust-targets",
-            action="store_true",
-            help="also load classes of other packages that the checkpoint names, which runs their code",
-        )
-
-    def add_drawing(self) -> None:
-        """Which images a generator draws."""
-        self.add_argument("--class", dest="label", metavar="NAME", help="of a conditional GAN: draw this class only")
-        text = "draw from the generator of the last step, not from its moving average"
-        self.add_argument("--no-ema", action="store_true", help=text)
-        text = "shrink the latents by this factor: 0.7 gives more typical samples with less variety (default: 1)"
-        self.add_argument("--truncation", type=number(), default=1.0, metavar="PSI", help=text)
-
-    def add_output(self, default: str, *endings: str) -> None:
-        """-o, a picture that goes into the run's folder by default."""
-        text = f"a {' or '.join(endings)} (default: {default} in the run's folder)"
-        self.add_argument("-o", "--output", type=picture(*endings), metavar="FILE", help=text)
-
     def add_meeting(self, wait: int) -> None:
         """Where this machine meets others, or calls them."""
         where = "the run or machine to call, as it has printed it"
@@ -75,20 +45,6 @@ class Parser(argparse.ArgumentParser):
         )
         text = f"how long to look for the other machine (default: {wait})"
         self.add_argument("--wait", type=integer(0, 86_400), default=wait, metavar="SECONDS", help=text)
-
-    def parse_args(self, *args: Any, **kwargs: Any) -> Any:
-        """Read the command line, as argparse does."""
-        arguments = super().parse_args(*args, **kwargs)
-        if getattr(arguments, "run", None) is SMALL_GENERATOR:
-            text = f"no RUN was named, so this is the package's small generator of clothes; for yours: {self.prog} RUN"
-            print(f"{self.prog}: {text}", file=sys.stderr, flush=True)
-        return arguments
-
-
-def _existing(text: str) -> Path:
-    if not Path(text).exists():
-        raise argparse.ArgumentTypeError(f"must be a run's folder or a checkpoint, found no {text}")
-    return Path(text)
 
 
 def integer(least: int, most: int) -> Callable[[str], int]:

@@ -13,11 +13,15 @@ from importlib import import_module, metadata
 from lightning_decgan.utils.errors import UsageError, one_line
 from lightning_decgan.version import __version__
 
-COMMANDS = {
+GOSSIP_COMMANDS = {
     "run": "run a script for Lightning or torchrun on this machine, together with other machines",
     "status": "show who takes part in a run, and how far they are",
     "compare": "find out on one machine whether gossip would help a Lightning script, beside DDP",
     "check": "try gossip on this machine's GPU or CPU, and print what to paste into a bug report",
+    "plan": "compare the steps of DDP and gossip on a network, which it can measure",
+    "topology": "show who talks to whom, how fast it mixes and what it costs",
+}
+GAN_COMMANDS = {
     "train": "train a GAN on several workers that average with their neighbours (a Hydra application)",
     "sample": "draw images from a run: a grid, class by class, or worker by worker",
     "interpolate": "walk through a run's latent space, as a strip of images or an animation",
@@ -25,9 +29,8 @@ COMMANDS = {
     "export": "write a run's generator to a file for other programs (ONNX, torch.export)",
     "report": "write a page about a run, also while it trains, or one that compares several",
     "timeline": "make an animation of a run's sample grids",
-    "plan": "compare the steps of DDP and gossip on a network, which it can measure",
-    "topology": "show who talks to whom, how fast it mixes and what it costs",
 }
+COMMANDS = GOSSIP_COMMANDS | GAN_COMMANDS
 
 HELP = """usage: decgan [--help] [--version] COMMAND ...
 
@@ -63,8 +66,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     if command not in COMMANDS:
         print(f"decgan: error: unknown command {command!r}; there are {', '.join(COMMANDS)}", file=sys.stderr)
         return 2
+    package = "gan_trainer" if command in GAN_COMMANDS else "cli"
     try:
-        code = int(import_module(f"lightning_decgan.cli.commands.{command}").main(words[1:]))
+        code = int(import_module(f"lightning_decgan.{package}.commands.{command}").main(words[1:]))
         print(end="", flush=True)  # here, where it is no error if the reader has gone
         return code
     except KeyboardInterrupt:

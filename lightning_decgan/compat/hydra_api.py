@@ -1,8 +1,8 @@
 """What differs between Hydra 1.3 with OmegaConf 2.3, and Hydra 1.4 with OmegaConf 2.4.
 
 Hydra 1.4 warns about what 1.5 will ask for: above all, a list of the classes that a configuration may name. Ours may
-name any class of the user's, and `runs/trust.py` checks those that come from somebody else. So the package gives
-no such list, and hides the warnings, which its users could do nothing about.
+name any class of the user's, and `gan_trainer/runs/trust.py` checks those that come from somebody else. So the
+package gives no such list, and hides the warnings, which its users could do nothing about.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
-Python's code is not compared: `strategy/signals/requeue.py` wraps `Process.start`, `cli/commands/train.py` turns off a
+Python's code is not compared: `strategy/signals/requeue.py` wraps `Process.start`, `decgan train` turns off a
 check of argparse, and `cli/comparing/protection.py` wraps `open`. Nor is that of Hydra 1.4, whose partials
 `hydra_api.py` lets `decgan train` send to its workers.
 """
@@ -100,7 +100,7 @@ PATCHES = {
     "torch:save": "leaves the user's files as they are",
     # ---- only during a sweep, by compat/hydra_api.py ----
     "hydra._internal.core_plugins.basic_sweeper:BasicSweeper.get_job_batch": "passes `~key` on as it was typed",
-    # ---- only during a search with Optuna, by cli/search.py ----
+    # ---- only during a search with Optuna, by gan_trainer/search.py ----
     "hydra_plugins.hydra_optuna_sweeper._impl:OptunaSweeperImpl": "writes down the values of each job",
     "optuna:create_study": "finishes the jobs of an interrupted search, and gives the study their scores",
 }

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import hydra
 
-from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.parse import parse
-from lightning_decgan.cli.settle import prepare, settle
+from lightning_decgan.cli.conf_folder import config_dir
+from lightning_decgan.gan_trainer.options.parse import parse
+from lightning_decgan.gan_trainer.settle import prepare, settle
 
 
 def options(group: str) -> list[str]:

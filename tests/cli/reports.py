@@ -4,7 +4,7 @@ import csv
 import json
 from html.parser import HTMLParser
 
-from lightning_decgan.cli.commands.report import number
+from lightning_decgan.cli.pages import number
 
 SCORE = "fidelity/digits_cnn/frechet_distance"
 

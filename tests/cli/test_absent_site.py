@@ -11,8 +11,8 @@ import torch
 from lightning.pytorch import Callback
 
 from lightning_decgan.callbacks.batches import training_batches
-from lightning_decgan.cli.options.stored_run import trained_steps
-from lightning_decgan.runs.trained import load_trained
+from lightning_decgan.gan_trainer.options.stored_run import trained_steps
+from lightning_decgan.gan_trainer.runs.trained import load_trained
 from tests.distributed.lab import Lab, lab  # noqa: F401
 from tests.pictures import fill
 

@@ -12,12 +12,12 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from omegaconf import OmegaConf
 
 import lightning_decgan.metrics
-from lightning_decgan.cli.build import make, make_run
-from lightning_decgan.cli.options.conf_folder import config_dir
-from lightning_decgan.cli.options.spelling import check_keys
+from lightning_decgan.cli.conf_folder import config_dir
+from lightning_decgan.gan_trainer.build import make, make_run
+from lightning_decgan.gan_trainer.options.spelling import check_keys
+from lightning_decgan.gan_trainer.runs.folder import leaves
 from lightning_decgan.gossip.compression import Int8, PowerGossip
 from lightning_decgan.metrics import ClassifierFeatures
-from lightning_decgan.runs.folder import leaves
 from lightning_decgan.topology import RandomRing, Ring
 from lightning_decgan.utils.errors import UsageError
 from tests.cli.options import compose, options, settled

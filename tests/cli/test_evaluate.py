@@ -12,11 +12,12 @@ import yaml
 from PIL import Image
 from torch import nn
 
-from lightning_decgan.cli.commands import evaluate
-from lightning_decgan.cli.commands.copies import find_copies
-from lightning_decgan.cli.commands.evaluate import features_of_samples
-from lightning_decgan.cli.drawn import draw, drawn_batches
 from lightning_decgan.data import DigitsDataModule
+from lightning_decgan.gan_trainer.commands import evaluate
+from lightning_decgan.gan_trainer.commands.copies import find_copies
+from lightning_decgan.gan_trainer.commands.evaluate import features_of_samples
+from lightning_decgan.gan_trainer.drawn import draw, drawn_batches
+from lightning_decgan.gan_trainer.runs.trained import load_trained
 from lightning_decgan.metrics import (
     ClassifierFeatures,
     ExtractorFeatures,
@@ -25,7 +26,6 @@ from lightning_decgan.metrics import (
     real_features,
     train_classifier_features,
 )
-from lightning_decgan.runs.trained import load_trained
 from lightning_decgan.utils.errors import UsageError
 from tests.checkpoints import tiny_checkpoint, with_shards
 from tests.cli.conftest import FEATURE_EPOCHS
@@ -233,7 +233,7 @@ def test_a_generator_that_copies_is_found_out_and_shown(tmp_path, monkeypatch):
     train = torch.stack([image for image, _ in data.train_dataset])
     shown = []
     monkeypatch.setattr(
-        "lightning_decgan.cli.commands.copies.draw_rows", lambda path, title, *rows, footing: shown.extend(rows)
+        "lightning_decgan.gan_trainer.commands.copies.draw_rows", lambda path, title, *rows, footing: shown.extend(rows)
     )
     real = real_features(data, network)
     fake = features_of_samples(Copier(train), network, 300, seed=3)

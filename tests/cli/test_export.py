@@ -10,10 +10,10 @@ import torch
 
 import lightning_decgan
 from lightning_decgan import load_generator
-from lightning_decgan.cli.build import make
-from lightning_decgan.cli.callbacks.embed_config import EmbedConfig
-from lightning_decgan.cli.commands.export import run_exported
-from lightning_decgan.runs.trained import load_trained
+from lightning_decgan.gan_trainer.build import make
+from lightning_decgan.gan_trainer.callbacks.embed_config import EmbedConfig
+from lightning_decgan.gan_trainer.commands.export import run_exported
+from lightning_decgan.gan_trainer.runs.trained import load_trained
 from lightning_decgan.utils.errors import UsageError
 from tests.checkpoints import tiny_checkpoint
 from tests.cli.options import compose

@@ -7,11 +7,11 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
-from lightning_decgan.cli.build import make
-from lightning_decgan.cli.callbacks.embed_config import EmbedConfig
-from lightning_decgan.cli.commands.run import words_for_others
-from lightning_decgan.cli.options.pretrained import Pretrained
-from lightning_decgan.runs.folder import SMALL_GENERATOR
+from lightning_decgan.gan_trainer.build import make
+from lightning_decgan.gan_trainer.callbacks.embed_config import EmbedConfig
+from lightning_decgan.gan_trainer.options.invited import words_for_others
+from lightning_decgan.gan_trainer.options.pretrained import Pretrained
+from lightning_decgan.gan_trainer.runs.folder import SMALL_GENERATOR
 from tests.cli.options import compose
 from tests.pictures import fill
 

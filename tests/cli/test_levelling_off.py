@@ -11,7 +11,7 @@ def test_all_workers_stop_and_keep_their_best_and_a_resume_takes_the_steps_that_
     def steps_of(run):
         return json.loads((tmp_path / run / "summary.json").read_text())["steps"]
 
-    monkeypatch.setattr("lightning_decgan.cli.callbacks.levelling_off._LEAST_GAIN", 1)  # no gain is enough
+    monkeypatch.setattr("lightning_decgan.gan_trainer.callbacks.levelling_off._LEAST_GAIN", 1)  # no gain is enough
     words = "steps=20", "validate_every_steps=2", "patience=1"
     ended = decgan("train", *GOSSIP, SCORED, *words, "hydra.run.dir=first", cwd=tmp_path)
     assert (ended.code, steps_of("first")) == (0, 4), ended.err

@@ -12,10 +12,10 @@ from lightning.pytorch import Callback
 from omegaconf import OmegaConf
 from PIL import Image
 
-from lightning_decgan.cli.callbacks.health import _real_images, fallen_behind, nearest_distance
 from lightning_decgan.data import DigitsDataModule, ImageFolderDataModule
-from lightning_decgan.runs.image_record import IMAGES_KEY, ImageRecord, match_classes
-from lightning_decgan.runs.trained import load_trained
+from lightning_decgan.gan_trainer.callbacks.health import _real_images, fallen_behind, nearest_distance
+from lightning_decgan.gan_trainer.runs.image_record import IMAGES_KEY, ImageRecord, match_classes
+from lightning_decgan.gan_trainer.runs.trained import load_trained
 from tests.pictures import classes_of, fill, write
 
 SHORT = "strategy=single", "logger=none", "steps=2", "model.generator.width=2", "model.discriminator.width=2"

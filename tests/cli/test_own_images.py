@@ -12,12 +12,12 @@ from omegaconf import OmegaConf
 from PIL import Image
 
 from lightning_decgan.cli.arguments import usable_cores
-from lightning_decgan.cli.build import make
-from lightning_decgan.cli.options.recipe import Folder, choose
 from lightning_decgan.gan import R3GANGenerator
 from lightning_decgan.gan.networks.layers import ResizeConv2d
+from lightning_decgan.gan_trainer.build import make
+from lightning_decgan.gan_trainer.options.recipe import Folder, choose
+from lightning_decgan.gan_trainer.runs.trained import load_trained
 from lightning_decgan.metrics.cache import network_digest
-from lightning_decgan.runs.trained import load_trained
 from tests.cli.conftest import GOSSIP
 from tests.cli.options import compose, told
 

@@ -2,7 +2,7 @@
 
 from torch import nn
 
-from lightning_decgan.cli.build import _make_callback, make
+from lightning_decgan.gan_trainer.build import _make_callback, make
 from tests.cli.options import compose
 
 
@@ -20,6 +20,6 @@ def test_a_generator_that_takes_no_settings_is_checked_by_its_images(refused):
 
 
 def test_the_classifier_of_a_mirrored_run_learns_mirror_images(monkeypatch):
-    monkeypatch.setattr("lightning_decgan.cli.build.make", lambda config, key, **arguments: arguments)
+    monkeypatch.setattr("lightning_decgan.gan_trainer.build.make", lambda config, key, **arguments: arguments)
     config = compose(["+model.mirror=true"])
     assert _make_callback(config, "fidelity", make(config, "model")) == {"features": {"mirror": True}}

@@ -5,9 +5,9 @@ import shlex
 
 import pytest
 
-from lightning_decgan.cli.commands.run import words_for_others
-from lightning_decgan.cli.options.advice import Advice
-from lightning_decgan.cli.options.parse import parse
+from lightning_decgan.gan_trainer.options.advice import Advice
+from lightning_decgan.gan_trainer.options.invited import words_for_others
+from lightning_decgan.gan_trainer.options.parse import parse
 from lightning_decgan.utils.errors import UsageError
 from tests.cli.options import compose
 

@@ -8,7 +8,7 @@ from lightning.pytorch import Trainer, seed_everything
 from omegaconf import OmegaConf
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_decgan.cli.build import make
+from lightning_decgan.gan_trainer.build import make
 from tests.cli.options import compose, options
 
 # Where the data of a recipe are is for the user to say; the networks do not depend on it.

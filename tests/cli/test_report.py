@@ -13,10 +13,10 @@ from types import SimpleNamespace
 import matplotlib
 import pytest
 
-from lightning_decgan.cli.callbacks import own_curves
 from lightning_decgan.cli.drawing.charts import draw_chart, over_seeds
-from lightning_decgan.runs.facts import read_metrics
-from lightning_decgan.runs.folder import OWN_CURVES
+from lightning_decgan.gan_trainer.callbacks import own_curves
+from lightning_decgan.gan_trainer.runs.facts import read_metrics
+from lightning_decgan.gan_trainer.runs.folder import OWN_CURVES
 from tests.cli.reports import SCORE, Page, change_summary, column, course
 
 
@@ -174,7 +174,7 @@ def test_a_live_page_is_written_again_until_training_ends(copy, decgan, tmp_path
     change_summary(copy, status="running")
     clock = SimpleNamespace(time=time.time, sleep=finish)
     monkeypatch.setattr(
-        "lightning_decgan.cli.commands.report.time", clock
+        "lightning_decgan.gan_trainer.commands.report.time", clock
     )  # not `time.sleep`, which other threads call too
     assert decgan("report", copy, "--live", cwd=tmp_path).code == 0
     page = Page(copy / "report.html")

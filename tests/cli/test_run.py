@@ -14,11 +14,11 @@ import pytest
 
 from lightning_decgan.cli.agent.inviting import reserve
 from lightning_decgan.cli.commands.run import _AddressWatch
-from lightning_decgan.cli.options.stored_run import trained_steps
+from lightning_decgan.gan_trainer.options.stored_run import trained_steps
+from lightning_decgan.gan_trainer.runs.facts import read_metrics
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import Invitation, is_here
 from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher
-from lightning_decgan.runs.facts import read_metrics
 from tests.cli.conftest import GOSSIP
 from tests.distributed.workers import free_port
 

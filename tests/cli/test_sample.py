@@ -9,11 +9,11 @@ import pytest
 import torch
 from PIL import Image
 
-from lightning_decgan.cli.commands.interpolate import slerp, walk
-from lightning_decgan.cli.drawing.pictures import save_animation
-from lightning_decgan.cli.drawn import draw, latents_of
 from lightning_decgan.gan.sampling import in_proportion, taking_turns
-from lightning_decgan.runs.trained import load_trained
+from lightning_decgan.gan_trainer.commands.interpolate import slerp, walk
+from lightning_decgan.gan_trainer.drawing.pictures import save_animation
+from lightning_decgan.gan_trainer.drawn import draw, latents_of
+from lightning_decgan.gan_trainer.runs.trained import load_trained
 from tests.checkpoints import tiny_checkpoint
 
 
@@ -141,8 +141,8 @@ def test_long_names_of_classes_leave_room_for_the_images(checkpoint, decgan, tmp
     ],
 )
 def test_a_picture_that_is_too_large_is_refused_at_once(run, checkpoint, refused, monkeypatch, words, images):
-    monkeypatch.setattr("lightning_decgan.cli.drawn._MOST_PICTURE_PIXELS", 20 * 48 * 48)
-    monkeypatch.delattr("lightning_decgan.cli.drawn.drawn_batches")
+    monkeypatch.setattr("lightning_decgan.gan_trainer.drawn._MOST_PICTURE_PIXELS", 20 * 48 * 48)
+    monkeypatch.delattr("lightning_decgan.gan_trainer.drawn.drawn_batches")
     line = refused(*(str({"RUN": run, "CKPT": checkpoint}.get(word, word)) for word in words.split()))
     assert f"a picture holds at most 20 images of 8 x 8 pixels, found {images}; lower --" in line
 
@@ -214,7 +214,7 @@ def test_the_timeline_of_a_run(run, decgan, tmp_path):
 
 def test_a_timeline_of_large_grids_has_fewer_frames(run, decgan, tmp_path, monkeypatch):
     width, height = size_of(run / "samples" / "step-000004-consensus.png")
-    monkeypatch.setattr("lightning_decgan.cli.commands.timeline.MOST_PIXELS", 2 * width * height)
+    monkeypatch.setattr("lightning_decgan.gan_trainer.commands.timeline.MOST_PIXELS", 2 * width * height)
     assert decgan("timeline", run, "-o", "t.gif", cwd=tmp_path).code == 0
     with Image.open(tmp_path / "t.gif") as image:
         assert image.n_frames == 2

@@ -18,15 +18,15 @@ from lightning.pytorch import Callback
 from lightning_decgan import DecentralizedGossipStrategy, load_generator
 from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.callbacks.batches import find_callback
-from lightning_decgan.cli import build
-from lightning_decgan.cli.build import make, make_run
-from lightning_decgan.cli.callbacks.embed_config import EmbedConfig
-from lightning_decgan.cli.drawn import drawn_batches
-from lightning_decgan.cli.options import joining
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
+from lightning_decgan.gan_trainer import build
+from lightning_decgan.gan_trainer.build import make, make_run
+from lightning_decgan.gan_trainer.callbacks.embed_config import EmbedConfig
+from lightning_decgan.gan_trainer.drawn import drawn_batches
+from lightning_decgan.gan_trainer.options import joining
+from lightning_decgan.gan_trainer.runs.embedded import TABLE_KEY
+from lightning_decgan.gan_trainer.runs.trained import load_trained
 from lightning_decgan.peers.rendezvous.elastic import ElasticLauncher
-from lightning_decgan.runs.embedded import TABLE_KEY
-from lightning_decgan.runs.trained import load_trained
 from lightning_decgan.utils.errors import UsageError
 from lightning_decgan.utils.local_state import LOCAL_KEY
 from tests.cli.options import compose, settled, told
@@ -257,7 +257,7 @@ def test_samples_are_of_the_classes_that_sites_have_trained(decgan, checkpoint, 
             yield batch
 
     monkeypatch.setattr("lightning_decgan.gan.DCGANGenerator.forward", forward)
-    monkeypatch.setattr("lightning_decgan.cli.drawn.drawn_batches", counted)
+    monkeypatch.setattr("lightning_decgan.gan_trainer.drawn.drawn_batches", counted)
     assert decgan("sample", checkpoint, *words, cwd=checkpoint.parent).code == 0
     assert drawn == slots
 

@@ -13,10 +13,10 @@ import pytest
 from hydra.utils import get_object
 from omegaconf import OmegaConf
 
-from lightning_decgan.cli.options.conf_folder import options_of
-from lightning_decgan.cli.options.parse import parse
-from lightning_decgan.cli.options.spelling import ARGUMENTS, _arguments, check_typed
-from lightning_decgan.runs.folder import leaves
+from lightning_decgan.cli.conf_folder import options_of
+from lightning_decgan.gan_trainer.options.parse import parse
+from lightning_decgan.gan_trainer.options.spelling import ARGUMENTS, _arguments, check_typed
+from lightning_decgan.gan_trainer.runs.folder import leaves
 from tests.cli.options import compose
 
 GROUPS = "data", "model", "optim", "lr_schedule", "strategy", "trainer", "callbacks", "experiment"

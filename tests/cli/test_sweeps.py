@@ -15,8 +15,8 @@ import optuna
 import pytest
 from omegaconf import OmegaConf
 
-from lightning_decgan.cli.commands import train
-from lightning_decgan.runs.folder import claim_folder
+from lightning_decgan.gan_trainer.commands import train
+from lightning_decgan.gan_trainer.runs.folder import claim_folder
 from tests.cifar_files import write_cifar
 from tests.cli.conftest import GOSSIP, SCORED
 from tests.cli.reports import SCORE, Page, change_summary, column, course

@@ -20,12 +20,12 @@ from lightning.pytorch import Callback
 from omegaconf import OmegaConf
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from lightning_decgan.cli.build import make_run
-from lightning_decgan.cli.contradictions import without_effect
 from lightning_decgan.cli.main import bad_input, main
-from lightning_decgan.cli.options.parse import parse
-from lightning_decgan.cli.settle import prepare
-from lightning_decgan.runs.folder import claim_folder
+from lightning_decgan.gan_trainer.build import make_run
+from lightning_decgan.gan_trainer.contradictions import without_effect
+from lightning_decgan.gan_trainer.options.parse import parse
+from lightning_decgan.gan_trainer.runs.folder import claim_folder
+from lightning_decgan.gan_trainer.settle import prepare
 from lightning_decgan.utils.errors import UsageError
 from tests.cli.conftest import GOSSIP, SCORED
 from tests.cli.options import compose
@@ -402,7 +402,7 @@ def _train_in(folder, *words):
 @pytest.fixture
 def ended_by(tmp_path, monkeypatch):
     """Sends a signal to a run on two workers that is busy, and returns its exit code; nothing of it is left."""
-    monkeypatch.setattr("lightning_decgan.cli.callbacks.stopping.SAVE_SECONDS", 50)
+    monkeypatch.setattr("lightning_decgan.gan_trainer.callbacks.stopping.SAVE_SECONDS", 50)
 
     def end(number, *words):
         words = (
@@ -434,7 +434,7 @@ ENDS = [(signal.SIGTERM, 143, "ended by SIGTERM"), (signal.SIGINT, 130, "interru
 
 
 def test_a_run_that_is_ended_in_a_long_validation_has_saved_all_its_steps(ended_by, decgan, tmp_path, monkeypatch):
-    monkeypatch.setattr("lightning_decgan.cli.callbacks.stopping.SAVE_SECONDS", 5)
+    monkeypatch.setattr("lightning_decgan.gan_trainer.callbacks.stopping.SAVE_SECONDS", 5)
     assert ended_by(signal.SIGTERM, "callbacks.long._target_=tests.cli.test_train.LongValidation") == 143
     summary = summary_of(tmp_path / "run")
     assert (summary["status"], summary["error"]) == ("failed", "ended by SIGTERM")

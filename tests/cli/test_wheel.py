@@ -36,7 +36,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     names = zipfile.ZipFile(wheel).namelist()
     assert "lightning_decgan/conf/train.yaml" in names
     assert {
-        f"lightning_decgan/{name}" for name in ("py.typed", "cli/commands/report.html", "runs/clothes.ckpt")
+        f"lightning_decgan/{name}"
+        for name in ("py.typed", "gan_trainer/commands/report.html", "gan_trainer/runs/clothes.ckpt")
     } <= set(names)
     assert not [name for name in names if name.startswith(("tests/", "conf/"))]
     return folder / "site"
@@ -54,7 +55,7 @@ def _run(site: Path, code: str) -> str:
 def test_the_installed_package_is_the_wheels_and_finds_its_configuration(site: Path) -> None:
     code = (
         "import lightning_decgan; print(lightning_decgan.__file__)\n"
-        "from lightning_decgan.cli.options.conf_folder import config_dir; print(config_dir())"
+        "from lightning_decgan.cli.conf_folder import config_dir; print(config_dir())"
     )
     for path in _run(site, code).split():
         assert path.startswith(str(site))

@@ -21,7 +21,7 @@ import lightning_decgan
 from lightning.pytorch.trainer.connectors import signal_connector
 from lightning.pytorch import Trainer
 from lightning.pytorch.demos.boring_classes import BoringModel
-from lightning_decgan.cli.callbacks.stopping import SaveAndStop, StopOnSignals
+from lightning_decgan.gan_trainer.callbacks.stopping import SaveAndStop, StopOnSignals
 
 for module in pkgutil.walk_packages(lightning_decgan.__path__, "lightning_decgan."):
     importlib.import_module(module.name)

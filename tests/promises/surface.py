@@ -26,7 +26,7 @@ from omegaconf import OmegaConf
 
 import lightning_decgan
 from lightning_decgan.cli import main
-from lightning_decgan.cli.options.conf_folder import config_dir
+from lightning_decgan.cli.conf_folder import config_dir
 from tests.cli.options import compose
 
 ROOT = Path(lightning_decgan.__file__).parents[1]

@@ -12,9 +12,9 @@ from lightning_decgan import DecentralizedGANModule, load_generator
 from lightning_decgan.callbacks import BestCheckpoint, FidelityCallback
 from lightning_decgan.data import ImageFolderDataModule
 from lightning_decgan.gan import RelativisticPairing
+from lightning_decgan.gan_trainer.runs.migration import upgrade
+from lightning_decgan.gan_trainer.runs.trained import load_trained
 from lightning_decgan.metrics import ClassifierFeatures
-from lightning_decgan.runs.migration import upgrade
-from lightning_decgan.runs.trained import load_trained
 from tests.promises.write_files import images_of
 from tests.promises.write_retired import EXPORTS, RUNS, facts_of
 

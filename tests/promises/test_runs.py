@@ -10,7 +10,7 @@ from PIL import Image
 
 from lightning_decgan import load_generator
 from lightning_decgan.data import ImageFolderDataModule
-from lightning_decgan.runs.trained import load_trained
+from lightning_decgan.gan_trainer.runs.trained import load_trained
 from tests.pictures import PIXELS
 from tests.promises.write_files import FILES, images_of
 

@@ -91,7 +91,6 @@ def write_folders(root: Path) -> None:
 def facts_of(checkpoint: Path) -> dict:
     """The number of each image's class in a checkpoint's data, and images of its generator."""
     from hydra.utils import instantiate
-
     from lightning_decgan.runs.trained import load_trained
 
     trained = load_trained(checkpoint)

@@ -10,7 +10,7 @@ from torch import nn
 from lightning_decgan import DecentralizedGANModule
 from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.callbacks.sample_grid import draw as draw_in_callback
-from lightning_decgan.cli.drawn import draw
+from lightning_decgan.gan_trainer.drawn import draw
 from lightning_decgan.metrics import ClassifierFeatures
 
 CLASSES = 300  # more than are drawn at a time

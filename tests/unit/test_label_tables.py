@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 import torch
 
-from lightning_decgan.cli.commands.sample_files import Classes, write_folder
 from lightning_decgan.data.folder.sources import open_source
 from lightning_decgan.data.folder.tables import _jsonl_as_csv, read_tables
+from lightning_decgan.gan_trainer.commands.sample_files import Classes, write_folder
 from tests.pictures import classes_of, fill, read, write
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_decgan.callbacks import FidelityCallback, SampleGrid
 from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator, DecentralizedGANModule, r1
-from lightning_decgan.runs.trained import generator_of
+from lightning_decgan.gan_trainer.runs.trained import generator_of
 from tests.unit.gans import fit, loader, make, quiet, vector  # noqa: F401
 
 IMAGES = torch.linspace(-1, 1, 8 * 64).view(8, 1, 8, 8)

@@ -5,8 +5,8 @@ import math
 
 import pytest
 
-from lightning_decgan.runs.race import Contender, Goal, races
-from lightning_decgan.runs.results_file import write_results
+from lightning_decgan.cli.race import Contender, Goal, races
+from lightning_decgan.cli.results_file import write_results
 
 LOSS = Goal("loss")
 

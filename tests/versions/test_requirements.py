@@ -30,7 +30,9 @@ def imported_by(file):
 def test_all_that_a_module_imports_at_its_top_is_a_declared_dependency():
     required, owners = declared(), metadata.packages_distributions()
     package = Path(lightning_decgan.__file__).parent
-    files = {*package.rglob("*.py")} - {package / "cli" / "search.py"}  # only Optuna's sweeper leads to that one
+    files = {*package.rglob("*.py")} - {
+        package / "gan_trainer" / "search.py"
+    }  # only Optuna's sweeper leads to that one
     imported = {name for file in files for name in imported_by(file)}
     foreign = imported - {"lightning_decgan", *sys.stdlib_module_names}
     assert "torch" in foreign

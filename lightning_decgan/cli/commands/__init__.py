@@ -1,1 +1,1 @@
-"""The sub-commands of `decgan`. `main.py` imports only the one that was typed."""
+"""The commands of `decgan` for gossip. `main.py` imports only the one that was typed."""

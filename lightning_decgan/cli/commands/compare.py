@@ -18,12 +18,11 @@ from typing import Any
 import psutil
 
 from lightning_decgan.cli.arguments import Parser, file, integer, number
-from lightning_decgan.cli.commands.report import write_page
 from lightning_decgan.cli.comparing.job import ALONE, Job
-from lightning_decgan.cli.options.conf_folder import options_of, preset
-from lightning_decgan.runs.folder import RESULTS, read_summary
-from lightning_decgan.runs.race import Contender, Goal, describe_network, races
-from lightning_decgan.runs.results_file import write_results
+from lightning_decgan.cli.conf_folder import options_of, preset
+from lightning_decgan.cli.pages import write_page
+from lightning_decgan.cli.race import Contender, Goal, describe_network, races
+from lightning_decgan.cli.results_file import RESULTS, read_summary, write_results
 from lightning_decgan.utils.errors import UsageError
 
 _NEWS_SECONDS = 15
@@ -188,7 +187,14 @@ def _report(summaries: Mapping[str, Summary], goals: Sequence[Goal], folder: Pat
     by_score = races(contenders, goals[0])
     by_others = [race for goal in goals[1:_MOST_GOALS] for race in races(contenders, goal)]
     extras = {name: summary["extras"] for name, summary in summaries.items() if summary["extras"]}
-    write_page("compare.html", folder / "report.html", races=by_score, others=by_others, extras=extras, command=command)
+    write_page(
+        Path(__file__).with_name("compare.html"),
+        folder / "report.html",
+        races=by_score,
+        others=by_others,
+        extras=extras,
+        command=command,
+    )
     jobs = (({"strategy": name, "emulated": network}, summary["validations"]) for name, summary in summaries.items())
     write_results(jobs, folder / RESULTS)
     for race in by_score:

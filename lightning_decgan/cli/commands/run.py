@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import ipaddress
 import os
-import re
 import shlex
 import socket
 import subprocess
@@ -36,7 +35,6 @@ from lightning_decgan.launch.invitation import (
 from lightning_decgan.launch.journal import Journal
 from lightning_decgan.utils.errors import UsageError
 
-_TYPED_EVERYWHERE = re.compile(r"\+*(data(\..+)?|experiment|num_classes|(model|optim|strategy)\b.*\._target_)")
 _TORCH_SECONDS = 120  # to import torch and count the GPUs
 _GPU_DRIVERS = "/proc/driver/nvidia", "/dev/nvidiactl", "/dev/dxg", "/dev/kfd"  # NVIDIA's twice, WSL2's, ROCm's
 
@@ -152,31 +150,10 @@ def _line_for_others(arguments: argparse.Namespace) -> str:
     """Return what other machines type after their flags."""
     words = arguments.arguments
     if arguments.script == "train" and not arguments.module:
+        from lightning_decgan.gan_trainer.options.invited import words_for_others
+
         words = words_for_others(words)
     return shlex.join([*(["-m"] if arguments.module else []), arguments.script, *words])
-
-
-def words_for_others(words: Sequence[str]) -> list[str]:
-    """Return the words behind `train` with which another machine joins a run that was started with these.
-
-    That machine does not have the checkpoint from which a run starts. It gets the weights and most options from the
-    run, and types only how to find the data, and the Python classes that it does not take from another machine.
-
-    Example:
-        >>> words_for_others(["photos", "steps=500"]), words_for_others(["photos", "ckpt_path=a.ckpt", "steps=+500"])
-        (['photos', 'steps=500'], ['data=photos'])
-    """
-    from lightning_decgan.cli.options.parse import parse
-    from lightning_decgan.runs.folder import run_folder, typed_options
-
-    line = parse(words)
-    typed = line.typed
-    if not typed.keys() & {"resume", "ckpt_path", "init_from"}:
-        return [*words]
-    if run := line.path("resume"):
-        earlier = typed_options(run_folder(Path(run)))
-        typed = ({"data": "FOLDER"} if earlier is None else earlier) | typed
-    return [f"{key}={value}" for key, value in typed.items() if _TYPED_EVERYWHERE.fullmatch(key)]
 
 
 def _greeting(arguments: argparse.Namespace, run: Invitation, workers: int, line: str) -> str:

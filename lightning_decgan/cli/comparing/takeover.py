@@ -89,7 +89,7 @@ def _make_strategy(job: Job, scripts_strategy: Any, workers_per_device: int) -> 
     from omegaconf import OmegaConf
 
     from lightning_decgan.cli.comparing.job import ALONE
-    from lightning_decgan.cli.options.conf_folder import preset
+    from lightning_decgan.cli.conf_folder import preset
     from lightning_decgan.compat.hydra_api import instantiate
     from lightning_decgan.strategy import DecentralizedGossipStrategy
 

@@ -1,1 +1,1 @@
-"""The pictures and charts that the commands draw."""
+"""Charts of training curves, and drawings of topologies."""

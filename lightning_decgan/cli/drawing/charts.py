@@ -13,7 +13,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, MaxNLocator
 
-from lightning_decgan.cli.drawing.pictures import inline_svg
+from lightning_decgan.cli.drawing.figures import inline_svg
 
 type Series = Mapping[int, float] | Mapping[float, float]
 """The values of one run, in the order of their steps, seconds or bytes."""

@@ -10,7 +10,7 @@ from typing import Any
 import networkx as nx
 from matplotlib.figure import Figure
 
-from lightning_decgan.cli.drawing.pictures import INK, MUTED, PAPER, save_figure
+from lightning_decgan.cli.drawing.figures import INK, MUTED, PAPER, save_figure
 from lightning_decgan.topology import GraphTopology, Hypercube, MatrixTopology, Topology, Torus
 from lightning_decgan.utils.errors import UsageError
 

@@ -1,1 +1,0 @@
-"""The parser for the command line of `decgan train`, and the sources from which `cli/settle.py` completes it."""

@@ -1,0 +1,1 @@
+"""The commands of `decgan` for GANs. `cli/main.py` imports only the one that was typed."""

@@ -1,0 +1,1 @@
+"""The pictures of samples, and the charts in a run's report."""
