@@ -84,6 +84,37 @@ def test_a_fabric_gan_that_torchrun_has_begun_goes_on_under_decgan_run():
     assert len(radii_of(DECGAN_RUN, "fabric_gan.py", "--epochs=3")) == 2
 
 
+def save_tiny_language_model(folder, words):
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
+
+    tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, words[0]))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(folder)
+    sizes = {"vocab_size": len(words), "n_positions": 8, "n_embd": 32, "n_layer": 1, "n_head": 2}
+    torch.manual_seed(0)
+    GPT2LMHeadModel(GPT2Config(**sizes, initializer_range=0.2)).save_pretrained(folder)
+
+
+@pytest.mark.processes
+def test_two_workers_fine_tune_a_language_model_and_save_its_adapter():
+    from peft import AutoPeftModelForCausalLM
+
+    words = ["one", "two", "three", "four"]
+    save_tiny_language_model("tiny", words)
+    Path("book.txt").write_text(" ".join(words * 400))
+    options = "book.txt --model=tiny --steps=60 --validate-every=30 --length=8"
+    command = [sys.executable, *DECGAN_RUN.split(), EXAMPLES / "lora.py", *options.split()]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=600)
+    assert ended.returncode == 0, ended.stderr
+
+    model, tokens = AutoPeftModelForCausalLM.from_pretrained("outputs/adapter"), torch.arange(8)[None] % 4
+    loss = model(input_ids=tokens, labels=tokens).loss.item()
+    assert loss == pytest.approx(float(re.search(r"validation loss: (\S+)", ended.stdout)[1]), abs=1e-3)
+    with model.disable_adapter():
+        assert loss < 0.5 * model(input_ids=tokens, labels=tokens).loss
+
+
 @pytest.mark.skipif(not SYSTEM_FOLDER.exists(), reason="needs Debian's dataset-fashion-mnist")
 def test_a_generator_with_an_input_fills_a_hole(monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["inpainting.py", "--batches=200", "--workers=1"])
