@@ -17,26 +17,19 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import re
 import shutil
-import signal
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import psutil
 import torch
-from huggingface_hub import constants
 from photographs import Dino, Judge, real_pixels
 from PIL import Image
 from support.curves import seconds_to, smoothed
-from support.harness import ROOT, Result, WorkerFailed, make_parser, markdown_table, measure_all, say, write_report
+from support.harness import Result, make_parser, markdown_table, measure_all, say, write_report
+from support.machines import Machine
 from support.shaped_network import HOME, ShapedNetwork
 from torch import Tensor
 
@@ -51,92 +44,56 @@ SAMPLES, SHOWN_ROWS, SHOWN_COLUMNS = 500, 3, 12
 TOGETHER, ALONE = "four homes", "one machine"
 
 
-class Machine:
-    """Types `decgan` commands in a folder of its own, where the flowers are. Each command has a terminal's file."""
+def keep_checkpoints(machine: Machine) -> None:
+    """Copy each new checkpoint until the machine's command has ended. A copy's name says when it was saved."""
+    while True:
+        has_ended = machine.has_ended()
+        for file in machine.folder.glob("outputs/*/*/checkpoints/last.ckpt"):
+            copy = machine.folder / f"after-{file.stat().st_mtime - machine.began:07.1f}.ckpt"
+            if not copy.exists():
+                shutil.copy(file, copy)
+        if has_ended:
+            return
+        time.sleep(1)
 
-    def __init__(self, folder: Path, flowers: Path, inside: Sequence[str] = ()) -> None:
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(parents=True)
-        (folder / "flowers").symlink_to(flowers)
-        self.folder, self._inside = folder, inside
-        self._processes: list[subprocess.Popen] = []
-        self._began = time.time()
 
-    def type(self, *words: str) -> None:
-        """Start a command."""
-        own = {"XDG_CACHE_HOME": str(self.folder / "cache"), "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
-        own |= {"HF_HOME": constants.HF_HOME, "HF_HUB_OFFLINE": "1"}  # the homes cannot download the ResNet
-        command = [*self._inside, sys.executable, "-u", "-m", "lightning_decgan.cli.main", *words]
-        with (self.folder / f"terminal-{len(self._processes) + 1}.txt").open("w") as terminal:
-            print("$ decgan", *words, file=terminal, flush=True)
-            output = {"stdout": terminal, "stderr": terminal}
-            self._processes.append(subprocess.Popen(command, cwd=self.folder, env=os.environ | own, **output))
-
-    def wait_for(self, pattern: str, fits: Callable[[str], bool] = bool) -> str:
-        """Return the first fitting match in the terminal, as soon as there is one."""
-        terminal = self.folder / f"terminal-{len(self._processes)}.txt"
-        while not (found := next(filter(fits, re.findall(pattern, terminal.read_text())), None)):
-            if self._processes[-1].poll() is not None:
-                raise WorkerFailed(f"the command has ended early: see {terminal}")
-            time.sleep(1)
-        return found
-
-    def kill(self) -> None:
-        """End all processes without a warning, as a power cut does."""
-        for process in (each for each in self._processes if each.poll() is None):
-            for each in [*psutil.Process(process.pid).children(recursive=True), process]:
-                with suppress(psutil.NoSuchProcess):
-                    each.send_signal(signal.SIGKILL)
-            process.wait()
-
-    def keep_checkpoints(self) -> None:
-        """Copy each new checkpoint until the command has ended. A copy's name says when it was saved."""
-        while True:
-            has_ended = self._processes[-1].poll() is not None
-            for file in self.folder.glob("outputs/*/*/checkpoints/last.ckpt"):
-                copy = self.folder / f"after-{file.stat().st_mtime - self._began:07.1f}.ckpt"
-                if not copy.exists():
-                    shutil.copy(file, copy)
-            if has_ended:
-                return
-            time.sleep(1)
-
-    def finish(self) -> Path:
-        """Wait for the command to end, and return the folder of its run."""
-        if code := self._processes[-1].wait():
-            raise WorkerFailed(f"the command in {self.folder} has ended with {code}")
-        return max(self.folder.glob("outputs/*/*/summary.json")).parent
+def finished_run(machine: Machine) -> Path:
+    """Wait for the machine's command to end, and return the folder of its run."""
+    machine.finish()
+    return max(machine.folder.glob("outputs/*/*/summary.json")).parent
 
 
 def train(options: argparse.Namespace) -> dict[str, Path]:
     """Play the story, and return the runs of the first home and of the lone machine."""
     steps = [] if options.steps == DEFAULT_STEPS else [f"steps={options.steps}"]
     with ShapedNetwork(HOMES, **LINK) as network, ThreadPoolExecutor() as threads, ExitStack() as stack:
-        insides = (("ip", "netns", "exec", Path(network.namespace(home)).name) for home in range(HOMES))
-        homes = [Machine(options.runs / f"home-{n}", options.flowers, inside) for n, inside in enumerate(insides, 1)]
-        alone, (first, second, unlucky, late) = Machine(options.runs / "alone", options.flowers), homes
+        homes = [Machine(options.runs / f"home-{node + 1}", network.namespace(node)) for node in range(HOMES)]
+        alone, (first, second, unlucky, late) = Machine(options.runs / "alone"), homes
         for machine in (alone, *homes):
+            (machine.folder / "flowers").symlink_to(options.flowers)
             stack.callback(machine.kill)
 
         def wait_until(part: float, event: str) -> None:
             step = first.wait_for(r"step (\d+) of ", lambda step: int(step) >= part * options.steps)
             say(f"step {step}: {event}")
 
-        first.type("run", "--address", network.address(0), "train", "flowers", *steps, *options.words)
-        alone.type("train", "flowers", "strategy=single", "batch_size=8", f"steps={round(MORE_STEPS * options.steps)}")
+        first.decgan("run", "--address", network.address(0), "train", "flowers", *steps, *options.words)
+        alone.decgan(
+            "train", "flowers", "strategy=single", "batch_size=8", f"steps={round(MORE_STEPS * options.steps)}"
+        )
         for machine in (first, alone):
-            threads.submit(machine.keep_checkpoints)
+            threads.submit(keep_checkpoints, machine)
         joining = "run", "--join", first.wait_for(r"--join (\S+)"), "train", "flowers"
-        second.type(*joining)
-        unlucky.type(*joining)
+        second.decgan(*joining)
+        unlucky.decgan(*joining)
         wait_until(JOINS_AT, "the fourth home joins")
-        late.type(*joining)
+        late.decgan(*joining)
         wait_until(KILLED_AT, "the third home is killed")
         unlucky.kill()
         wait_until(RETURNS_AT, "the third home returns")
-        unlucky.type(*joining)
-        runs = [home.finish() for home in homes]
-        return {TOGETHER: runs[0], ALONE: alone.finish()}
+        unlucky.decgan(*joining)
+        runs = [finished_run(home) for home in homes]
+        return {TOGETHER: runs[0], ALONE: finished_run(alone)}
 
 
 @torch.no_grad()
