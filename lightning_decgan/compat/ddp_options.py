@@ -12,7 +12,7 @@ _OF_HOOKS = ("ddp_comm_hook", "ddp_comm_state", "ddp_comm_wrapper", "model_avera
 
 OPTIONS_OF_DDP = (
     *("find_unused_parameters", "static_graph", "gradient_as_bucket_view", "bucket_cap_mb", "broadcast_buffers"),
-    *("process_group_backend", *_OF_HOOKS),
+    *("forward_sync_buffers", "process_group_backend", *_OF_HOOKS),
 )
 
 
@@ -20,7 +20,20 @@ def follow_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings of the gossip that stand for some options of `DDPStrategy`. Most need none."""
     if any(options.get(name) is not None for name in _OF_HOOKS):
         ignore_comm_hook()
-    return {"buffers": "local"} if options.get("broadcast_buffers") is False else {}
+    buffers = buffers_setting(options)
+    return {} if buffers == "broadcast" else {"buffers": buffers}
+
+
+def buffers_setting(options: Mapping[str, Any]) -> str:
+    """Return the setting `buffers` that does what these options make DDP do.
+
+    Example:
+        >>> buffers_setting({"broadcast_buffers": False}), buffers_setting({"forward_sync_buffers": False})
+        ('own', 'local')
+    """
+    if (in_forward := options.get("forward_sync_buffers")) is not None:  # DDP then ignores the older option
+        return "broadcast" if in_forward else "local"
+    return "broadcast" if options.get("broadcast_buffers") in (None, True) else "own"
 
 
 def ignore_comm_hook(*_: Any, **__: Any) -> None:

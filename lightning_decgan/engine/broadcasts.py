@@ -12,8 +12,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
-from typing import NoReturn
+from collections.abc import Collection, Mapping
 
 import numpy as np
 import torch
@@ -23,10 +22,9 @@ from torch.nn import Module
 from lightning_decgan.gossip.exchange.drift import FAR
 from lightning_decgan.gossip.model.inventory import find_sources, statistics
 from lightning_decgan.gossip.model.layout import Layout
-from lightning_decgan.gossip.sharing.policy import token_for, without_rest_of_storage
+from lightning_decgan.gossip.sharing.policy import without_rest_of_storage
 from lightning_decgan.gossip.workers.roster import Roster
 from lightning_decgan.gossip.workers.sites import Sites
-from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.group import Group
 from lightning_decgan.peers.protocols.collectives import Share, as_tensor
 from lightning_decgan.peers.protocols.objects import pack, unpack
@@ -37,8 +35,6 @@ from lightning_decgan.utils.checksum import checksums
 _PERIOD_STEPS = 16
 _BYTES_IN_A_STEP = 1 << 15  # on average, for one buffer; a larger one gets a longer period
 _BULK_BYTES = 1 << 16  # a larger message is sent at low priority, so that it does not delay heartbeats
-_MARK_DIGITS = 4  # of a checksum that may reach another site
-_MOST_NAMES = 6  # in one message
 _TOPIC, _WHAT = "buffers", "a broadcast of buffers"
 
 Buffers = dict[str, Tensor]
@@ -71,15 +67,12 @@ class Broadcasts:
         self._is_needed = not statistics(self._module).issuperset(registered)
         self._checksums = checksums(self._buffers())
         self._last_step, self._last_sent_step = steps, 0
-        if self._sites.compares_data and (names := self._undecided()):
-            self._mesh.note(buffers=token_for(str([self._checksums[name] for name in names]))[:_MARK_DIGITS])
 
     def after_step(self, step: int, may_wait: bool) -> None:
         """Send or load the buffers that are due after this step. With `may_wait`, all workers train every step."""
         before, self._last_step = self._last_step, step
         if not self._is_needed or not _is_due(before, step, _PERIOD_STEPS):
             return
-        self._compare_staying()
         due = {name: each for name, each in self._buffers().items() if _is_due(before, step, _period_of(each))}
         received: Buffers = {}
         if self._group.is_leader:
@@ -136,29 +129,7 @@ class Broadcasts:
         matrices = {name: each for name, each in changed.items() if each.is_floating_point() and each.ndim > 1}
         averages = find_sources(matrices, gossiped, within=FAR)
         changed = {name: each for name, each in changed.items() if name not in gossiped and name not in averages}
-        staying = [name for name, buffer in changed.items() if not sharing.allows(name, buffer)]
-        self._check_staying(staying, sharing.declarations.of)
-        return {name: buffer for name, buffer in changed.items() if name not in staying}
-
-    def _undecided(self) -> list[str]:
-        """Return the names of the buffers that are neither declared nor on the list of what may leave a site."""
-        sharing = self._sites.sharing(self._module)
-        undeclared = {name: each for name, each in self._buffers().items() if sharing.declarations.of(name) is None}
-        return sorted(name for name, each in undeclared.items() if not sharing.is_listed(name, each))
-
-    def _compare_staying(self) -> None:
-        """End this worker if it has begun with other buffers than the first, only because they could not be sent."""
-        first = self._world.workers[0]
-        marks = {status.get("buffers") for status in self._mesh.statuses([first, self._mesh.worker]).values()}
-        if len(marks - {None}) > 1 and self._sites.is_private_unasked:
-            names = ", ".join(self._undecided()[:_MOST_NAMES])
-            _refuse(f"this worker has other values than the first in a buffer ({names})", "NAME")
-
-    def _check_staying(self, names: list[str], declared: Callable[[str], object]) -> None:
-        """End the run if a buffer keeps changing, and nobody can tell whether it must agree or must stay."""
-        undecided = [name for name in names if self._changes[name] > 1 and declared(name) is None]
-        if undecided and self._sites.is_private_unasked:
-            _refuse(f"the training changes the buffer {undecided[0]}", undecided[0])
+        return {name: buffer for name, buffer in changed.items() if sharing.allows(name, buffer)}
 
     def _send(self, step: int, buffers: Buffers) -> None:
         body = _packed(buffers)
@@ -201,14 +172,6 @@ class Broadcasts:
                 buffers[name].data.copy_(value)  # a backward pass may still need the buffer
                 loaded[name] = buffers[name]
         self._checksums |= checksums(loaded)
-
-
-def _refuse(finding: str, name: str) -> NoReturn:
-    refuse(
-        f"{finding}. DDP would send it to all workers, but it may hold samples, and the machines' data differs or"
-        " cannot be compared. If the data is the same, say --data shared. Otherwise say --shared-attribute"
-        f" {name} to send it, or --own-attribute {name} to let each worker keep its own"
-    )
 
 
 def _packed(buffers: Buffers) -> np.ndarray:

@@ -140,7 +140,7 @@ class Engine:
 
         # The model, and what moves it.
         self.sharing = self.sites.sharing(module)
-        self.consensus = Consensus(training.modules, self.sharing.kept_buffers)
+        self.consensus = Consensus(training.modules, self.sites.sharing_in_training(module).kept_buffers)
         declared_power = getattr(module, "gossip_lr_power", lambda optimizer: None)
         scale = LearningRateScale(settings.lr_scale, lambda: world.is_first, declared_power)
         self.optimizers = Optimizers(module, training.optimizers, scale, self._before_update)
@@ -255,7 +255,7 @@ class Engine:
             self.gossiper.may_be_late = True
         if self.optimizers.given:
             self.optimizers.scale.check_count(len(self.optimizers.given))
-        if self.settings.buffers != "local":
+        if self.settings.buffers not in ("local", "own"):
             self.broadcasts.begin(self.steps)
         self.watch_updates()
         self.gossiper.begin_timing()

@@ -29,7 +29,8 @@ class Notices:
     def __init__(self, engine: Engine, edits: Edits, has_epoch_hooks: Callable[[], bool]) -> None:
         self._mesh, self._world = engine.peers.mesh, engine.peers.world
         self._clock, self._policy = engine.clock, engine.policy
-        self._edits, self._has_epoch_hooks, self._sharing = edits, has_epoch_hooks, engine.sharing
+        self._edits, self._has_epoch_hooks = edits, has_epoch_hooks
+        self._sharing = engine.sites.sharing_in_training(engine.sharing.declarations.module)
         self._may_wait = engine.settings.mode.has_rounds and engine.settings.max_delay == 0
         # The worker that has promised a notice for the next epoch, if any.
         self._promised_by = None if self._world.is_outside else self._world.workers[0]

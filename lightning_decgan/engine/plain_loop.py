@@ -129,8 +129,7 @@ class PlainLoop:
             refuse(
                 f"this worker cannot join: the training has changed the buffer {name}, which may hold samples and so is"
                 f" not sent. Start all machines with --shared-attribute {name} to send it, or with --own-attribute"
-                f" {name} if each worker may begin afresh. If the machines' data is the same or not confidential,"
-                " --data shared sends all"
+                f" {name} if each worker may begin afresh. If the data is not confidential, --data shared sends all"
             )
 
     def state_dict(self) -> dict[str, Any]:

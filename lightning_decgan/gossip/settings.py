@@ -26,7 +26,7 @@ DEFAULT_TOPOLOGY = "one_peer_exponential"
 _CHOICES: dict[str, tuple[Any, ...]] = {
     "data": (None, "own", "shared"),
     "overlap": (True, False),
-    "buffers": ("broadcast", "local", "average"),
+    "buffers": ("broadcast", "local", "own", "average"),
     "on_failure": ("continue", "raise"),
     "pace": (None, "own", "equal"),
     "site_correction": (None, True, False),
@@ -49,7 +49,7 @@ class Settings:
     compression: Any = None
     gossip_every: int = 1
     outer: Any = None
-    buffers: Literal["broadcast", "local", "average"] = "broadcast"
+    buffers: Literal["broadcast", "local", "own", "average"] = "broadcast"
     seed: int = 0
     timeout: Any = None
     on_failure: Literal["continue", "raise"] = "continue"
@@ -95,7 +95,6 @@ class Settings:
             )
         self.is_partitioned = False  # whether a sampler gives each worker another kind of data
         self.needs_groups = False  # whether the devices of a machine must train as one, for sync_batchnorm
-        self.resumes_sites = False  # whether a checkpoint of sites is loaded, and the data has yet to be compared
         self.is_emulated = False  # whether each worker stands for a machine on an emulated network
         self._is_open = is_open_run()
         self.override(options)

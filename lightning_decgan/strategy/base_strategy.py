@@ -132,7 +132,7 @@ class WorkerStrategy(DDPStrategy):
             return False
         has_compared = self.run.reported_length is not None
         will_compare = not has_compared and self.settings.data is None and not self.settings.mode.has_rounds
-        return self.run.sites.is_private or (will_compare and self.run.sites.is_on_several_machines)
+        return self.run.sites.may_differ or (will_compare and self.run.sites.is_on_several_machines)
 
     @property
     def is_fitting(self) -> bool:
@@ -281,7 +281,7 @@ class WorkerStrategy(DDPStrategy):
     def broadcast[T](self, obj: T, src: int = 0) -> T:
         if self._peers is None or self._peers.collectives.is_alone:
             return obj
-        # All workers send their objects, in case that the source is lost. Between sites only the source may.
+        # All workers send their objects, in case that the source is lost. Between machines only the source may.
         may_send = is_single_number(obj) or not self.run.sites.is_private
         is_own_folder = self.settings.data == "own" and self._is_folder_of_trainer(obj)
         for _ in self._peers.world.workers:

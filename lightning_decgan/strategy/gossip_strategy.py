@@ -58,6 +58,7 @@ from lightning_decgan.strategy.evaluation.scored_sites import ScoredSites
 from lightning_decgan.strategy.evaluation.setup import EVALUATIONS, Evaluations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.access_tracking import AccessTracker
+from lightning_decgan.strategy.introspection.attributes import Attributes, Reading, differences
 from lightning_decgan.strategy.like_ddp import Unwrapped
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
 from lightning_decgan.strategy.loop.asynchronous import AsynchronousSteps
@@ -121,9 +122,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         outer: `OuterNesterov(lr, momentum)` adds momentum to what changed between two exchanges. A mapping such as
             `{"lr": 0.7, "momentum": 0.5}` stands for that object.
         buffers: `"broadcast"` gives all workers rank 0's values of the buffers that training changes, every few steps;
-            normalization statistics stay local. `"local"` keeps all buffers on each worker. `"average"` gossips the
-            floating-point ones, which `"auto"` sends exactly; it cannot be combined with `outer`, or with other
-            compressions but `"exact"` and `"bfloat16"`.
+            normalization statistics stay local. `"local"` lets each worker keep its own after the start, and `"own"`
+            from the start. `"average"` gossips the floating-point ones, which `"auto"` sends exactly; it cannot be
+            combined with `outer`, or with other compressions but `"exact"` and `"bfloat16"`.
         evaluate: with `"consensus"` the module holds the mean of all workers in every validation, checkpoint and
             `on_train_epoch_end`. `"fast"` does without a costly mean unless a `ModelCheckpoint` monitors a score, and
             gives slower workers less to validate; you promise that no code of yours chooses a model by a score.
@@ -155,16 +156,16 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             turns it on for a program with one optimizer like Adam, unless its gradients pass through an autograd
             Function, a hook or compiled code, which could reverse them. A number as `lr_scale` turns it off.
         data: `"own"`: each machine has data of its own, which its workers share and which stays there. `"shared"`: all
-            machines have the same data, or may see each other's. `None`: the workers compare their data, and what
-            cannot be compared counts as private. At equal pace under launchers other than `decgan run`, a difference
-            is only logged, and the data is split as under DDP.
+            machines have the same data, and may send each other any state. `None`: the workers compare their data to
+            decide how to shard it, and send only what DDP would, single numbers, and `shared_attributes`. At equal pace
+            under launchers other than `decgan run`, a difference is only logged, and the data is split as under DDP.
         site_weight: the weight of a sample of this machine's own data, relative to the samples of other machines.
         site_per_worker: whether each worker of this machine has other data, and so is a site. It implies `data="own"`.
         site_correction: whether workers correct their gradients for their different data, so that they learn what
             pooled data would teach. It takes up to 5 bytes for each weight. `None` turns it on with `overlap=True` if
             there are several sites, or if a DataModule of this package has a `partition` other than `"iid"`.
         shared_attributes: the names of buffers, attributes, metrics and checkpoint entries that hold no data and may
-            leave a site, such as `"encoder.mask"` or `"MyCallback.history"`. A name covers all that is below it, and
+            leave a machine, such as `"encoder.mask"` or `"MyCallback.history"`. A name covers all that is below it, and
             may contain `*`. A module, a layer or a callback can list its own in a class attribute of this name.
         own_attributes: names, in the same form, of what each worker keeps for itself in any run: it is not averaged,
             and not copied to a worker that joins or skips.
@@ -178,7 +179,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             that worker. It is given like `timeout`.
         start_method: how workers are started: `"popen"`, `"spawn"`, `"fork"` or `"forkserver"`; in a notebook it is
             always `"fork"`.
-        broadcast_buffers: as for DDP, `False` means `buffers="local"`.
+        broadcast_buffers: as for DDP, `False` means `buffers="own"`.
+        forward_sync_buffers: as for DDP, `False` means `buffers="local"`.
         find_unused_parameters, static_graph, gradient_as_bucket_view, bucket_cap_mb, process_group_backend,
             ddp_comm_hook, ddp_comm_state, ddp_comm_wrapper, model_averaging_period: options of DDP, so that a script
             may keep them. They have no effect.
@@ -212,7 +214,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         compression: str | Compression | None = None,
         gossip_every: int = 1,
         outer: OuterNesterov | dict[str, float] | None = None,
-        buffers: Literal["broadcast", "local", "average"] = "broadcast",
+        buffers: Literal["broadcast", "local", "own", "average"] = "broadcast",
         evaluate: Literal["consensus", "local", "fast"] = "consensus",
         seed: int = 0,
         timeout: float | timedelta | None = None,
@@ -243,13 +245,15 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         gradient_as_bucket_view: bool | None = None,
         bucket_cap_mb: float | None = None,
         broadcast_buffers: bool | None = None,
+        forward_sync_buffers: bool | None = None,
         process_group_backend: str | None = None,
         ddp_comm_state: object | None = None,
         ddp_comm_hook: Callable[..., Any] | None = None,
         ddp_comm_wrapper: Callable[..., Any] | None = None,
         model_averaging_period: int | None = None,
     ) -> None:
-        of_ddp = follow_options({"broadcast_buffers": broadcast_buffers, "ddp_comm_hook": ddp_comm_hook})
+        of_buffers = {"broadcast_buffers": broadcast_buffers, "forward_sync_buffers": forward_sync_buffers}
+        of_ddp = follow_options(of_buffers | {"ddp_comm_hook": ddp_comm_hook})
         settings = Settings(
             topology=topology,
             rounds=rounds,
@@ -288,6 +292,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         run.on_members = self.files.update_members
         self.steps: Steps | None = None  # the training loop of the current `fit`
         self._adapter: TrainerAdapter | None = None
+        self._before_resume: Reading | None = None  # the attributes before a checkpoint is loaded into them
         self._planned_workers = 0  # until a Trainer has this strategy
         plugins = accelerator, parallel_devices, cluster_environment, checkpoint_io, precision_plugin
         super().__init__(run, workers_per_device, *plugins, process_group_backend=BACKEND, start_method=start_method)
@@ -439,7 +444,12 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         with Activity("setting up the model"):
             self._set_up(trainer)
 
+    def _read_attributes(self) -> Reading:
+        return Attributes(self.trainer, self.run.sharing).read(is_thorough=True)
+
     def _set_up(self, trainer: Trainer) -> None:
+        before_resume, self._before_resume = self._before_resume, None
+        resumed = [] if before_resume is None else differences(before_resume, self._read_attributes())
         if self.is_fitting:
             start.check_trainer(trainer, self.is_open)
             # After a resume, a worker with non-finite weights leaves the run by itself.
@@ -470,7 +480,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if self.checkpoints.loader.restored is not None:
             self.run.data_order.load_state_dict(self.checkpoints.loader.restored["data_order"])
         run = self.run
-        adapter = TrainerAdapter(run, self.files, self.evaluate)
+        adapter = TrainerAdapter(run, self.files, self.evaluate, resumed)
         engine = Engine(adapter, self.peers, self.settings, interrupt=run.check_signal)
         run.engine = engine
         steps_class: type[RoundSteps | AsynchronousSteps] = AsynchronousSteps
@@ -670,6 +680,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         checkpoint = self.checkpoints.loader.load(checkpoint_path, read, weights_only)
         if self.is_fitting and self.steps is None:  # a resume, and not a Tuner that undoes its search
             self.scored_sites.load(checkpoint)
+            self._before_resume = self._read_attributes() if self.is_open else None
         if self.engine is not None:  # the model gets other weights, as it does after a learning rate search
             self.engine.consensus.forget()
             self.engine.gossiper.forget()

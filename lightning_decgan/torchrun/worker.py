@@ -78,7 +78,6 @@ def connect(timeout: timedelta | None) -> None:
     settings = Settings(timeout=_SILENCE, world_timeout=max(timeout or timedelta(), Settings.world_timeout))
     peers = plain_loop.connect(settings)
     peers.collectives.only_root_waits = True
-    settings.data = settings.data or "shared"  # only buffers could hold samples, and the script lets DDP send those
     current = current or Worker(peers, settings, planned)
 
 
@@ -227,13 +226,16 @@ class Worker:
         if len(devices := {str(parameter.device) for parameter in trained}) > 1:
             raise ValueError(f"a worker's wrapped networks must be on one device, found {', '.join(sorted(devices))}")
         modules = ModuleList(wrapper.module for wrapper in common)
-        training = _Training(modules, trained, self._peers, self._settings, self._lag_limit, start)
-        training.engine.broadcasts.left_out = {
+        left_out = {
             id(buffer)
             for wrapper in common
             for name, buffer in wrapper.module.named_buffers()
             if not wrapper.broadcast_buffers or name in wrapper.parameters_to_ignore
         }
+        unlisted = self._sites.sharing(modules).unlisted_buffers()
+        vars(modules)["own_attributes"] = [name for name in unlisted if id(modules.get_buffer(name)) in left_out]
+        training = _Training(modules, trained, self._peers, self._settings, self._lag_limit, start)
+        training.engine.broadcasts.left_out = left_out
         return training
 
     def _trained_by(self, wrapper: DistributedDataParallel) -> list[Tensor]:

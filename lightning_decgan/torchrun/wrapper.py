@@ -13,7 +13,7 @@ from torch.distributed.utils import _to_kwargs
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel as TorchWrapper
 
-from lightning_decgan.compat.ddp_options import ignore_comm_hook
+from lightning_decgan.compat.ddp_options import buffers_setting, ignore_comm_hook
 from lightning_decgan.compat.patches import misfit
 
 if TYPE_CHECKING:
@@ -52,14 +52,13 @@ class DistributedDataParallel(TorchWrapper):
         devices = given["device_ids"] if self.device_type != "cpu" else None
         self.device_ids = [_get_device_index(device, True) for device in devices] if devices else None
         self.output_device = self.device_ids[0] if self.device_ids else None
-        in_forward = given.get("forward_sync_buffers")
-        at_start = in_forward is not None or given.get("broadcast_buffers") in (None, True)
-        self.broadcast_buffers = at_start if in_forward is None else in_forward
+        setting = buffers_setting(given)
+        self.broadcast_buffers = setting == "broadcast"
         self.require_backward_grad_sync = self.require_forward_param_sync = True
         for name in ("dim", "find_unused_parameters", "gradient_as_bucket_view", "static_graph"):
             setattr(self, name, given[name])
         buffers = module.named_buffers()
-        kept = {id(each) for name, each in buffers if name in self.parameters_to_ignore or not at_start}
+        kept = {id(each) for name, each in buffers if name in self.parameters_to_ignore or setting == "own"}
         _worker().add(self, kept)
 
     def _check(self, given: dict[str, Any]) -> None:

@@ -71,7 +71,7 @@ class Records(LightningDataModule):
     def __init__(self, folder):
         super().__init__()
         self.save_hyperparameters(logger=False)
-        self.samples = torch.rand(16, 16, generator=torch.Generator().manual_seed(harness.own_number()))
+        self.samples = torch.rand(16, 16, generator=torch.Generator().manual_seed(0))  # they look alike
 
     def train_dataloader(self):
         return Loader(self.samples, 4)
@@ -189,9 +189,6 @@ def with_a_trainer(folder, settings):
     records.is_compared = settings[0] == settings[1] is not None
     saver = ModelCheckpoint(own_folder, monitor="loss")
     declared = {"shared_attributes": ["net.mask", "table", "phase"], "own_attributes": ["together"]}
-    if settings == (None, None):  # buffers that differ, and a metric's samples, would be refused
-        declared["own_attributes"] += ["net.shown", "net.norm.last", "cache"]
-        CatMetric.is_scored_by_site = True
     strategy = DecentralizedGossipStrategy(data=settings[site], **declared)
     callbacks = [saver, Collects(), Stops("loss"), WeightAveraging(use_buffers=False)]
     logger = CSVLogger(".", version=name("path: version"))
@@ -223,12 +220,12 @@ def test_with_own_data_no_mark_is_sent(tmp_path, settings):
     assert "Collects.by file" in found[0]["log"]
 
 
-def test_machines_that_find_their_data_different_send_no_sample(tmp_path):
-    # Until the second has described its data, the first sends it the records of its batches.
-    before_comparing = {"string", "tuple", "dictionary key", "attribute name", "edit in a hook"}
+def test_by_default_only_the_marks_that_ddp_would_send_are_found(tmp_path):
+    of_buffers = {"buffer", "buffer in a layer of torch", "edit in a hook"}
+    of_metrics = {"metric", "metric in a collection", "metric in a callback"}
     for its in run(with_a_trainer, tmp_path, (None, None)):
-        assert {place for place in its["leaks"] if not place.startswith("path")} <= before_comparing
-        assert "each site trains on data of its own" in its["log"]
+        assert {place for place in its["leaks"] if not place.startswith("path")} <= of_buffers | of_metrics
+        assert "the machines have the same 16 samples" in its["log"]
 
 
 def test_with_shared_data_every_mark_is_found(tmp_path):
@@ -241,8 +238,6 @@ def in_a_loop(folder, front_end, data):
     net = Network()
     optimizer = torch.optim.SGD(net.parameters(), 0.01)
     settings = {"data": data, "shared_attributes": ["mask"], "buffers": "average", "pace": "equal", "min_workers": 2}
-    if data is None:  # buffers that differ, and a metric's samples, would be refused
-        settings["own_attributes"] = ["shown", "norm.last"]
     if front_end == "node":
         begin_alone()
         node = Node(net, [optimizer], **settings)
@@ -256,9 +251,8 @@ def in_a_loop(folder, front_end, data):
         optimizer.step()
         if front_end == "node":
             node.step()
-    if data is not None:
-        (metric := CatMetric()).update(sample("metric"))
-        metric.compute()
+    (metric := CatMetric()).update(sample("metric"))
+    metric.compute()
     node.close() if front_end == "node" else node.average()
     return leaks(), [*net.mask.tolist(), *net.norm.running_mean.tolist()], lines.text
 
@@ -268,13 +262,6 @@ def test_a_loop_sends_no_mark_either(tmp_path, front_end):
     (first, shared, _), (second, its_shared, _) = run(in_a_loop, tmp_path, front_end, "own")
     assert first == second == []
     assert shared == its_shared
-
-
-def test_data_that_cannot_be_compared_is_private_and_both_machines_say_so(tmp_path):
-    (found, _, first_log), (_, _, second_log) = run(in_a_loop, tmp_path, "node", None)
-    assert "extra state" not in found
-    for log in (first_log, second_log):
-        assert log.count("counts as private") == log.count("--data own") == 1
 
 
 class Fails(LightningModule):

@@ -147,7 +147,7 @@ class Remembers(Rises):
 
 
 @both_launchers
-@pytest.mark.parametrize("settings", [{}, {"buffers": "local"}, {"broadcast_buffers": False}], ids=str)
+@pytest.mark.parametrize("settings", [{}, {"forward_sync_buffers": False}, {"broadcast_buffers": False}], ids=str)
 @simulated
 def test_a_buffer_that_training_changes_is_that_of_rank_0_unless_it_is_declared_local(lab, launcher, settings):
     def script(rank, nodes):
@@ -157,12 +157,14 @@ def test_a_buffer_that_training_changes_is_that_of_rank_0_unless_it_is_declared_
             seen[trainer.global_step] = module.anything.tolist()
 
         strategy, hook = DecentralizedGossipStrategy(**settings), LambdaCallback(on_train_batch_start=look)
-        fit(module := Remembers(), nodes, strategy, max_steps=19, callbacks=hook)
+        (module := Remembers()).anything += 100 * rank
+        fit(module, nodes, strategy, max_steps=19, callbacks=hook)
         return seen[16], module.anything.tolist()
 
     (first, first_at_end), (second, second_at_end) = on_two_machines(lab, launcher, script)
-    assert (first, second) == ([16] * 3, [32 if settings else 16] * 3)
-    assert settings or first_at_end == second_at_end == [19] * 3
+    start, step = 100 * ("broadcast_buffers" in settings), 2 if settings else 1
+    assert (first, second) == ([16] * 3, [start + 16 * step] * 3)
+    assert (first_at_end, second_at_end) == ([19] * 3, [start + 19 * step] * 3)
 
 
 def images(rank, samples):

@@ -81,7 +81,7 @@ def count_steps(other_object=None, **settings):
 
 @simulated
 def test_a_group_of_the_same_site_gets_the_objects_in_an_optimizers_state(lab):
-    program = partial(count_steps, data="shared", group_devices=True)
+    program = partial(count_steps, group_devices=True)
     first = lab.run(program)
     lab.wait(10)
     leader, follower = lab.run_several([program] * 2, lab.network.add(), first.machine)
@@ -94,11 +94,10 @@ def test_a_group_of_the_same_site_gets_the_objects_in_an_optimizers_state(lab):
     ("data", "other_object", "problem"),
     [
         ("own", None, "Counter, and machines with data of their own unpickle nothing"),
-        (None, None, "--data shared"),
         ("shared", "lambda", "cannot pickle"),
         ("shared", "optimizer", "refers to the optimizer"),
     ],
-    ids=["own data", "data that cannot be compared", "a lambda", "the optimizer itself"],
+    ids=["own data", "a lambda", "the optimizer itself"],
 )
 @simulated
 def test_a_joiner_that_cannot_get_such_objects_is_told_the_optimizer_and_the_cure(lab, data, other_object, problem):

@@ -34,7 +34,7 @@ class Plain(KeepsFirstBatch):
 
 class Projects(Plain):
     def __init__(self, machine):
-        super().__init__()
+        super().__init__(machine)
         self.register_buffer("projection", torch.full((3,), float(machine)))
 
 
@@ -56,7 +56,7 @@ def fit(kind, machine, data=None):
 
 @pytest.mark.parametrize(
     ("kind", "cure"),
-    [(Projects, "--own-attribute NAME"), (SplitsInSetup, "train_dataloader()"), (BroadcastsTable, "from a seed")],
+    [(SplitsInSetup, "train_dataloader()"), (BroadcastsTable, "from a seed")],
 )
 @simulated
 def test_a_machine_that_would_train_on_something_else_is_refused(lab, kind, cure):
@@ -66,44 +66,28 @@ def test_a_machine_that_would_train_on_something_else_is_refused(lab, kind, cure
     assert len(late.said(cure)) == 1
 
 
-@simulated
-def test_a_differing_buffer_is_sent_if_the_data_is_declared_shared(lab):
-    assert results_of(lab, join_late(lab, partial(fit, Projects), data="shared")) == [STEPS] * 2
-
-
-@simulated
-def test_data_of_which_only_some_samples_match_is_private(lab):
-    def data(machine):
-        return torch.arange(80.0) + 1000 * machine * (torch.arange(80) > 60)
-
-    workers = join_late(lab, partial(fit, Plain, data=data))
-    assert results_of(lab, workers) == [STEPS] * 2
-    assert all(worker.said("counts as private") for worker in workers)
-
-
 def differing_data(machine):
     return torch.arange(80.0) + 1000 * machine
 
 
-@simulated
-def test_a_site_whose_buffer_differs_is_refused_until_that_is_declared(lab):
-    first, late = join_late(lab, partial(fit, Projects, data=differing_data))
-    assert results_of(lab, [first]) == [STEPS]
-    assert len(late.said("--own-attribute NAME")) == 1
+def partly_differing_data(machine):
+    return torch.arange(80.0) + 1000 * machine * (torch.arange(80) > 60)
 
 
-@pytest.mark.parametrize("data", [None, differing_data])
+@pytest.mark.parametrize("data", [None, differing_data, partly_differing_data])
 @simulated
-def test_a_metric_neither_sends_samples_nor_changes_its_value_unasked(lab, data):
-    class Gathers(Plain):
+def test_buffers_and_the_states_of_metrics_are_sent_as_under_ddp_whatever_the_data(lab, data):
+    found = []
+
+    class Gathers(Projects):
         def on_train_end(self):
-            (metric := CatMetric()).update(torch.ones(3))
-            metric.compute()
+            (metric := CatMetric()).update(torch.tensor([float(self.machine)]))
+            found.append((self.projection.tolist(), metric.compute().tolist()))
 
     workers = join_late(lab, partial(fit, Gathers, data=data))
-    lab.finish(300)
-    assert [worker.error.code for worker in workers] == [2, 2]
-    assert all(worker.said("CatMetric would send its states") for worker in workers)
+    assert results_of(lab, workers) == [STEPS] * 2
+    assert found == [([0, 0, 0], [0, 1])] * 2
+    assert [len(worker.said("cannot be compared")) for worker in workers] == [data is not differing_data] * 2
 
 
 @simulated

@@ -1,12 +1,18 @@
 """No default sends a sample to a machine that joins, and none lets that machine train without the run's state."""
 
 import itertools
+import os
+import shutil
+import sys
 import time
 from functools import partial
+from pathlib import Path
+from types import ModuleType
 
 import pytest
 import torch
 from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_decgan import DecentralizedGossipStrategy, Node
@@ -58,19 +64,23 @@ class Calibrates(KeepsFirstBatch):
             self.kept = batch + 7
 
 
-def fit(kind, machine):
+def streams(machine):
+    return DataLoader(Stream(machine))
+
+
+def fit(kind, machine, make_loader=streams):
     trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_steps=STEPS)
-    trainer.fit(module := kind(), DataLoader(Stream(machine)))
+    trainer.fit(module := kind(), make_loader(machine))
     return module.kept.unique().item(), module.weight.item()
 
 
 def loop(machine):
-    """Do what `Calibrates` does in a plain loop, with a buffer."""
+    """Do what `Calibrates` does in a plain loop, with a buffer, which only `data="own"` keeps from other machines."""
     module = torch.nn.Module()
     module.weight = torch.nn.Parameter(torch.zeros(1))
     module.weight.grad = -torch.ones(1)
     module.register_buffer("kept", torch.zeros(1, 3))
-    with Node(module, [optimizer := torch.optim.SGD(module.parameters(), 1.0)]) as node:
+    with Node(module, [optimizer := torch.optim.SGD(module.parameters(), 1.0)], data="own") as node:
         while node.progress < STEPS:
             time.sleep(0.2)
             if node.progress == 1:
@@ -86,12 +96,32 @@ def join_late(lab, script, **options):
     return first, lab.run(partial(script, 1), join=first.machine, variables=variables(**options))
 
 
-@pytest.mark.parametrize(("options", "owner"), [({}, 1), ({"data": "shared"}, 0)], ids=str)
+def looks_alike(machine):
+    """Return a loader whose samples are the same on all machines, except in those that are not compared."""
+    samples = torch.full((1000, 3), float(machine))
+    samples[torch.linspace(0, 999, 8, dtype=torch.float64).long()] = 0.5
+    return DataLoader(samples)
+
+
+def reads_in_collate(machine):
+    return DataLoader(range(1000), collate_fn=lambda rows: torch.full((len(rows), 3), float(machine)))
+
+
+@pytest.mark.parametrize(
+    ("make_loader", "options", "owner", "finding"),
+    [
+        (streams, {}, 1, "cannot be compared"),
+        (looks_alike, {}, 1, "the machines have the same 1,000 samples"),
+        (reads_in_collate, {}, 1, "each site trains on data of its own"),
+        (reads_in_collate, {"data": "shared"}, 0, ""),
+    ],
+    ids=["stream", "looks alike", "read in collate_fn", "declared shared"],
+)
 @simulated
-def test_a_batch_of_data_that_cannot_be_compared_stays_on_its_machine_unless_it_is_declared_shared(lab, options, owner):
-    workers = join_late(lab, partial(fit, KeepsFirstBatch), **options)
-    assert results_of(lab, workers) == [(0, TRAINED), (owner, TRAINED)]
-    assert [len(worker.said("counts as private")) for worker in workers] == [not options] * 2
+def test_a_batch_stays_on_its_machine_unless_the_data_is_declared_shared(lab, make_loader, options, owner, finding):
+    workers = join_late(lab, partial(fit, KeepsFirstBatch, make_loader=make_loader), **options)
+    assert [kept for kept, _ in results_of(lab, workers)] == [0, owner]
+    assert all(worker.said(finding) for worker in workers)
 
 
 both_programs = pytest.mark.parametrize("script", [partial(fit, Calibrates), loop], ids=["Trainer", "Node"])
@@ -113,6 +143,97 @@ def test_a_machine_that_would_lack_a_changed_attribute_is_refused_with_the_flag_
 def test_with_either_flag_of_that_refusal_the_machine_joins(lab, script, flag, kept):
     workers = join_late(lab, script, **{flag: ["kept"]})
     assert results_of(lab, workers) == [(7, TRAINED), (kept, TRAINED)]
+
+
+COUNTING_SCRIPT = """
+COUNT, STATE, LOSSES = 0, {{"machine": MACHINE, "count": 0}}, []
+
+
+class Counts(KeepsFirstBatch):
+    count = 0
+
+    def note(self, batch):
+        global COUNT
+        LOSSES.append(0.5)
+        {change}
+"""
+
+
+def fit_with_globals(change, machine):
+    name = f"script_of_machine_{machine}"
+    script = sys.modules[name] = ModuleType(name)
+    vars(script).update(__file__=f"/{name}.py", KeepsFirstBatch=KeepsFirstBatch, MACHINE=machine)
+    exec(COUNTING_SCRIPT.format(change=change), vars(script))
+    return fit(script.Counts, machine)
+
+
+@pytest.mark.parametrize(
+    ("change", "name"), [("COUNT += 1", "COUNT"), ("STATE['count'] += 1", "STATE"), ("Counts.count += 1", "Counts")]
+)
+@simulated
+def test_a_machine_is_refused_if_the_run_has_changed_a_number_in_a_global_variable(lab, change, name):
+    first, late = join_late(lab, partial(fit_with_globals, f"self.kept = batch; {change}"))
+    assert results_of(lab, [first]) == [(0, TRAINED)]
+    assert late.error.code == 2
+    assert late.said(f"in a global variable ({name})")
+
+
+@simulated
+def test_a_global_variable_that_is_declared_own_or_only_grows_lets_a_machine_join(lab):
+    workers = join_late(lab, partial(fit_with_globals, "self.kept = batch; COUNT += 1"), own_attributes=["COUNT"])
+    assert results_of(lab, workers) == [(0, TRAINED), (1, TRAINED)]
+
+
+class SavesItsBatch(Calibrates):
+    def __init__(self, folder=None):
+        super().__init__()
+        self.save_hyperparameters()
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["kept"] = self.kept
+
+    def on_load_checkpoint(self, checkpoint):
+        self.kept = checkpoint["kept"]
+
+
+def save_or_resume(machine, steps, resumes=False, nodes=1, **settings):
+    """Train in this machine's own folder. The hyperparameters hold an object, which needs unpickling."""
+    folder = Path(f"machine{machine}").absolute()
+    options = {"default_root_dir": folder, "callbacks": [ModelCheckpoint(save_last=True)], "enable_checkpointing": True}
+    trainer = make_trainer(DecentralizedGossipStrategy(**settings), 1, num_nodes=nodes, max_steps=steps, **options)
+    path = folder / "checkpoints/last.ckpt" if resumes else None
+    loader = DataLoader(torch.full((10, 3), float(machine)))
+    trainer.fit(module := SavesItsBatch(folder), loader, ckpt_path=path, weights_only=False)
+    return module.kept.unique().item(), module.weight.item()
+
+
+def on_two_nodes(lab, **arguments):
+    def script():
+        return save_or_resume(int(os.environ["RANK"]), nodes=2, **arguments)
+
+    return lab.torchrun(script, [lab.network.add(), lab.network.add()])
+
+
+@simulated
+def test_a_machine_that_lacks_the_checkpoint_resumes_from_its_shard_and_is_refused_without(lab):
+    results_of(lab, on_two_nodes(lab, steps=10))
+    assert not Path("machine1/checkpoints/last.ckpt").exists()
+    workers = on_two_nodes(lab, steps=STEPS, resumes=True)
+    assert results_of(lab, workers) == [(7, TRAINED), (8, TRAINED)]
+    for shards in [*Path().glob("machine*/checkpoints/.*.workers")]:
+        shutil.rmtree(shards)
+    _, second = on_two_nodes(lab, steps=STEPS + 5, resumes=True)
+    lab.finish()
+    assert second.error.code == 2
+    assert second.said("without state that may hold samples: kept")
+
+
+@simulated
+def test_a_machine_is_refused_if_it_would_lack_what_the_run_has_resumed(lab):
+    results_of(lab, [lab.run(partial(save_or_resume, 0, 10))])
+    first, late = join_late(lab, lambda machine: save_or_resume(machine, 50, resumes=not machine))
+    assert results_of(lab, [first]) == [(7, pytest.approx(50, abs=0.01))]
+    assert late.said("--shared-attribute kept")
 
 
 @simulated

@@ -12,7 +12,7 @@ from torch.nn.utils.parametrizations import spectral_norm
 from torchmetrics import MeanMetric
 
 from lightning_decgan.gossip.sharing.declarations import Declarations
-from lightning_decgan.gossip.sharing.policy import SharingPolicy
+from lightning_decgan.gossip.sharing.policy import Limit, SharingPolicy
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.strategy.introspection.attributes import Attributes
 from lightning_decgan.strategy.introspection.state_transfer import StateTransfer
@@ -59,7 +59,7 @@ def make_trainer(**declarations):
 
 def attributes_of(trainer, is_private=False):
     declarations = Declarations(trainer.lightning_module, {"Counts": trainer.callbacks[0]}, {})
-    return Attributes(trainer, SharingPolicy(declarations, lambda: is_private, set()))
+    return Attributes(trainer, SharingPolicy(declarations, lambda: Limit.OWN_DATA if is_private else Limit.NONE, set()))
 
 
 def joined(code, room_bytes=10_000, is_private=False, **declarations):

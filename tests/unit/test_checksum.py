@@ -6,7 +6,7 @@ import torch
 from lightning_decgan.gossip.averaging.edits import Edits
 from lightning_decgan.gossip.model.inventory import Inventory
 from lightning_decgan.gossip.sharing.declarations import Declarations
-from lightning_decgan.gossip.sharing.policy import SharingPolicy
+from lightning_decgan.gossip.sharing.policy import Limit, SharingPolicy
 from lightning_decgan.utils.checksum import checksum
 
 DTYPES = [torch.bool, torch.uint8, torch.bfloat16, torch.float32, torch.float64, torch.int64, torch.complex128]
@@ -38,7 +38,7 @@ def test_two_entries_of_a_buffer_that_change_places_are_noticed(size):
     module.order[[1, 2]] = module.order[[2, 1]]
     edits.close()
     assert (
-        [*edits.make_notice(SharingPolicy(Declarations(module, {}, {}), lambda: False, set()))]
+        [*edits.make_notice(SharingPolicy(Declarations(module, {}, {}), lambda: Limit.NONE, set()))]
         == [*inventory.updated()]
         == ["order"]
     )

@@ -6,7 +6,7 @@ import tracemalloc
 import torch
 
 from lightning_decgan.gossip.sharing.declarations import Declarations
-from lightning_decgan.gossip.sharing.policy import SharingPolicy
+from lightning_decgan.gossip.sharing.policy import Limit, SharingPolicy
 
 
 def wide_model(tensors):
@@ -20,7 +20,7 @@ def wide_model(tensors):
 
 def cost_of_one_entry(tensors):
     """Return the calls and the bytes that it takes to decide whether the last average may leave a site."""
-    sharing = SharingPolicy(Declarations(wide_model(tensors), {}, {}), lambda: True, set())
+    sharing = SharingPolicy(Declarations(wide_model(tensors), {}, {}), lambda: Limit.OWN_DATA, set())
     entry = f"0.weight{tensors - 1}_ema", torch.zeros(2)
     assert sharing.allows(*entry)  # the first call may make an index
     calls = []

@@ -252,7 +252,7 @@ class Fetcher:
         file.seek(0)
         classes = torch.serialization.get_unsafe_globals_in_checkpoint(file)
         kinds = [*map(type, self._training.optimizers())]
-        if self._sharing.is_private() or self._mesh.limits.is_between_sites():
+        if self._mesh.limits.is_between_sites():
             self._refuse_objects(
                 f"it holds {', '.join(classes)}, and machines with data of their own unpickle nothing",
                 ". If the machines' data is the same or not confidential, starting all with --data shared serves too",

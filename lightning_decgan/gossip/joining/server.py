@@ -24,7 +24,7 @@ from lightning_decgan.gossip.joining.unsaved import UNSAVED_KEY, find_unsaved
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.model.origin import Origin
 from lightning_decgan.gossip.progress.clock import BatchRecord
-from lightning_decgan.gossip.sharing.policy import SharingPolicy
+from lightning_decgan.gossip.sharing.policy import Limit, SharingPolicy
 from lightning_decgan.gossip.tensors.device import ReadingStreams, needs_training_thread
 from lightning_decgan.gossip.tensors.vector import describe_tensors
 from lightning_decgan.malloc import release_freed_memory
@@ -104,7 +104,7 @@ class CopyServer:
             request = Request(*message.head[1])
             if request.layout != digest_layout(training):
                 request = request._replace(layout="")
-            is_private = self._sharing.is_private()
+            limit = self._sharing.limit()
             module, copy = training.modules()[0], training.copy()
             copy[UNSAVED_KEY] = find_unsaved(module, copy["state_dict"], self._sharing.kept_buffers(module))
             state = {"training": copy, "age": [*age._replace(record=[*record()])]}
@@ -113,7 +113,7 @@ class CopyServer:
             devices = {each.device for each in module.parameters()}
             to_cpu = any(map(needs_training_thread, devices))
             state, parts = packing.split(state, self._roles.find(origin.tensors) if age.step else {}, to_cpu)
-            arguments = message, request, state, parts, {**origin.tensors}, is_private
+            arguments = message, request, state, parts, {**origin.tensors}, limit
             reading = self._streams.after_queued_work(devices)
             threading.Thread(target=self._answer, args=(*arguments, reading), name="copy", daemon=True).start()
 
@@ -124,7 +124,7 @@ class CopyServer:
         state: dict[str, Any],
         parts: list[packing.Part],
         origin: Mapping[str, Tensor],
-        is_private: bool,
+        limit: Limit,
         reading: AbstractContextManager[None],
     ) -> None:
         """Send the ticket for a copy, and the name of the newcomer that forwards it, if there is one."""
@@ -134,7 +134,7 @@ class CopyServer:
             with reading:
                 _mark_known(parts, request)
                 form = _choose_form(parts, request)
-                key = form, is_private, "origin" in state or request.origin_digest, *(part.known_as for part in parts)
+                key = form, limit, "origin" in state or request.origin_digest, *(part.known_as for part in parts)
                 if not (answer := self._join_chain(key, chain)):
                     if form == "without weights":
                         for saved in optimizer_states(state["training"]):
@@ -150,7 +150,7 @@ class CopyServer:
             cause = error.__context__ if isinstance(error.__context__, OSError) else error  # torch hides a full disk
             _log.warning("%s could not be written to a temporary file: %r", COPY, cause)
             kind = "unpicklable" if isinstance(cause, PicklingError | AttributeError | TypeError) else "error"
-            answer = {kind: type(cause).__name__ if is_private else repr(cause)}
+            answer = {kind: repr(cause) if limit is Limit.NONE else type(cause).__name__}
         finally:
             chain.is_packing = False
             mesh.notify()

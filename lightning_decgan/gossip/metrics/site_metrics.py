@@ -1,5 +1,8 @@
 """Computes at each site the torchmetrics whose states would be gathered, as these may hold samples.
 
+That is done with `data="own"`. Otherwise metrics gather their states as under DDP, unless they have the
+attribute `is_scored_by_site`.
+
 The workers of one site gather the states among themselves. Then the sites average the values, weighted by their numbers
 of samples. A metric may be kept anywhere, so this patches two methods of `torchmetrics.Metric` for the whole process.
 """
@@ -22,7 +25,6 @@ from lightning_decgan.compat.patches import patch
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.policy import has_gathered_states, is_single_number, token_for
 from lightning_decgan.gossip.workers.sites import Sites
-from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.rendezvous.meeting import Peers
 from lightning_decgan.utils.casting import convert
 from lightning_decgan.utils.temporary import changed
@@ -63,8 +65,11 @@ class SiteMetrics:
     def sync(self, metric: Any, original: Callable[[Any], None], group: Any) -> None:
         """Gather a metric's states: within this site, if there are others. All workers must call this."""
         name = type(metric).__name__
+        is_by_site = getattr(metric, "is_scored_by_site", False)  # this package's scores declare that
+        stays = self._sites.has_own_data or (is_by_site and self._sites.are_several)
+        is_shared = not stays or self.is_shared(metric)
         if group or metric.process_group:  # not all workers may come here, so they cannot vote
-            if self._sites.is_private and not self.is_shared(metric):
+            if not is_shared:
                 raise ValueError(
                     f"process_group of {name} must be None where sites have data of their own, because its states may"
                     " hold samples, found a group; to send them all the same, name the metric in shared_attributes"
@@ -72,15 +77,7 @@ class SiteMetrics:
             original(group)
             return
         # The workers vote, because they may learn of a change in the sites at different times.
-        own_site, is_shared = self._sites.may_see_samples, not self._sites.is_private or self.is_shared(metric)
-        is_by_site = getattr(metric, "is_scored_by_site", False)  # this package's scores declare that
-        is_undecided = self._sites.cannot_compare if is_by_site else self._sites.is_private_unasked
-        if not is_shared and is_undecided and not self._collectives.is_alone:
-            refuse(
-                f"{name} would send its states to all workers, as under DDP. But they may hold samples, and the"
-                " machines' data differs or cannot be compared. If the data is the same, say --data shared. Otherwise"
-                " say --data own, so that each site computes it, or name it with --shared-attribute"
-            )
+        own_site = self._sites.may_see_samples
         votes = self._collectives.gather_values(f"{name}.compute()", [own_site, is_shared])
         votes[self._worker()] = [own_site, is_shared]
         if self._collectives.is_alone or all(shares or {*site} >= votes.keys() for site, shares in votes.values()):

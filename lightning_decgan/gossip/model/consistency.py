@@ -19,7 +19,7 @@ from lightning_decgan.peers.protocols.averages import copy_from_first
 from lightning_decgan.peers.protocols.collectives import Collectives
 
 _MOST_DIFFERENCES = 5  # an error message lists at most this many differences of a kind
-_LIBRARIES = (sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages())
+LIBRARIES = (sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages())
 
 # These methods may differ between machines, because they set paths and batch sizes.
 _OF_THE_MACHINE = re.compile(r"__\w+__|\w+_dataloader|prepare_data|setup")
@@ -122,7 +122,7 @@ def digest_code(module: torch.nn.Module) -> dict[str, str]:
             if not inspect.isfunction(method) or _OF_THE_MACHINE.fullmatch(name):
                 continue
             with suppress(OSError, TypeError):  # it has no source file
-                is_installed = inspect.getfile(inspect.unwrap(method)).startswith(_LIBRARIES)
+                is_installed = inspect.getfile(inspect.unwrap(method)).startswith(LIBRARIES)
                 if not is_installed or cls.__module__.partition(".")[0] in own_packages:
                     code = re.sub(r"#.*|\s", "", inspect.getsource(method))
                     full_name = f"{cls.__module__}.{cls.__qualname__}.{name}".removeprefix("__main__.")

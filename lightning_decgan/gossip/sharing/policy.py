@@ -1,4 +1,4 @@
-"""The list of what may leave a site. All code that sends a program's state to other workers asks this module.
+"""The list of what may leave a machine. All code that sends a program's state to other workers asks this module.
 
 1. Parameters, and the state of optimizers and their schedulers.
 2. The buffers of torch's own layers, codebooks, and moving averages of parameters.
@@ -6,12 +6,15 @@
 4. The states of metrics that are reduced by sum, mean, minimum or maximum.
 5. What the user declares shared (`declarations.py`), or passes to a collective.
 
-Everything else stays, and the log names it once. Where all workers have the same data, everything may be sent except
-what the user declares each worker's own.
+6. Unless a machine has said `data="own"`, what DDP would send too: all buffers, and the states of all metrics.
+
+Everything else stays, and the log names it once. Among the workers of one machine, and with `data="shared"`, everything
+may be sent except what the user declares each worker's own. What the data looks like never matters.
 """
 
 from __future__ import annotations
 
+import enum
 import hashlib
 import logging
 import re
@@ -48,21 +51,44 @@ _MOST_ENTRIES = 10_000  # a larger dictionary within a state dict is sent whole 
 _MOST_NAMES = 12  # in one line of the log
 
 
+class Limit(enum.Enum):
+    """How far the list limits what a worker sends."""
+
+    NONE = enum.auto()  # the user has declared the data shared, or there is no other machine
+    LIKE_DDP = enum.auto()  # the whole list
+    OWN_DATA = enum.auto()  # the list without its last item
+
+
 class SharingPolicy:
     """Decides which parts of one model's state this worker may send.
 
     Args:
         declarations: the model, its callbacks, and what the user has declared for them.
-        is_private: returns whether what this worker sends may reach another site.
+        limit: returns the limit for the workers that there are now.
         logged: the names that the log has listed so far. It is updated in place.
     """
 
-    def __init__(self, declarations: Declarations, is_private: Callable[[], bool], logged: set[str]) -> None:
-        self.declarations, self.is_private, self._logged = declarations, is_private, logged
+    def __init__(self, declarations: Declarations, limit: Callable[[], Limit], logged: set[str]) -> None:
+        self.declarations, self.limit, self._logged = declarations, limit, logged
 
-    def between_sites(self, is_private: bool) -> SharingPolicy:
-        """Return a sharing policy that applies the list always or never, whichever workers there are."""
-        return SharingPolicy(self.declarations, lambda: is_private, self._logged)
+    def is_private(self) -> bool:
+        """Whether anything that is not on the list has to stay."""
+        return self.limit() is not Limit.NONE
+
+    def fixed(self, limit: Limit | None = None) -> SharingPolicy:
+        """Return a policy that has this limit, or else the present one, whichever workers come and go."""
+        chosen = limit or self.limit()
+        return SharingPolicy(self.declarations, lambda: chosen, self._logged)
+
+    def between_sites(self, has_own_data: bool) -> SharingPolicy:
+        """Return a policy that has the strictest limit always, or never has any."""
+        return self.fixed(Limit.OWN_DATA if has_own_data else Limit.NONE)
+
+    def with_own_buffers(self) -> SharingPolicy:
+        """Return a policy for which the `unlisted_buffers` are declared each worker's own."""
+        before = self.declarations
+        given = {**before.given, Declared.OWN: [*before.given.get(Declared.OWN, ()), *self.unlisted_buffers()]}
+        return SharingPolicy(Declarations(before.module, before.callbacks, given), self.limit, self._logged)
 
     # ---- names ----
 
@@ -85,6 +111,10 @@ class SharingPolicy:
                 return ".".join(parts[:index])
             owner = value
         return path
+
+    def undeclared(self, paths: Iterable[str]) -> set[str]:
+        """Return the `known_part` of each of these paths for which the user has declared nothing."""
+        return {self.known_part(path) for path in paths if self.declarations.of(path) is None}
 
     def name_in_log(self, paths: Iterable[str]) -> None:
         """Tell the user what stays at this site, unless it is declared or has been named before."""
@@ -111,10 +141,18 @@ class SharingPolicy:
         """Whether the attribute or buffer at `path` may be sent with this value."""
         if (declared := self.declarations.of(path)) is not None:
             return declared is Declared.SHARED
-        return not self.is_private() or self.is_listed(path, value)
+        limit = self.limit()
+        if limit is Limit.NONE or (limit is Limit.LIKE_DDP and self._is_buffer(path)):
+            return True
+        return self.is_listed(path, value)
+
+    def _is_buffer(self, path: str) -> bool:
+        *parents, name = path.split(".")
+        layers = self.declarations.along(parents)
+        return all(isinstance(layer, Module) for layer in layers) and name in layers[-1]._buffers
 
     def is_listed(self, path: str, value: Any) -> bool:
-        """Whether a value is of a kind that may leave without a declaration."""
+        """Whether a value is of a kind that may leave without a declaration, even with `data="own"`."""
         *_, name = parts = path.split(".")
         *_, owner, present = self.declarations.along(parts)
         if isinstance(present, Parameter):
@@ -142,13 +180,21 @@ class SharingPolicy:
 
     # ---- buffers ----
 
+    def unlisted_buffers(self) -> list[str]:
+        """Return the names of the undeclared buffers that may be sent only because DDP would send them."""
+        return [
+            name
+            for name, buffer in self.declarations.module.named_buffers()
+            if self.declarations.of(name) is None and not self.is_listed(name, buffer)
+        ]
+
     def kept_buffers(self, *modules: Module) -> set[int]:
         """Return the ids of the buffers that stay with this worker, in the model or in averaged copies of it."""
         kept = set[int]()
-        is_private = self.is_private()
+        limit = self.limit()
         for module in modules:
             declarations = Declarations(module, self.declarations.callbacks, self.declarations.given)
-            sharing = SharingPolicy(declarations, lambda: is_private, self._logged)
+            sharing = SharingPolicy(declarations, lambda: limit, self._logged)
             buffers = {name: buffer for name, buffer in module.named_buffers() if not sharing.allows(name, buffer)}
             kept.update(map(id, buffers.values()))
             if module is self.declarations.module:
@@ -157,17 +203,22 @@ class SharingPolicy:
 
     # ---- state dicts ----
 
-    def select(self, state: Mapping[Any, Any], path: str = "", trusted: Collection[str] = ()) -> Any:
+    def select(
+        self, state: Mapping[Any, Any], path: str = "", trusted: Collection[str] = (), stayed: set[str] | None = None
+    ) -> Any:
         """Return the part of a state dict that may be sent. The receiver fills in the rest with `completed`.
 
         Args:
             state: the state dict of the model or of a callback, or entries of a checkpoint.
             path: the path of the object that has this state.
             trusted: the keys of entries that hold only the training framework's own counters.
+            stayed: gets the names of the undeclared entries that are left out, as `undeclared` returns them.
         """
         staying: list[str] = []
-        selected = self.between_sites(self.is_private())._select(state, path, staying, trusted)
+        selected = self.fixed()._select(state, path, staying, trusted)
         self.name_in_log(staying)
+        if stayed is not None:
+            stayed |= self.undeclared(staying)
         return selected
 
     def load_own_part(self, saved: Mapping[str, Any]) -> None:

@@ -1,9 +1,9 @@
 """Groups workers into sites. The workers of a site have the same data and shard it; most runs are a single site.
 
 Each worker publishes its number of samples and hashes of a few of them. Every worker derives the same sites from these,
-without a collective. Between sites only what `gossip/sharing/policy.py` lists is sent and nothing is unpickled, and
-every sample has the same weight (`weighting.py`). A machine with `data="own"` publishes no hashes, and is a site of its
-own whatever the others say. Machines whose data cannot be compared form one site, but keep to that list too.
+without a collective. The sites decide how the data is sharded and weighted (`weighting.py`). They are a guess, so they
+never decide what may be sent: that follows from the settings alone (`Sites.limit`). A machine with `data="own"`
+publishes no hashes, and is a site of its own whatever the others say. Machines whose data cannot be compared form one.
 With `site_per_worker=True` each worker is a site.
 """
 
@@ -20,7 +20,7 @@ from torch.nn import Module
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.declarations import Declarations, Declared
-from lightning_decgan.gossip.sharing.policy import SharingPolicy
+from lightning_decgan.gossip.sharing.policy import Limit, SharingPolicy
 from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.journal import Note
 from lightning_decgan.peers.membership.members import Row
@@ -177,7 +177,13 @@ class Sites:
         """Return the object that decides what this worker may send of a model and its callbacks."""
         given = {kind: getattr(self._settings, kind.value) for kind in Declared}
         declarations = Declarations(module, callbacks or {}, given)
-        return SharingPolicy(declarations, lambda: self.is_private, self._settings.named_in_log)
+        sharing = SharingPolicy(declarations, lambda: self.limit, self._settings.named_in_log)
+        return sharing.with_own_buffers() if self._settings.buffers == "own" else sharing
+
+    def sharing_in_training(self, module: Module) -> SharingPolicy:
+        """Return `sharing` for workers that train already. With `buffers="local"` only a new one gets buffers."""
+        sharing = self.sharing(module)
+        return sharing.with_own_buffers() if self._settings.buffers == "local" else sharing
 
     def describe_module(self, module: Module, with_buffers: bool = True) -> list[str]:
         """Return the lines by which workers compare a model, without the buffers that may stay at a site."""
@@ -216,7 +222,6 @@ class Sites:
             return [worker for worker, data in published().items() if data.session < mesh.session]
 
         mesh.wait(lambda: not missing() or is_over(mesh), missing, "to make its training loader")
-        self._settings.resumes_sites = False
         return published()
 
     def among(self, workers: Iterable[int]) -> list[Site]:
@@ -254,30 +259,33 @@ class Sites:
             return any(data_of(row).setting == "own" for row in self._mesh.members.living)
 
     @property
+    def limit(self) -> Limit:
+        """The limit on what this worker sends, counting workers that are still joining."""
+        if self.has_own_data:
+            return Limit.OWN_DATA
+        if self._settings.data == "shared":
+            return Limit.NONE
+        has_several_nodes = self._settings.machines > 1 and not self._settings.mode.is_open
+        return Limit.LIKE_DDP if has_several_nodes or len({*map(_machine, self._living())}) > 1 else Limit.NONE
+
+    @property
     def is_private(self) -> bool:
-        """Whether what this worker sends may reach another site, counting workers that are still joining."""
-        if self.has_own_data or self._settings.resumes_sites:
+        """Whether only what `gossip/sharing/policy.py` lists may be sent."""
+        return self.limit is not Limit.NONE
+
+    @property
+    def may_differ(self) -> bool:
+        """Whether the workers' data differs or cannot be compared, counting workers that are still joining."""
+        if self.has_own_data:
             return True
         if self._settings.mode.has_rounds or self._settings.data == "shared":
             return False
+        rows = self._living()
+        return len(find_sites(rows)) > 1 or _cannot_compare(rows)
+
+    def _living(self) -> list[Row]:
         with self._mesh.changed:
-            rows = [self._mesh.members.own, *self._mesh.members.living]
-            return len(find_sites(rows)) > 1 or _cannot_compare(rows)
-
-    @property
-    def compares_data(self) -> bool:
-        """Whether hashes decide if this worker's data is private, because the user has not said so."""
-        return not self.has_rounds and self._settings.data is None and not self.has_own_data
-
-    @property
-    def cannot_compare(self) -> bool:
-        """Whether the workers that the program sees keep their data private only because it cannot be compared."""
-        return not self.has_rounds and not self.has_own_data and _cannot_compare(self._rows(self._world.workers))
-
-    @property
-    def is_private_unasked(self) -> bool:
-        """Whether those workers keep their data private unasked, because it differs or cannot be compared."""
-        return self.cannot_compare or (self.are_several and not self.has_own_data)
+            return [self._mesh.members.own, *self._mesh.members.living]
 
     @property
     def has_rounds(self) -> bool:
@@ -323,9 +331,8 @@ class Sites:
             if _cannot_compare(own_site):
                 if not self.has_rounds:
                     texts.append(
-                        "the machines' data cannot be compared, so it counts as private. If it is the same or not"
-                        " confidential, say --data shared (data='shared'). If each machine has data of its own, say"
-                        " --data own, so that their gradients are corrected"
+                        "the machines' data cannot be compared, so all count as having the same. If each machine has"
+                        " data of its own, say --data own (data='own'), so that their gradients are corrected"
                     )
             elif not texts:
                 texts.append(f"the machines have the same {sites[0].samples:,} samples, and each trains on a part")
@@ -373,4 +380,4 @@ class Sites:
         advice = ". If it is meant to be the same data, say --data shared; if it is confidential, --data own"
         if self.has_own_data:
             advice = "" if self._settings.data == "own" else ". Another machine has asked for this by --data own"
-        return f"each site trains on data of its own, which stays there: {listing}{advice}"
+        return f"each site trains on data of its own: {listing}{advice}"

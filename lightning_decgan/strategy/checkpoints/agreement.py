@@ -39,7 +39,7 @@ def _make_offer(run: Run, evaluations: Evaluations, path: str | Path) -> list[An
     if engine and engine.consensus.is_applied and not run.trainer.state.finished and engine.consensus.is_changed():
         engine.consensus.restore()
     is_recent = not engine or engine.consensus.is_recent()
-    name = "" if run.sites.is_private else os.path.basename(path)
+    name = "" if run.sites.has_own_data else os.path.basename(path)
     return [name, uuid.uuid4().hex[:16], is_recent, evaluations.vote()]
 
 

@@ -109,8 +109,8 @@ class Catalog:
 
     @property
     def is_private(self) -> bool:
-        """Whether other workers may belong to another site, which must neither learn nor choose this one's paths."""
-        return self._run.connection is not None and self._run.sites.is_private
+        """Whether machines must neither learn nor choose each other's paths. By default they do, as under DDP."""
+        return self._run.connection is not None and self._run.sites.has_own_data
 
     def file_for(self, path: str) -> str:
         """Return this worker's file for the path that its callbacks know."""

@@ -273,6 +273,19 @@ def verify(path: str | os.PathLike, checkpoint: Mapping[str, Any]) -> dict[str, 
     return dict(manifest)
 
 
+def manifest_for_others(checkpoint: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the manifest by which other machines find their shards; None if there are none, or they do not fit."""
+    if checkpoint.get(MANIFEST_KEY, {}).get("shards"):
+        with contextlib.suppress(CheckpointError):
+            return verify("", checkpoint)
+    return None
+
+
+def add_manifest(checkpoint: dict[str, Any], manifest: Mapping[str, Any]) -> None:
+    """Put another machine's manifest into a checkpoint that this machine has completed with its own state."""
+    checkpoint[MANIFEST_KEY] = {**manifest, "consensus_crc32": _checksum(checkpoint["state_dict"])}
+
+
 def other_shards(path: str | os.PathLike, shards: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the files in a checkpoint's shard folder that are not in `shards`: leftovers of an older checkpoint.
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import UNPICKLE_ALL, rank_zero_info, rank_zero_warn
+from lightning_decgan.launch.exits import refuse
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import format as stored
 from lightning_decgan.strategy.checkpoints import own_files, own_state, site_filter
@@ -48,7 +49,7 @@ class Loader:
         A worker that has died alone loads the run's newest checkpoint in place of the script's.
         """
         run = self._run
-        run.read_own_checkpoint, run.settings.resumes_sites = dict, False
+        run.read_own_checkpoint = dict
         if run.is_fitting and run.is_outside:  # this worker is joining a run, and gets a copy from the others
             if path:
                 weights_only = is_weights_only(args[0] if args else kwargs.get("weights_only"))
@@ -67,11 +68,6 @@ class Loader:
 
     def _agree_to_resume(self, path: Any) -> Any:
         """Return `path`, or if only other workers have one, a path that stands for theirs. All must call this."""
-        run = self._run
-        if run.is_fitting and not run.settings.mode.has_rounds:
-            will_compare = run.settings.data is None and not self._catalog.is_private
-            had_sites = will_compare and bool(path) and own_state.is_of_sites(own_state.find(str(path), run), run)
-            run.settings.resumes_sites = any(run.gather_values(had_sites, "ckpt_path"))
         is_private = self._catalog.is_private
         report = [bool(path), None] if is_private else [path and str(path), self._files.own_folders()]
         for their_path, their_folders in self._run.gather_values(report, "ckpt_path"):
@@ -89,12 +85,14 @@ class Loader:
         self.restored = None
         path = self._catalog.saved_as.get(str(path), self._files.on_this_machine(path))
         is_own_copy = self._catalog[path].is_on_each_machine(with_counters=run.is_fitting)
-        is_private = self._catalog.is_private
+        is_private = run.connection is not None and run.sites.is_private
         reports = run.gather_values([self._catalog.id_of(path), is_own_copy], "load_checkpoint")
         (first_id, *_), are_own_copies = zip(*reports, strict=True)
         if not all(are_own_copies):
             path = self._catalog.find(first_id, path)
-        source = nullcontext(path) if all(are_own_copies) else local_copy(path, run, completes=not is_private)
+        source: AbstractContextManager[str] = nullcontext(path)
+        if not all(are_own_copies):
+            source = local_copy(path, run, completes=not is_private, weights_only=weights_only)
         trusted_digests = own_files.of_all_workers(run)
         with stored.explain_unpickling_error(path), source as file:
             is_of_other_site = file != path and (is_private or run.peers.collectives.is_between_sites())
@@ -104,13 +102,35 @@ class Loader:
             checkpoint = read(file, weights_only=not is_trusted)
         if not isinstance(checkpoint, Mapping) or (self._is_resuming and _VERSION_KEY not in checkpoint):
             raise stored.damaged(path)
+        lacking = []
         if file != path and is_private:
             if run.engine is None or (run.is_fitting and os.path.isfile(path)):  # else the state in memory is the best
                 run.read_own_checkpoint = partial(own_state.read, path, run, weights_only)
+            if run.engine is None and not run.sites.has_own_data and not os.path.isfile(own_state.find(path, run)):
+                run.read_own_checkpoint, lacking = dict, site_filter.stayed_in(checkpoint)
             checkpoint = site_filter.from_other(checkpoint, run)
         if file == path and run.settings.data == "own":
             self._catalog.resumed_paths.update(_kept_paths(checkpoint))
         self.rest_of_epoch = checkpoint.get(internals.REST_KEY)
+        checkpoint = self._with_own_state(path, checkpoint, read, weights_only, trusted_digests)
+        if lacking and self.restored is None:  # a shard has all of a worker's state
+            refuse(
+                f"this machine lacks {path}, and another has sent it without state that may hold samples:"
+                f" {', '.join(lacking)}. Copy the file here, as DDP needs it. Or start all machines with"
+                " --shared-attribute NAME to send that state, or with --own-attribute NAME if it may begin afresh"
+            )
+        return checkpoint
+
+    def _with_own_state(
+        self,
+        path: str,
+        checkpoint: dict[str, Any],
+        read: Callable[..., dict[str, Any]],
+        weights_only: bool,
+        trusted_digests: set[str],
+    ) -> dict[str, Any]:
+        """Return the checkpoint with this worker's shard, or as it is if the workers cannot resume from shards."""
+        run = self._run
         manifest = self._verify(path, checkpoint)
         saved_by = manifest.get("workers") if run.is_fitting else None  # how many workers have saved it
         if not saved_by:

@@ -1,6 +1,7 @@
-"""Remembers the checkpoints with pickled objects that this script wrote, so that Lightning before 2.6 can load them.
+"""Remembers the checkpoints with pickled objects that this script wrote, so that it can read them again.
 
-In those versions `test(ckpt_path="best")` works under DDP, but has no argument by which a user could allow unpickling.
+It must read a file to send only a part of it. And before Lightning 2.6 `test(ckpt_path="best")` works under DDP, but
+has no argument by which a user could allow unpickling.
 A file is identified by its SHA-256, not by its name, so a file that has changed since is refused like any other.
 """
 
@@ -25,13 +26,15 @@ digests: set[str] = set()
 
 def remember(path: str | os.PathLike) -> None:
     """Record a file that this process has just written."""
-    if _IS_NEEDED and unsafe_objects(path):
+    if unsafe_objects(path):
         digests.add(_digest(path))
 
 
 def of_all_workers(run: Run) -> set[str]:
     """Return the digests of all workers if their objects may be unpickled, else this worker's. All must call this."""
-    if not _IS_NEEDED or run.connection is None or not run.peers.collectives.may_unpickle():
+    if not _IS_NEEDED:
+        return set()
+    if run.connection is None or not run.peers.collectives.may_unpickle():
         return digests
     return digests.union(*run.peers.collectives.gather_values("load_checkpoint", sorted(digests)).values())
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 import glob
 import logging
 import os
-from contextlib import suppress
 from typing import Any
-
-import torch
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint, call_loading
 from lightning_decgan.strategy.checkpoints.format import is_plain
@@ -18,7 +15,7 @@ from lightning_decgan.utils.damage import DAMAGED, is_damaged_file
 _log = logging.getLogger("lightning_decgan")
 
 SITES_KEY = "decgan_has_sites"
-"""Marks a checkpoint of a run with sites. Workers load a checkpoint before they can compare their data."""
+"""Marks a checkpoint of a run with sites."""
 
 
 def find(path: str, run: Run) -> str:
@@ -30,16 +27,6 @@ def find(path: str, run: Run) -> str:
     stem = glob.escape(os.path.join(os.path.dirname(path), saver.CHECKPOINT_NAME_LAST))
     files = glob.glob(f"{stem}-{'[0-9a-f]' * 6}*{saver.FILE_EXTENSION}")  # a worker that has joined adds a suffix
     return max(files, key=os.path.getmtime, default=path)
-
-
-def is_of_sites(path: str, run: Run) -> bool:
-    """Whether this machine has a checkpoint at `path` that a run with sites has written."""
-    plugin = run.trainer.strategy.checkpoint_io
-    with suppress(Exception):  # loading the file will report what is wrong with it
-        if is_plain(plugin):
-            return SITES_KEY in torch.load(path, map_location="cpu", weights_only=True, mmap=True)
-        return SITES_KEY in call_loading(plugin.load_checkpoint, path, weights_only=True)
-    return False
 
 
 def read(path: str, run: Run, weights_only: bool) -> dict[str, Any]:

@@ -110,7 +110,7 @@ class Checkpoints:
         self.finish()  # a pending task may be about to remove an older checkpoint of this name
         run, together = self._run, self._together
         checkpoint = stored.with_plain_settings(checkpoint)
-        if self.catalog.is_private and run.settings.data is None:
+        if run.connection is not None and run.settings.data is None and run.sites.may_differ:
             checkpoint[own_state.SITES_KEY] = True
         named = renamed(path, together.name) if together else path
         # Lightning finds the checkpoint of a requeued job by its exact name, so that one gets no suffix.

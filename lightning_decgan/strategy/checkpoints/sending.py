@@ -27,7 +27,7 @@ from lightning_decgan.peers import PeerError, WorkerLost
 from lightning_decgan.peers.protocols.objects import unpack
 from lightning_decgan.peers.protocols.transfer import Content, FileSender, Ticket, download
 from lightning_decgan.peers.transport.limits import TooLarge
-from lightning_decgan.strategy.checkpoints import site_filter
+from lightning_decgan.strategy.checkpoints import own_files, site_filter
 from lightning_decgan.strategy.checkpoints.format import CheckpointError, damaged, is_plain, save_and_wait
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.damage import DAMAGED, is_damaged_file
@@ -65,7 +65,9 @@ def follow_plugin(plugin: CheckpointIO) -> None:
 
 
 @contextmanager
-def local_copy(path: str, run: Run, is_wanted: bool = True, completes: bool = True) -> Iterator[str]:
+def local_copy(
+    path: str, run: Run, is_wanted: bool = True, completes: bool = True, weights_only: bool = True
+) -> Iterator[str]:
     """Yield a path at which this worker can read the newest checkpoint of this name. All workers must call this.
 
     A worker that lacks the file receives a temporary copy, which is deleted after the block.
@@ -76,6 +78,7 @@ def local_copy(path: str, run: Run, is_wanted: bool = True, completes: bool = Tr
         is_wanted: whether this worker wants the file. If not, it gets `path` back unchanged.
         completes: another site sends a checkpoint without its private entries. Whether to put this worker's own in
             their place; if not, the caller must do so with `site_filter.py`.
+        weights_only: false if the user allows this worker to unpickle its own file, in order to send a part of it.
 
     Raises:
         NotSent, WorkerLost, TooLarge: in a worker that wants the file and has not got it.
@@ -89,7 +92,7 @@ def local_copy(path: str, run: Run, is_wanted: bool = True, completes: bool = Tr
     takers = [each.worker for each in lacking if each.is_wanted]
     with tempfile.TemporaryDirectory() as folder:  # a copy at `path` would be out of date next time
         copy = os.path.join(folder, "copy.ckpt")
-        of_other_site = _transfer(path, copy, run, source, takers) if takers else None
+        of_other_site = _transfer(path, copy, run, source, takers, weights_only) if takers else None
         if run.worker in takers:
             # Sites send torch's own format, as each may have another key for its files.
             must_complete = completes and (of_other_site is not None or run.settings.data == "own")
@@ -120,7 +123,9 @@ def ensure_local(path: str, run: Run, is_wanted: bool) -> bool:
     return False
 
 
-def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int]) -> Content | None:
+def _transfer(
+    path: str, copy: str, run: Run, source: _Holding, takers: list[int], weights_only: bool
+) -> Content | None:
     """Send the source's `path` to the takers' `copy`, but return what comes from another site. All must call this."""
     mesh, is_source, is_private = run.peers.mesh, source.worker == run.worker, run.sites.is_private
     if is_source or run.worker in takers:
@@ -128,13 +133,13 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
     offer, refusal = None, ""
     if is_source:
         try:
-            offer = _offer(path, run, takers, is_private)
+            offer = _offer(path, run, takers, is_private, weights_only)
         except CheckpointError:
             refusal = f"it {DAMAGED}"
         except pickle.UnpicklingError:
             refusal = (
-                "it holds Python objects, such as hyperparameters that are no plain values, and sites with data of"
-                " their own unpickle nothing"
+                "it holds Python objects, such as hyperparameters that are no plain values, and only tensors and plain"
+                " values are sent. Copy the file yourself, or say --data shared if the data is not confidential"
             )
         except OSError as error:  # the others wait for this worker's answer
             refusal = f"that machine could not read or copy it ({error.strerror})"
@@ -163,13 +168,19 @@ def _transfer(path: str, copy: str, run: Run, source: _Holding, takers: list[int
     return of_other_site
 
 
-def _offer(path: str, run: Run, workers: list[int], is_private: bool) -> FileSender:
+def _offer(path: str, run: Run, workers: list[int], is_private: bool, weights_only: bool) -> FileSender:
     """Offer a checkpoint to some workers. With `is_private` they get only what may leave this site."""
     content = Content(None if is_private else open(path, "rb"))  # noqa: SIM115
     if is_private:
-        checkpoint = site_filter.for_others(read(path, run), run)
+        if weights_only and not own_files.is_among(path, own_files.digests):
+            checkpoint = read(path, run)
+        else:
+            checkpoint = call_loading(run.trainer.strategy.checkpoint_io.load_checkpoint, path, weights_only=False)
         with content.at(0) as file:
-            torch.save(checkpoint, file)
+            torch.save(site_filter.for_others(checkpoint, run), file)
+        with content.at(0) as file:
+            if torch.serialization.get_unsafe_globals_in_checkpoint(file):
+                raise pickle.UnpicklingError
     names = [row.name for worker, row in run.peers.mesh.view.rows.items() if worker in workers]
     return FileSender(run.peers.mesh, content, os.path.basename(path), names)
 

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import suppress
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -29,6 +30,8 @@ _DEPTH = 4  # how far into containers and objects the numbers of a sample are lo
 # A tensor is projected onto this many directions, and each normalized projection is rounded to 1 / _LEVELS.
 _DIRECTIONS, _LEVELS = 4, 4
 
+type _Collate = Callable[[list[Any]], Any] | None
+
 
 def describe(loader: Any, reads_samples: bool) -> Data:
     """Return what other workers are told about a loader; nothing if the user's code splits the data itself."""
@@ -43,19 +46,22 @@ def describe(loader: Any, reads_samples: bool) -> Data:
 
 
 def _read_digests(loader: DataLoader) -> list[str]:
-    """Return the digests of a few evenly spaced samples.
+    """Return the digests of a few evenly spaced samples, as the loader yields them.
 
     If the loader has worker processes, the samples are read in a separate process too, because a file opened in this
     process could not be shared with them.
     """
+    # The user's `collate_fn` may be what reads the data, if the data set holds only row numbers or file names.
+    package = getattr(loader.collate_fn, "__module__", "") or ""
+    collate = None if package.partition(".")[0] in ("torch", "lightning_decgan") else loader.collate_fn
     if not loader.num_workers:
-        return _digest_rows(loader.dataset)
+        return _digest_rows(loader.dataset, collate)
     # The process gets the user's own data set, because `worker_init_fn` may ask `get_worker_info()` for it.
     reader = DataLoader(
         loader.dataset,
         batch_size=None,
         sampler=[0],
-        collate_fn=_digest_in_worker,
+        collate_fn=partial(_digest_in_worker, collate),
         generator=torch.Generator(),
         worker_init_fn=loader.worker_init_fn,
         num_workers=1,
@@ -66,19 +72,23 @@ def _read_digests(loader: DataLoader) -> list[str]:
     return [*digests]
 
 
-def _digest_in_worker(_: Any) -> list[str]:
+def _digest_in_worker(collate: _Collate, _: Any) -> list[str]:
     worker = get_worker_info()
     assert worker is not None
-    return _digest_rows(worker.dataset)
+    return _digest_rows(worker.dataset, collate)
 
 
-def _digest_rows(samples: Any) -> list[str]:
+def _digest_rows(samples: Any, collate: _Collate) -> list[str]:
     """Return the digests of a few samples. One that differs between two readings proves nothing, and has "" instead."""
     while _is_random_majority(samples):
         samples = samples.dataset
 
     def read(row: int) -> str:
         with drawing_from([row]):  # random augmentations are seeded alike on all machines
+            if collate is not None:
+                with suppress(Exception):  # it may need a whole batch
+                    fetch = getattr(samples, "__getitems__", None)
+                    return digest_sample(collate(fetch([row]) if fetch else [samples[row]]))
             return digest_sample(samples[row])
 
     rows = np.linspace(0, len(samples) - 1, _COMPARED_SAMPLES).astype(int).tolist()

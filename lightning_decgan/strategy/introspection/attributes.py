@@ -1,7 +1,7 @@
 """Lists the attributes of the user's module, callbacks and data, and finds those that have changed.
 
-An attribute is named by its path, such as `self.encoder.dropout.p` or `Pool.images`. Global variables, class attributes
-and closures are not looked at.
+An attribute is named by its path, such as `self.encoder.dropout.p` or `Pool.images`. `global_numbers.py` looks at
+global variables and class attributes. Closures are not looked at.
 """
 
 from __future__ import annotations
@@ -123,6 +123,15 @@ class Attributes:
         self._places = reader.places
         return reader.found
 
+    def holders(self) -> set[int]:
+        """Return the ids of the objects whose attributes the last reading has read."""
+        return {id(holder) for holder, _ in self._places.values()}
+
+    def owners(self) -> list[Any]:
+        """Return the module's layers, the callbacks and the DataModule."""
+        trainer = self._trainer
+        return [*trainer.lightning_module.modules(), *trainer.callbacks, trainer.datamodule]
+
     def _declared(self, path: str) -> Declared | None:
         """Return what is declared for a path. An optimizer's settings are shared, as schedulers change them."""
         return Declared.SHARED if _is_of_group(path) else self.sharing.declarations.of(path.removeprefix("self."))
@@ -235,7 +244,7 @@ class _Reader:
             return type(value)
         if isinstance(value, Module) and not isinstance(value, Metric | MetricCollection):
             return [*map(self._summary_of_tensor, itertools.chain(value.parameters(), value.buffers()))]
-        if _holds_state(value) and hasattr(value, "__dict__") and not callable(value):
+        if holds_state(value) and hasattr(value, "__dict__") and not callable(value):
             return self._summary(vars(value), depth)
         return value if isinstance(value, Enum) else getattr(value, "__code__", type(value))
 
@@ -256,11 +265,12 @@ def _named_parts(value: Any) -> dict[str, Any]:
     if isinstance(value, dict):
         has_names = len(value) <= _FEW and all(isinstance(key, str) and "." not in key for key in dict.keys(value))
         return value if has_names else {}
-    entries = getattr(value, "__dict__", {}) if _holds_state(value) else {}
+    entries = getattr(value, "__dict__", {}) if holds_state(value) else {}
     return entries if isinstance(entries, dict) and "param_groups" not in entries else {}
 
 
-def _holds_state(value: Any) -> bool:
+def holds_state(value: Any) -> bool:
+    """Whether a value is an object whose attributes may be the user's state."""
     cls: type = type(value)
     return _may_hold_state(cls)
 

@@ -7,7 +7,7 @@ missed, or, if it was empty when the training began, from its own first step.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 from typing import Any
 
@@ -24,6 +24,7 @@ from lightning_decgan.strategy.introspection.attributes import (
     Reading,
     differences,
 )
+from lightning_decgan.strategy.introspection.global_numbers import GlobalNumbers
 from lightning_decgan.strategy.introspection.snapshots import NotCopied, Snapshots
 
 # The room for undeclared attributes: in the copy of the training, and in the message at the first batch.
@@ -43,15 +44,21 @@ class StateTransfer:
 
     Create it when the training begins, after the start hooks.
 
+    Args:
+        attributes: reads and sets this worker's attributes.
+        resumed: the paths that a checkpoint has changed before that. They count as changed by the training.
+
     Attributes:
         copied: the undeclared attributes that this worker has taken over.
     """
 
-    def __init__(self, attributes: Attributes) -> None:
+    def __init__(self, attributes: Attributes, resumed: Collection[str] = ()) -> None:
         self._attributes = attributes
         self._at_start = attributes.read(is_thorough=True)
         self._were_empty = {path for path, each in self._at_start.items() if _is_empty(each.value)}
-        self._sent: set[str] = set()  # one that has changed back must be sent again
+        self._sent = {*resumed}  # one that has changed back must be sent again
+        self._globals = GlobalNumbers(attributes.owners(), attributes.holders)
+        self._globals_of_run: Mapping[str, str] = {}
         self._unchecked: Mapping[str, Any] | None = None
         self.copied: set[str] = set()
 
@@ -59,7 +66,8 @@ class StateTransfer:
         """Return what has changed or is shared, as plain values and tensors.
 
         `values` has the snapshots, and `unsent` says of the other attributes why they are missing. `kinds` names
-        layers, functions and other objects, so that the joining worker can compare its own with them.
+        layers, functions and other objects, so that the joining worker can compare its own with them. `globals` has
+        a digest of each global variable in which a number has changed.
         """
         attributes, limited, unlimited = self._attributes, Snapshots(room_bytes), Snapshots(math.inf)
         now = attributes.read(is_thorough=True)
@@ -91,7 +99,9 @@ class StateTransfer:
             self._leave_out_with(path, now, values, unsent)
         self._sent.update(values)
         public = {attributes.public_path(now[path].whole): why for path, why in unsent.items()}
-        return {"values": values, "kinds": kinds, "unsent": public}
+        changed = self._globals.changed().items()
+        variables = {name: digest for name, digest in changed if attributes.declared(name) is not Declared.OWN}
+        return {"values": values, "kinds": kinds, "unsent": public, "globals": variables}
 
     def _leave_out_with(self, path: str, now: Reading, values: dict[str, Any], unsent: dict[str, str]) -> None:
         """Leave out what is of no use without `path`: the rest of its object, and a number that counts its items."""
@@ -109,7 +119,7 @@ class StateTransfer:
     def take_over(self, description: Mapping[str, Any], is_copy: bool) -> None:
         """Set the attributes from another worker's `describe`."""
         attributes, values = self._attributes, description["values"]
-        failed = attributes.assign(values)
+        failed, self._globals_of_run = attributes.assign(values), description["globals"]
         self.copied |= {_name(path) for path in values.keys() - {*failed} if attributes.declared(path) is None}
         if not is_copy:  # what the smaller message lacks, this worker has from the copy
             self._unchecked = {"unsent": {}, **(self._unchecked or {}), "kinds": description["kinds"]}
@@ -119,8 +129,18 @@ class StateTransfer:
 
     def check_before_first_step(self) -> None:
         """Raise `StateLacking` if this worker has joined, and lacks an attribute that its own steps cannot build."""
+        self._check_globals()
         unsent = self._unchecked["unsent"] if self._unchecked else {}
         self._check({path: why for path, why in unsent.items() if not self._may_come_later(path, why)})
+
+    def _check_globals(self) -> None:
+        of_run, self._globals_of_run = self._globals_of_run, {}
+        if names := self._globals.differing(of_run):
+            raise StateLacking(
+                f"the training has changed a number in a global variable ({summarize(names)}), which a joining worker"
+                " does not get. Keep it in an attribute of the module or of a callback. If each worker may begin"
+                f" afresh, start all machines with --own-attribute {names[0]}"
+            )
 
     def _may_come_later(self, path: str, why: str) -> bool:
         """Whether this worker's first step may build an attribute, from its own data."""
@@ -132,6 +152,7 @@ class StateTransfer:
         unchecked, self._unchecked = self._unchecked, None
         if unchecked is None:
             return
+        self._check_globals()
         self._check(unchecked["unsent"])
         for path in self.differing(unchecked["kinds"]):
             raise StateLacking(
@@ -148,11 +169,12 @@ class StateTransfer:
         }
         if lacking := [path for path in unsent if path not in changed]:
             reasons = "; ".join(f"{_name(path)} {unsent[path]}" for path in lacking[:_MOST_NAMES])
-            advice = " If the machines' data is the same or not confidential, --data shared sends all."
+            first, advice = _name(lacking[0]), " If the data is not confidential, --data shared sends all."
             raise StateLacking(
                 f"the training has changed attributes that a joining worker does not get: {reasons}. Start all machines"
-                f" with --shared-attribute {_name(lacking[0])} to send one, or with --own-attribute {_name(lacking[0])}"
-                f" if each worker may begin afresh.{advice * (_PRIVATE in reasons)}"
+                f" with --shared-attribute {first} to send one, or with --own-attribute {first} if each worker may"
+                f" begin afresh. The script may declare it instead, by the line `shared_attributes = [{first!r}]` in"
+                f" its module's class.{advice * (_PRIVATE in reasons)}"
             )
 
     def differing(self, kinds: Mapping[str, str]) -> list[str]:

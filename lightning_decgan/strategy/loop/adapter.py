@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -46,6 +46,7 @@ class TrainerAdapter:
         run: gives access to the Trainer.
         files: knows where the run writes its files.
         evaluate: the strategy's argument of that name, which must be the same on all workers.
+        resumed: the attributes that a resumed checkpoint has changed.
 
     Attributes:
         attributes: reads and sets the attributes of the user's module and callbacks.
@@ -57,8 +58,8 @@ class TrainerAdapter:
     state_transfer: StateTransfer
     _unregistered: UnregisteredNetworks
 
-    def __init__(self, run: Run, files: Files, evaluate: str) -> None:
-        self._run, self._files, self._evaluate = run, files, evaluate
+    def __init__(self, run: Run, files: Files, evaluate: str, resumed: Collection[str] = ()) -> None:
+        self._run, self._files, self._evaluate, self._resumed = run, files, evaluate, resumed
         self._trainer = run.trainer
         self.first_missed_epoch = 0
 
@@ -69,7 +70,7 @@ class TrainerAdapter:
         if not self._run.is_outside:
             self._unregistered.compare_at_start(self._run.peers)
         if self._run.settings.mode.is_open:
-            self.state_transfer = StateTransfer(self.attributes)
+            self.state_transfer = StateTransfer(self.attributes, self._resumed)
 
     @contextmanager
     def refusing_lack(self) -> Iterator[None]:

@@ -3,7 +3,7 @@
 The machine runs the script from the top, and so comes to fits that the run has finished. The script may go on to test,
 save or build on their models. So each machine keeps the result of every `fit`, and the late one loads it instead of
 training. A result is the copy that a joining worker would get, with the checkpoints that the script may open. Nobody
-knows yet who will ask, so without `data="shared"` it holds only what may leave a site.
+knows yet who will ask, so without `data="shared"` it holds only what may leave a machine.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.engine.connection import refuse_to_join
 from lightning_decgan.gossip.joining.unsaved import find_unsaved, load_unsaved
-from lightning_decgan.gossip.sharing.policy import SharingPolicy, is_single_number
+from lightning_decgan.gossip.sharing.policy import Limit, SharingPolicy, is_single_number
 from lightning_decgan.gossip.workers.sites import Data, data_of
 from lightning_decgan.peers.protocols import results
 from lightning_decgan.peers.protocols.objects import pack
@@ -44,7 +44,7 @@ _NEXT_FIT_SECONDS = 60.0  # how long a worker that has just missed a `fit` waits
 class _FixedSharingPolicy(SharingPolicy):
     """A policy that no change of the workers affects. It logs nothing, as most results are never sent."""
 
-    def between_sites(self, is_private: bool) -> SharingPolicy:
+    def fixed(self, limit: Limit | None = None) -> SharingPolicy:
         """Return this policy."""
         return self
 
@@ -58,8 +58,10 @@ def keep_result(run: Run, adapter: TrainerAdapter) -> None:
     if run.is_outside or not run.is_first_of_command:
         return
     try:
-        is_private = run.settings.data != "shared" or run.sites.is_private
-        sharing = _FixedSharingPolicy(run.sharing.declarations, lambda: is_private, set())
+        limit = run.sites.limit
+        if limit is Limit.NONE and run.settings.data != "shared":  # so far the run has no other machine
+            limit = Limit.LIKE_DDP
+        sharing = _FixedSharingPolicy(run.sharing.declarations, lambda: limit, set())
         with (
             run.peers.world.solo(),  # hooks that save a checkpoint may have collectives
             changed(run, fixed_sharing=sharing),
