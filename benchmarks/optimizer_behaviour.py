@@ -4,8 +4,8 @@
     python benchmarks/optimizer_behaviour.py
 
 The package judges an optimizer by a probe. This checks the result on the optimizer itself, with a 64 x 64 matrix and
-gradients that are mostly noise. Four workers in one process average exactly after each step. The factor has its
-full size from the first of the 60 steps, whereas in a run it rises from 1. The columns are:
+gradients that are mostly noise. Four workers in one process average exactly after each step. The factor is that of
+`lr_scale="auto"`, from the first of the 60 steps, whereas in a run it rises from 1. The columns are:
 
 - factor, decay: what the package has decided.
 - progress: how far the workers' mean moves along the true gradient, as a multiple of DDP's distance. It should be 1.
@@ -61,7 +61,7 @@ def make_optimizer(package: str, name: str, parameters: list[Tensor], decay: flo
     return optimizer
 
 
-def train(make: Make, workers: int, setting: Setting = None, decay: float = 1e-9, increment: str = "") -> Tensor:
+def train(make: Make, workers: int, setting: Setting = "auto", decay: float = 1e-9, increment: str = "") -> Tensor:
     """Return the last weights. One worker gets the mean of four gradients, as under DDP."""
     torch.manual_seed(0)
     gradients = 0.02 * SIGNAL + 0.04 * torch.randn(STEPS, WORKERS, *START.shape)
@@ -101,7 +101,7 @@ def measure(make: Make) -> list[str]:
     (found,) = profiles(make([nn.Parameter(START.clone())], DECAY))
     return [
         "2" if any("are scaled by 2" in line for line in lines) else "1",
-        "divided by 2" if found.has_decoupled_decay else "as set",
+        "divided by 2" if found.decay_names else "as set",
         "{:.2f} ({:.2f})".format(*progress),
         f"{shrinking:.2f}",
         "{:z.0%} ({:z.0%})".format(*kept),

@@ -136,7 +136,8 @@ def gossiping(
         for site, hooks in zip(sites, all_hooks, strict=True):
             site.exchange(is_sending=True)
             hooks.momentum.end_batch()
-            hooks.scale.steps += 1
+            hooks.steps = hooks.scale.steps = hooks.steps + 1
+            hooks.scale.common_shares = hooks.common_shares()
         return sites[0].correction.damping.factor
 
     part, number_bits = message(_CORRECTED_PART * bits)

@@ -64,9 +64,7 @@ PATCHES = {
     "torch.utils.data:DistributedSampler.set_epoch": "lets the workers take turns with a lost one's shard",
     "lightning.fabric.utilities.distributed:_DatasetSamplerWrapper.reset": "draws the same order on all workers",
     "torch.optim:Optimizer.add_param_group": "lets a joining worker run the hooks that it has missed",
-    # ---- by clipping.py and descent.py of gossip/optimizers/ ----
-    "torch._tensor:Tensor.register_hook": "notices a hook that could reverse a gradient",
-    "torch.autograd.function:BackwardCFunction.__init__": "notices an autograd Function that could",
+    # ---- by gossip/optimizers/clipping.py ----
     "torch.nn.utils.clip_grad:_clip_grads_with_norm_": "scales the limit to one worker's noisier gradients",
     "torch.nn.utils.clip_grad:clip_grad_norm_": "clips a site's gradients as they are after their correction",
     "torch.nn.utils.clip_grad:clip_grad_value_": "does both",
@@ -97,7 +95,7 @@ PATCHES = {
     "torch.distributed.distributed_c10d:ProcessGroup": "is a subclass that counts bytes, while DDP's group is made",
     "lightning.pytorch:Trainer.__init__": "gives a script the strategy and the workers that are compared",
     "lightning.pytorch:Trainer.fit": "ends the script when it has trained",
-    "torch:save": "leaves the user's files as they are",
+    "torch:save": "leaves the user's files as they are, also in the process that tries an optimizer",
     # ---- only during a sweep, by compat/hydra_api.py ----
     "hydra._internal.core_plugins.basic_sweeper:BasicSweeper.get_job_batch": "passes `~key` on as it was typed",
     # ---- only during a search with Optuna, by gan_trainer/search.py ----

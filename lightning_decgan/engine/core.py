@@ -278,10 +278,11 @@ class Engine:
     def _prepare_optimizers(self) -> None:
         """Tell the optimizers how to scale this batch's steps. The group's leader decides."""
         optimizers, gossiper = self.optimizers, self.gossiper
-        own = *self._influence.factors(), gossiper.swap_steps, gossiper.has_jumped, optimizers.backward_code
+        own = *self._influence.factors(), gossiper.swap_steps, gossiper.has_jumped, optimizers.common_shares()
         gossiper.has_jumped = self.freshness.is_stale  # gossip goes on replacing stale weights
         decided = self.replicas.broadcast(NEXT_BATCH, own)
-        optimizers.pace_factor, optimizers.scale.workers, swap_steps, has_jumped, optimizers.backward_code = decided
+        optimizers.pace_factor, optimizers.scale.workers, swap_steps, has_jumped, shares = decided
+        optimizers.scale.common_shares = shares
         optimizers.is_training, optimizers.scale.has_sites = True, bool(self.correction.share)
         optimizers.steps = optimizers.scale.steps = self.steps
         if has_jumped:

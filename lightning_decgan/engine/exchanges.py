@@ -128,8 +128,8 @@ class Exchanges:
         optimizers = self._training.optimizers()
         if self._peers.mesh.place.workers > 1 or settings.mode.is_open:
             is_corrected = settings.corrects(has_sites=settings.data == "own")
-            has_leads = settings.lr_scale in (None, "auto") and settings.slow_momentum is not False
-            has_leads &= len(optimizers) == 1 and is_known(optimizers[0]) and bool(suitable_groups(optimizers[0]))
+            has_leads = bool(settings.slow_momentum) and not isinstance(settings.lr_scale, int | float)
+            has_leads = has_leads and all(is_known(each) and suitable_groups(each) for each in optimizers)
             extras = {"is_corrected": is_corrected, "has_leads": has_leads}
             check_fits(vector, optimizers, **extras, **on_machine._asdict())
             has_fragments = uses_fragments(self._compression, settings.rounds, settings.outer)

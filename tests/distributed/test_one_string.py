@@ -12,7 +12,7 @@ from tests.distributed.workers import run_cases
 
 pytestmark = pytest.mark.processes
 STEPS, RATE, LIMIT = 5, 0.01, 0.25
-SLOW = sum(2 - (1 - 1 / 50) ** step for step in range(1, STEPS + 1)) / STEPS  # slow momentum on its way to 2
+RISING = sum(1 + (2**0.5 - 1) * step / 100 for step in range(1, STEPS + 1)) / STEPS  # on its way to the fourth root
 CLIPPED = LIMIT * (1 + 2 * (STEPS - 1)) / STEPS  # the limit is doubled from the second step on
 
 
@@ -58,11 +58,11 @@ def in_fabric(kind):
 
 
 STEP_SIZES = {  # in rates, with four workers
-    "Trainer, Adam": (in_a_trainer, torch.optim.Adam, SLOW),
+    "Trainer, Adam": (in_a_trainer, torch.optim.Adam, RISING),
     "Trainer, clipped SGD": (in_a_trainer, torch.optim.SGD, CLIPPED),
-    "Node, Adam": (in_a_node, torch.optim.Adam, SLOW),
+    "Node, Adam": (in_a_node, torch.optim.Adam, RISING),
     "Node, SGD": (in_a_node, torch.optim.SGD, 1),
-    "Fabric, Adam": (in_fabric, torch.optim.Adam, SLOW),
+    "Fabric, Adam": (in_fabric, torch.optim.Adam, RISING),
     "Fabric, clipped SGD": (in_fabric, torch.optim.SGD, CLIPPED),
 }
 

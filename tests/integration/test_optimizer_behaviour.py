@@ -2,9 +2,12 @@
 
 # ruff: noqa: F811
 
+import logging
+import os
 import random
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -83,7 +86,7 @@ class PullsBack(optim.Optimizer):
 def test_well_known_optimizers_are_recognized(kinds, step, is_decoupled):
     for kind in kinds:
         (found,) = profiles(kind(nn.Linear(3, 2).parameters(), lr=1e-5))
-        assert (found.step, found.has_decoupled_decay, found.failure) == (step, is_decoupled, ""), kind
+        assert (found.step, bool(found.decay_names), found.failure) == (step, is_decoupled, ""), kind
         assert not found.starts_proportional, kind
 
 
@@ -133,6 +136,31 @@ def test_a_factor_on_steps_that_are_normalized_only_later_is_reported(worker, ca
 @pytest.mark.parametrize("settings", [{}, {"fixed": True}, {"lr": torch.tensor(RATE, dtype=torch.float64)}])
 def test_the_step_grows_and_the_decay_stays_whatever_the_name(worker, settings):
     assert worker(partial(type("SGD", (Signs,), {}), weight_decay=0.5, **settings)).step() == 2 + 0.5
+
+
+class Shrinks(Signs):
+    """Has a decoupled decay in the setting `shrink`, in an attribute, or in the product of both."""
+
+    def __init__(self, parameters, attribute=1.0, **settings):
+        super().__init__(parameters, **settings)
+        self.attribute = attribute
+
+    def move(self, weight, group):
+        weight *= 1 - group["lr"] * group.get("shrink", 1.0) * self.attribute
+        super().move(weight, group)
+
+
+@pytest.mark.parametrize(
+    ("make", "step"),
+    [
+        (partial(Shrinks, shrink=0.5), 2 + 0.5),
+        (lambda weights: Shrinks([{"params": weights, "shrink": 0.01}], shrink=0.0), 2 + 0.01),
+        (partial(Shrinks, attribute=0.5), 1 + 0.5),
+    ],
+    ids=["a setting", "of one group", "an attribute"],
+)
+def test_a_decay_under_another_name_stays_or_there_is_no_factor(worker, make, step):
+    assert worker(make).step() == step
 
 
 def test_each_group_has_its_own_factor(worker):
@@ -214,6 +242,54 @@ def test_a_trial_leaves_no_trace():
     assert (seen, weight.tolist()) == ([], [1, 1, 1])
 
 
+COUNTS = []
+
+
+def test_a_trial_changes_no_variable_and_no_file_of_the_program(tmp_path, capfd, caplog):
+    calls, kept = [], tmp_path / "kept.txt"
+    kept.write_text("as it was")
+
+    class Busy(Signs):
+        steps = 0
+
+        def step(self, closure=None):
+            super().step(closure)
+            Busy.steps += 1
+            calls.append(1)
+            COUNTS.append(1)
+            print("a step", file=log, flush=True)
+            os.write(2, b"a step")
+            logging.getLogger("program").error("a step")
+            kept.write_text("overwritten")
+            torch.save({}, tmp_path / "saved.pt")
+
+    with (tmp_path / "log.txt").open("w") as log:
+        (found,) = profiles(Busy([torch.ones(3)]))
+    assert (found.step, found.failure) == ("normalized", "")
+    assert (Busy.steps, calls, COUNTS, caplog.messages, *capfd.readouterr()) == (0, [], [], [], "", "")
+    assert {file.name: file.read_text() for file in tmp_path.iterdir()} == {"kept.txt": "as it was", "log.txt": ""}
+
+
+@pytest.mark.parametrize("trouble", ["it deletes a file", "it writes to shared memory", "there is no fork"])
+def test_an_optimizer_that_cannot_be_tried_without_a_trace_is_treated_like_its_base(tmp_path, monkeypatch, trouble):
+    (kept := tmp_path / "kept.txt").touch()
+    counter = torch.zeros(1).share_memory_()
+
+    class Troubling(optim.AdamW):
+        def step(self, closure=None):
+            super().step(closure)
+            if trouble == "it deletes a file":
+                kept.unlink()
+            else:
+                counter.add_(1)
+
+    if trouble == "there is no fork":
+        monkeypatch.delattr(os, "fork")
+    (found,) = profiles(Troubling([torch.ones(3)]))
+    assert (found.step, bool(found.decay_names), bool(found.failure)) == ("normalized", True, True)
+    assert (kept.exists(), counter.item()) == (True, 0)
+
+
 def test_states_of_a_tensor_subclass_are_not_read(worker):
     class Packed(torch.Tensor):
         def data_ptr(self):
@@ -258,23 +334,19 @@ def train_sharded(remembers_its_rank, into_one_tensor):
 @pytest.mark.processes
 @pytest.mark.parametrize("into_one_tensor", [False, True])
 def test_a_sharded_optimizer_trains_all_rows_on_the_data_of_all_workers_or_is_refused(into_one_tensor):
-    distance = sum(RATE * (1 + (2**0.5 - 1) * step / 100) for step in range(1, 11))
+    distance = sum(RATE * (1 + (2**0.25 - 1) * step / 100) for step in range(1, 11))
     assert run_workers(2, train_sharded, False, into_one_tensor) == [pytest.approx([distance / 2] * 2)] * 2
     assert all("Sharded shards its step" in text for text in run_workers(2, train_sharded, True, into_one_tensor))
 
 
-def test_equal_optimizers_with_a_scheduler_each_are_tried_once():
-    steps = []
-
+def test_equal_optimizers_with_a_scheduler_each_are_tried_once(monkeypatch):
     class Counted(Signs):
-        def step(self, closure=None):
-            steps[-1] += 1
-            super().step(closure)
+        pass
 
+    monkeypatch.setattr(os, "fork", fork := Mock(wraps=os.fork))
     for layer in (nn.Linear(2, 2) for _ in range(3)):
-        steps.append(0)
         profiles(optim.lr_scheduler.StepLR(Counted(layer.parameters()), 1).optimizer)
-    assert [count > 0 for count in steps] == [True, False, False]
+    assert fork.call_count == 1
 
 
 @pytest.mark.parametrize("pair", [tuple, list, ListConfig])

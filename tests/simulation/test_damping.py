@@ -74,7 +74,7 @@ def test_a_group_lowers_its_rates_as_one_and_resumes_bit_for_bit(lab):
     assert leader == follower
     rate, _, factor = leader
     assert factor < 0.95
-    assert rate == pytest.approx(4 / 3 * (1 + 0.7 * (1.5**0.5 * factor - 1)))
+    assert rate == pytest.approx(4 / 3 * (1 + 0.7 * (1.5**0.25 * factor - 1)))
 
 
 @pytest.mark.parametrize("settings", [{"start": 10.0}, {"site_correction": False}, {"lr_scale": 1.0}], ids=str)

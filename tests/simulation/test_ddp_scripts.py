@@ -95,7 +95,7 @@ def test_collectives_stay_paired_if_a_scaler_skips_steps_on_one_worker(lab):
     assert results(lab, script) == [([19, 39, 59], shard, "peers", ["module.weight"]) for shard in ([0, 2], [1, 3])]
 
 
-@pytest.mark.parametrize(("options", "factor"), [({}, 1 + (2**0.5 - 1) / 100), ({"lr_scale": 3}, 3)])
+@pytest.mark.parametrize(("options", "factor"), [({}, 1 + (2**0.25 - 1) / 100), ({"lr_scale": 3}, 3)])
 @simulated
 def test_adam_gets_the_factor_from_its_first_step(lab, options, factor):
     def script(rank):

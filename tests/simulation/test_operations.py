@@ -40,7 +40,9 @@ def count_operations(lab, situation, tensors):
     def program():
         weights = nn.ParameterList(torch.randn(3, 100) for _ in range(tensors))
         optimizer = torch.optim.AdamW(weights, foreach=True)
-        settings = {"sites": {"data": "own"}, "decgan run": {"min_workers": 2}}.get(situation, {})
+        settings = {"sites": {"data": "own"}, "decgan run": {"min_workers": 2, "slow_momentum": True}}.get(
+            situation, {}
+        )
         with Node(weights, [optimizer], **settings) as node:
             for step in range(LAST_STEP + 2):
                 steps.append(step)
@@ -76,6 +78,5 @@ def count_operations(lab, situation, tensors):
 def test_more_tensors_take_no_more_operations(situation, its_file):
     few, many = (simulate(count_operations, situation, tensors) for tensors in (FEW, MANY))
     assert many[its_file] > 0
-    assert many.pop("gossip/optimizers/slow_momentum.py") > 0  # it copies each tensor by itself
     # A single operation for each tensor, in only one of these steps, would be too much.
     assert {file: more for file, more in (many - few).items() if file.startswith(PARTS) and more >= MANY - FEW} == {}

@@ -314,7 +314,7 @@ def begin_on_a_small_device():
     layer = nn.Linear(1000, 1000, bias=False).to(standin.load())
     standin.TOTAL_BYTES = 18_000_000
     with pytest.raises(MemoryError) as refusal:
-        Node(layer, [torch.optim.Adam(layer.parameters())])
+        Node(layer, [torch.optim.Adam(layer.parameters())], slow_momentum=True)
     return str(refusal.value)
 
 

@@ -11,9 +11,9 @@ RATE = 0.01
 
 
 class Worker:
-    """One of some workers, with a weight of 1 whose gradient is always 1."""
+    """One of some workers, with a weight of 1 whose gradient is always 1. By default it has the full factor."""
 
-    def __init__(self, make, setting=None, workers=4, pace_factor=1.0):
+    def __init__(self, make, setting="auto", workers=4, pace_factor=1.0):
         self.module = torch.nn.ParameterList([torch.ones(1, dtype=torch.float64)])
         self.optimizer = make(self.module.parameters())
         self.watch = Optimizers(self.module, lambda: [self.optimizer], LearningRateScale(setting, lambda: True))

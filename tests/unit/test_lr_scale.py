@@ -3,11 +3,12 @@
 # ruff: noqa: F811  # the fixture is imported
 import copy
 import logging
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 import torch
 from lightning.pytorch.core.optimizer import LightningOptimizer
+from torch import nn
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
 from lightning_decgan import DecentralizedGANModule, DecentralizedGossipStrategy, OptimisticAdam, OptimisticSOAP
@@ -132,6 +133,54 @@ def test_the_limit_of_torchs_clipping_gets_the_factor_for_sgd(worker, clip, make
     assert clipped(one.module[0]) == pytest.approx(0.25, abs=1e-5)
 
 
+def steps_after(clip, one, sizes):
+    """Return SGD's steps, in rates, for gradients of these sizes that the program passes through `clip`."""
+    (weight,), steps = one.module, []
+    for size in sizes:
+        before, weight.grad = weight.item(), None
+        (size * weight).sum().backward()
+        clip(weight)
+        one.optimizer.step()
+        one.watch.steps += 1
+        steps.append((before - weight.item()) / RATE)
+    return steps
+
+
+def clip_by_hand(weight):
+    weight.grad.data /= weight.grad.norm().clamp(min=1)
+
+
+@pytest.mark.parametrize("loss_scale", [1, 1024])
+def test_a_limit_that_the_program_applies_by_hand_is_found_by_its_effect(worker, loss_scale):
+    def clip(weight):
+        weight.grad /= loss_scale
+        clip_by_hand(weight)
+
+    sizes = [loss_scale * size for size in (3, 4, 5, 0.5, 3, 1.5, 7)]
+    steps = steps_after(clip, worker(sgd, None), sizes)
+    assert steps[2:4] + steps[5:] == pytest.approx([2, 0.5, 1.5, 2])
+
+
+@pytest.mark.parametrize(
+    ("clip", "sizes", "steps"),
+    [
+        (lambda weight: None, [3, 3, 3, 4], [3, 4]),
+        (lambda weight: weight.grad.div_(4), [4, 4, 4, 8], [1, 2]),
+        (lambda weight: clip_grad_norm_(weight, 1), [5, 6, 7, 8], [2, 2]),
+    ],
+    ids=["no clipping", "a mean of several batches", "torch's clipping has its factor already"],
+)
+def test_other_gradients_are_not_lengthened(worker, clip, sizes, steps):
+    assert steps_after(clip, worker(sgd, None), sizes)[2:] == pytest.approx(steps, rel=1e-5)
+
+
+def test_clipping_by_hand_resumes_with_its_factor(worker):
+    first, second = worker(sgd, None), worker(sgd, None)
+    steps_after(clip_by_hand, first, [3, 4, 5])
+    second.watch.load_state_dict(first.watch.state_dict())
+    assert steps_after(clip_by_hand, second, [6]) == pytest.approx([2])
+
+
 def test_sgd_keeps_its_rate(worker):
     assert worker(sgd).step() == 1
 
@@ -192,6 +241,50 @@ def test_the_gan_module_gives_adam_no_factor_unless_the_user_declares_it(setting
     assert players(setting, gan) == factors
 
 
+def test_one_optimizer_gets_the_fourth_root_and_the_log_names_the_word_for_more(worker, caplog):
+    with caplog.at_level(logging.INFO):
+        assert worker(adam, None, workers=16).step() == 2
+    assert "not adversarial, slow_momentum=True (--slow-momentum) makes that 4" in caplog.text
+
+
+def train_on_noise(watch, common_share, steps):
+    """Give all parameters gradients whose squares have this share in common; return the factor of the last step."""
+    (optimizer,) = watch.all()
+    for _ in range(steps):
+        watch.scale.common_shares = watch.common_shares()
+        for place, weight in enumerate(optimizer.param_groups[0]["params"], start=1):
+            noise = torch.randn(weight.shape)
+            common = torch.randn(weight.shape, generator=torch.Generator().manual_seed(place))
+            weight.grad = torch.empty_like(weight).copy_(common_share**0.5 * common + (1 - common_share) ** 0.5 * noise)
+        optimizer.step()
+    return watch.used_rates()["lr-Adam"] / RATE
+
+
+@contextmanager
+def sixteen_workers(setting=None):
+    weights = nn.ParameterList(torch.zeros(8, 4, 2, 2).to(memory_format=torch.channels_last) for _ in range(32))
+    with closing(Optimizers(weights, [adam(weights)].copy, LearningRateScale(setting))) as watch:
+        watch.is_training, watch.scale.workers, watch.steps = True, 16, 10
+        yield watch
+
+
+@pytest.mark.parametrize(
+    ("setting", "common_share", "factor"), [(None, 0, 2), (None, 7 / 15, 2**0.5), (None, 1, 1), ("auto", 1, 4)]
+)
+def test_the_default_step_is_never_longer_than_ddps(setting, common_share, factor):
+    """With the share r in common, DDP's step is 1 / √(r + (1 - r) / 16) times as long as the workers' mean step."""
+    torch.manual_seed(0)
+    with sixteen_workers(setting) as watch:
+        assert train_on_noise(watch, common_share, 25) == pytest.approx(factor)
+
+
+def test_the_measure_of_the_noise_resumes_within_its_period():
+    with sixteen_workers() as first, sixteen_workers() as second:
+        train_on_noise(first, 1, 3)
+        second.load_state_dict(first.state_dict())
+        assert train_on_noise(second, 0, 6) == 1
+
+
 def test_an_unknown_optimizer_keeps_its_rate_and_the_log_says_so_once(worker, caplog):
     one = worker(Unknown)
     with caplog.at_level(logging.WARNING):
@@ -226,7 +319,7 @@ def test_the_log_tells_the_factor_and_tells_it_again_when_workers_have_come(work
     ]
 
 
-@pytest.mark.parametrize(("first", "second", "factor"), [(None, None, 2), (1.0, None, 1), (1.0, "auto", 2)])
+@pytest.mark.parametrize(("first", "second", "factor"), [(None, None, 2**0.5), (1.0, None, 1), (1.0, "auto", 2)])
 def test_a_resumed_optimizer_has_the_factor_only_if_it_began_with_it_or_the_user_asks(worker, first, second, factor):
     earlier = worker(adam, first)
     earlier.step()
@@ -234,14 +327,14 @@ def test_a_resumed_optimizer_has_the_factor_only_if_it_began_with_it_or_the_user
     for _ in range(2):  # and so on, in its own checkpoints
         resumed = worker(adam, second)
         resumed.optimizer.load_state_dict(copy.deepcopy(earlier.optimizer.state_dict()))
-        assert resumed.step() == factor
+        assert resumed.step() == pytest.approx(factor)
         resumed.watch.close()
         earlier, second = resumed, None
 
 
-@pytest.mark.parametrize(("setting", "factors"), [(None, [1.01, 1.25, 2]), ("auto", [1.01, 1.25, 2]), (3.0, [3] * 3)])
+@pytest.mark.parametrize(("setting", "factors"), [(None, [1.01, 1.25, 2]), ("auto", [1.03, 1.75, 4]), (3.0, [3] * 3)])
 def test_the_factor_rises_in_the_first_hundred_steps_of_the_run_unless_it_is_a_number(worker, setting, factors):
-    one = worker(adam, setting)
+    one = worker(adam, setting, workers=16)
     assert [one.step() for one.watch.scale.steps in (0, 24, 100)] == factors
 
 

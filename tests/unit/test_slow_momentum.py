@@ -19,7 +19,7 @@ RATE, FACTOR, STEPS = 0.01, 4, 25
 class Run:
     """One of sixteen workers. By default Adam lowers its weight by the rate in each step."""
 
-    def __init__(self, make=torch.optim.Adam, module=None, setting=None, slow_momentum=None, **settings):
+    def __init__(self, make=torch.optim.Adam, module=None, setting=None, slow_momentum=True, **settings):
         self.module = module or nn.ParameterList([torch.zeros(1, dtype=torch.float64)])
         self.weight = next(self.module.parameters())
         self.optimizers = [make([weight], lr=RATE, **{"eps": 1e-30} | settings) for weight in self.module.parameters()]
@@ -179,41 +179,29 @@ def two_weights():
         ({"setting": 4.0}, False),
         ({"slow_momentum": False}, False),
         ({"module": nn.ParameterList([torch.zeros(1, dtype=torch.bfloat16)])}, False),
-        ({"module": two_weights()}, False),
-        ({"module": two_weights(), "slow_momentum": True}, True),
+        ({"slow_momentum": None}, False),
+        ({"module": two_weights()}, True),
     ],
 )
-def test_it_is_the_default_only_for_one_optimizer_like_adam(run, settings, is_slow):
+def test_it_must_be_declared_and_is_only_for_optimizers_like_adam(run, settings, is_slow):
     assert run(**settings).is_slow == is_slow
 
 
-class Reversal(torch.autograd.Function):
-    forward = staticmethod(lambda context, features: features.clone())
-    backward = staticmethod(lambda context, gradient: -gradient)
+def test_a_subclass_that_calls_the_step_of_its_base_gets_it_once(run):
+    class Calling(torch.optim.Adam):
+        def step(self, closure=None):
+            super().step(closure)
+
+    plain, calling = run(), run(Calling)
+    assert [calling.step() for _ in range(5)] == [plain.step() for _ in range(5)]
 
 
-@pytest.mark.parametrize(
-    ("forward", "is_slow"),
-    [
-        (Reversal.apply, False),
-        (lambda weight: (weight * 1).register_hook(torch.neg), False),
-        (torch.compile(lambda weight: weight.sin(), backend="aot_eager"), False),
-        (lambda weight: torch.utils.checkpoint.checkpoint(torch.sin, weight, use_reentrant=True), True),
-    ],
-    ids=["a Function", "a hook", "compiled code", "activation checkpointing"],
-)
-def test_code_that_could_reverse_a_gradient_keeps_it_off_unless_the_user_declares(run, forward, is_slow):
-    one, declared = run(), run(slow_momentum=True)
-    forward(one.weight)
-    assert (one.is_slow, declared.is_slow) == (is_slow, True)
-
-
-def embedding_moves(make, is_sparse=False, **settings):
+def embedding_moves(make, is_sparse=False, setting="auto", **settings):
     """Return the moves of a row that each step trains, and of one that only the last step does."""
     moves = []
-    for setting in (None, float(FACTOR)):
+    for each_setting in (setting, float(FACTOR)):
         table = nn.Embedding.from_pretrained(torch.ones(2, 1).double(), freeze=False, sparse=is_sparse)
-        with closing(Run(make, table, setting, slow_momentum=False, **settings)) as one:
+        with closing(Run(make, table, each_setting, slow_momentum=False, **settings)) as one:
             for step in range(1000):
                 gradient = torch.tensor([[1.0], [float(step == 999)]], dtype=torch.float64)
                 move = one.step(gradient.to_sparse(1) if is_sparse else gradient)
@@ -226,6 +214,34 @@ def embedding_moves(make, is_sparse=False, **settings):
 )
 def test_a_row_that_only_one_worker_trains_gets_the_factor_twice(make, is_sparse):
     assert embedding_moves(make, is_sparse) == pytest.approx([1, FACTOR], rel=0.01)
+
+
+def test_the_default_factor_is_lower_only_for_common_rows():
+    assert embedding_moves(torch.optim.Adam, setting=None) == pytest.approx([1 / 2, FACTOR], rel=0.01)
+
+
+@pytest.mark.parametrize("shape", [(40,), (40, 2), (40, 2, 3)])
+def test_a_parameter_whose_rows_are_trained_rarely_counts_as_an_embedding(run, shape):
+    def last_move(module):
+        one = run(module=module, slow_momentum=False)
+        for one.watch.steps in range(40):
+            gradient = torch.zeros_like(one.weight)
+            gradient[one.watch.steps] = 1
+            move = one.step(gradient)
+        return move[-1].mean().item()
+
+    embedding = nn.Embedding.from_pretrained(torch.zeros(40, 1).double(), freeze=False)
+    assert last_move(nn.ParameterList([torch.zeros(shape).double()])) == pytest.approx(last_move(embedding))
+
+
+def test_an_added_decay_erases_the_initial_values_of_a_row_and_not_what_other_workers_learn(run):
+    table = nn.Embedding.from_pretrained(torch.full((1, 1), 0.3).double(), freeze=False)
+    one = run(module=table, slow_momentum=False, weight_decay=1e-8)
+    for _ in range(50):
+        one.step(0.0)
+    assert abs(one.weight.item()) < 2 * RATE
+    one.weight.data += 1  # as gossip does
+    assert not any(one.step(0.0) for _ in range(10))
 
 
 def test_the_decay_of_a_rare_row_is_not_lengthened(run):

@@ -51,16 +51,21 @@ def _with_scaled_limit(
 ) -> None:
     parameters = [parameters] if isinstance(parameters, Tensor) else [*parameters]
     limit = args[0] if args else kwargs.pop(name)
-    for run in runs:
-        limit = limit * torch.compiler.disable(run.limit_factor)(parameters)
+    if not _only_measures(limit):
+        for run in runs:
+            limit = limit * torch.compiler.disable(run.limit_factor)(parameters)
     original(parameters, limit, *args[1:], **kwargs)
+
+
+def _only_measures(limit: Any) -> bool:
+    """Whether the program calls a function for clipping only to learn the norm."""
+    return isinstance(limit, float) and math.isinf(limit)
 
 
 def _with_prepared_gradients(
     name: str, original: Callable[..., Any], parameters: Tensor | Iterable[Tensor], *args: Any, **kwargs: Any
 ) -> Any:
-    limit = args[0] if args else kwargs.get(name)
-    if isinstance(limit, float) and math.isinf(limit):  # the program only measures the norm, perhaps on one rank
+    if _only_measures(args[0] if args else kwargs.get(name)):  # perhaps on one rank
         return original(parameters, *args, **kwargs)
     parameters = [parameters] if isinstance(parameters, Tensor) else [*parameters]
     with ExitStack() as stack:

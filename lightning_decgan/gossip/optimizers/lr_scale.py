@@ -4,13 +4,13 @@ Adam divides its step by the size of the gradients. One worker's gradients are m
 steps is about 1/√N of the step that DDP takes with the mean gradient. A factor of √N on each worker's step undoes that.
 It is only for optimizers whose step does not grow with the gradient; `profile.py` finds out which.
 
-At the start of a run the workers' gradients still agree, and √N would be too much. So the factor rises to it from 1.
-Between sites whose weights stay far apart it falls again (`damping.py`).
+But the factor also enlarges the noise that carries the workers apart, and any program may be a game, which suffers from
+that most. So the default is the fourth root of N, and no more than the gradients' noise calls for (`agreement.py`). The
+user may declare the full factor, at best as slow momentum, which leaves the noise alone (`slow_momentum.py`). Between
+sites, several optimizers get none: the correction for different data lags behind a GAN that moves faster.
 
-The factor also enlarges the noise that carries the workers apart. A program with one optimizer may get it as slow
-momentum instead, which does not (`slow_momentum.py`). A program with several may be a GAN, whose discriminator suffers
-from that noise. So its optimizers get a lower power of N, unless the module or the user says which of them is whose.
-Between sites they get none: the correction for different data lags behind a GAN that moves faster, and it declines.
+At the start of a run the workers' gradients still agree, so the factor rises from 1. Between sites whose weights stay
+far apart it falls again (`damping.py`).
 
 SGD needs no factor. But clipping cuts a worker's noisy gradients more than DDP's, so there the limit gets the factor.
 """
@@ -25,9 +25,11 @@ from typing import Any, Literal
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_decgan.gossip.optimizers.agreement import ddp_factor
 from lightning_decgan.gossip.optimizers.damping import Damping
 from lightning_decgan.gossip.optimizers.probe import held, is_third_party, with_inner
 from lightning_decgan.gossip.optimizers.profile import OptimizerProfile, profiles
+from lightning_decgan.gossip.optimizers.slow_momentum import suitable_groups
 from lightning_decgan.utils.checks import check_number
 
 _log = logging.getLogger("lightning_decgan")
@@ -36,14 +38,14 @@ Factor = float | Literal["auto"]
 Setting = Factor | list[Factor] | tuple[Factor, ...] | None
 """What a user may give as `lr_scale`: a factor for all optimizers, one for each, or None for the default."""
 
-FULL_POWER, SHARED_POWER = 0.5, 0.25
-"""The powers of N for `"auto"` or a program's only optimizer, and by default for each of several."""
+FULL_POWER, DEFAULT_POWER = 0.5, 0.25
+"""The powers of N for `"auto"` or slow momentum, and by default."""
 
 MOST_WORKERS = 16
 """Beyond this number the factor stops growing: nothing larger has been measured."""
 
 RISING_STEPS = 100
-"""The steps of a run in which the factor rises from 1 to √N."""
+"""The steps of a run in which the factor rises from 1."""
 
 GROUP_KEY = "gossip_lr_scale"
 """A key in an optimizer's first parameter group, so that checkpoints and joining workers get it too.
@@ -62,6 +64,7 @@ _DAMPED = (
 _WHY_NOT = {
     "proportional": "its steps grow with the gradient",
     "own rate": "it chooses its own from one worker's gradients. That learning rate may rise later than under DDP",
+    "hidden decay": "it shrinks the weights, and no setting of its groups says by how much. Name that weight_decay",
     "no rate": "its steps do not follow lr. It may learn more slowly than under DDP: set lr, if it takes one",
 }
 
@@ -96,6 +99,8 @@ class LearningRateScale:
         workers: N, the samples that all workers train on in one step of the run, divided by the fastest worker's.
         steps: the steps that the run has done. Until it is set, the factor counts as risen.
         has_sites: whether the gradients are corrected for the workers' different data.
+        common_shares: for each optimizer in turn, the share of its gradients that is not noise (`agreement.py`).
+        has_slow_momentum: returns whether a parameter group gets slow momentum.
         damping: lowers every factor that is not a number of the user's.
     """
 
@@ -109,6 +114,8 @@ class LearningRateScale:
         self.optimizers: Callable[[], Sequence[Optimizer]] = list
         self.workers, self.steps = 1.0, RISING_STEPS
         self.has_sites = False
+        self.common_shares: Sequence[float] = ()
+        self.has_slow_momentum: Callable[[dict[str, Any]], bool] = lambda group: False
         self.damping = Damping()
         self._logged_factors: dict[str, float] = {}  # the factor that was last logged for each optimizer
         self._logged_lines: set[str] = set()
@@ -121,13 +128,34 @@ class LearningRateScale:
         inner_groups = (group for inner in with_inner(optimizer)[1:] for group in inner.param_groups)
         passed_on = {parameter for group in inner_groups for parameter in group["params"]}
         return [
-            1.0 if passed_on.issuperset(group["params"]) else self._factor(optimizer, profile)
+            1.0 if passed_on.issuperset(group["params"]) else self._factor(optimizer, group, profile)
             for group, profile in zip(optimizer.param_groups, profiles(optimizer), strict=True)
         ]
 
     def is_chosen(self, optimizer: Optimizer) -> bool:
         """Whether an optimizer's factor follows the number of workers, and is not a number of the user's."""
         return self._setting_for(optimizer) in (None, "auto") and self._wants_factor(optimizer)
+
+    def has_ceiling(self, optimizer: Optimizer) -> bool:
+        """Whether an optimizer has the default factor, so that the noise of its gradients has to be measured."""
+        is_normalized = any(
+            profile.step == "normalized" for each in with_inner(optimizer) for profile in profiles(each)
+        )
+        return is_normalized and any(self._is_default(optimizer, group) for group in optimizer.param_groups)
+
+    def ceiling(self, optimizer: Optimizer, group: dict[str, Any]) -> float:
+        """Return the most that a group's factor may be in this step. Only the default has such a ceiling."""
+        if not self._is_default(optimizer, group) or (place := self._place(optimizer)) >= len(self.common_shares):
+            return math.inf
+        return ddp_factor(self.common_shares[place], self.counted_workers)
+
+    def _is_default(self, optimizer: Optimizer, group: dict[str, Any]) -> bool:
+        return self.is_chosen(optimizer) and self._power(optimizer, group) == DEFAULT_POWER
+
+    def shortfall(self, optimizer: Optimizer, group: dict[str, Any]) -> float:
+        """Return √N divided by the factor that has been chosen for a group."""
+        factor = min(self.counted_workers ** self._power(optimizer, group), self.ceiling(optimizer, group))
+        return float(self.counted_workers**FULL_POWER / factor)
 
     def risen(self, optimizer: Optimizer, factor: float) -> float:
         """Return the value that one of an optimizer's `factors` has risen to in this step."""
@@ -174,7 +202,7 @@ class LearningRateScale:
         place = f" (optimizer {self._place(optimizer)})" if len(self.optimizers()) > 1 else ""
         return type(optimizer).__name__ + place
 
-    def _factor(self, optimizer: Optimizer, profile: OptimizerProfile) -> float:
+    def _factor(self, optimizer: Optimizer, group: dict[str, Any], profile: OptimizerProfile) -> float:
         name = type(optimizer).__name__
         if isinstance(number := self._setting_for(optimizer), int | float):
             self._logged_factors[self._name(optimizer)] = number
@@ -198,10 +226,10 @@ class LearningRateScale:
             advice = "to scale it, set lr_scale='auto', and undo any rise that you have made by hand"
             line = f"{name} has trained before without a factor on its learning rate, and goes on so: {advice}"
             return self._log_if_changed(optimizer, 1.0, line)
-        power = self._power(optimizer)
+        power = self._power(optimizer, group)
         factor = self.counted_workers**power
-        if factor > 1 and self._has_changed(optimizer, factor):
-            self._log_if_changed(optimizer, factor, f"the steps of {self._name(optimizer)} {self._explain(optimizer)}")
+        if factor > 1 and self._has_changed(optimizer, factor) and self._is_highest(optimizer, power):
+            self._log_if_changed(optimizer, factor, self._explain(optimizer, power))
         if self.workers == 1:
             return 1.0
         self.damping.is_unscaled = power == 0
@@ -210,36 +238,50 @@ class LearningRateScale:
             self.log_once(_DAMPED)
         return factor * self.damping.factor
 
-    def _power(self, optimizer: Optimizer) -> float:
-        """Return the power of N that is the factor on an optimizer's normalized steps."""
-        if not optimizer.param_groups[0].get(DEFAULT_KEY) or len(self.optimizers()) <= 1:
+    def _power(self, optimizer: Optimizer, group: dict[str, Any]) -> float:
+        """Return the power of N that is the factor on a group's normalized steps."""
+        if not optimizer.param_groups[0].get(DEFAULT_KEY) or self.has_slow_momentum(group):
             return FULL_POWER
+        if len(self.optimizers()) <= 1:
+            return DEFAULT_POWER
         if self.has_sites:
             return 0.0
         declared = self._declared_power(optimizer)
-        return SHARED_POWER if declared is None else declared
+        return DEFAULT_POWER if declared is None else declared
 
-    def _explain(self, optimizer: Optimizer) -> str:
-        factor = self.counted_workers ** self._power(optimizer)
-        why = f"as DDP's batch would be {self.counted_workers:.2g} times as large"
-        if self._power(optimizer) == SHARED_POWER:
-            full = f"lr_scale='auto' gives them {self.counted_workers**FULL_POWER:.2g}"
-            return f"are scaled by {factor:.2g}, {why}. If your optimizers do not play against each other, {full}"
-        return f"are scaled by {factor:.2g}, {why}; lr_scale=1 turns that off"
+    def _is_highest(self, optimizer: Optimizer, power: float) -> bool:
+        """Whether no group of an optimizer has a higher power. The log names only the highest factor."""
+        return all(self._power(optimizer, group) <= power for group in optimizer.param_groups)
 
-    def limit_factor(self, parameters: Sequence[Tensor]) -> float:
-        """Return the factor on the limit to which the gradients of some parameters are clipped."""
-        clipped = {*parameters}
-        owners = [each for each in self.optimizers() if not clipped.isdisjoint(held([each]))]
+    def _explain(self, optimizer: Optimizer, power: float) -> str:
+        """Return the line that tells an optimizer's factor, and what the user could gain by a declaration."""
+        workers = self.counted_workers
+        line = (
+            f"the steps of {self._name(optimizer)} are scaled by {workers**power:.2g}, as DDP's batch would be"
+            f" {workers:.2g} times as large"
+        )
+        if power != DEFAULT_POWER:
+            return f"{line}; lr_scale=1 turns that off"
+        if suitable_groups(optimizer):
+            word, gain = "slow_momentum=True (--slow-momentum)", "many workers on a slow network then learn sooner"
+        else:
+            word, gain = "lr_scale='auto' (--lr-scale auto)", "that helps if your learning rate is low"
+        return f"{line}. If your training is not adversarial, {word} makes that {workers**FULL_POWER:.2g}: {gain}"
+
+    def limit_factor(self, owners: Sequence[Optimizer]) -> float:
+        """Return the factor on the limit to which the gradients of some optimizers are clipped together."""
         steps = {profile.step for owner in owners for each in with_inner(owner) for profile in profiles(each)}
         if steps - {"unknown"} != {"proportional"} or not all(map(self.is_chosen, owners)):
             return 1.0
-        factor = self.counted_workers**FULL_POWER
+        return float(self.counted_workers**FULL_POWER)
+
+    def log_limit_factor(self, optimizer: Optimizer, factor: float) -> None:
+        """Tell the `limit_factor` that is in use, if it has changed."""
         line = (
-            f"the limit for clipping the gradients of {self._name(owners[0])} is scaled by {factor:.2g}, as DDP's batch"
+            f"the limit for clipping the gradients of {self._name(optimizer)} is scaled by {factor:.2g}, as DDP's batch"
             f" would be {self.counted_workers:.2g} times as large; lr_scale=1 turns that off"
         )
-        return self._log_if_changed(owners[0], factor, line)
+        self._log_if_changed(optimizer, factor, line)
 
     @property
     def counted_workers(self) -> float:

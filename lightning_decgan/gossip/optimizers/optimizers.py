@@ -5,9 +5,8 @@ torch calls `_before_step` and `_after_step` around the step of every optimizer 
 
 from __future__ import annotations
 
-import logging
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -21,10 +20,12 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from lightning_decgan.gossip.optimizers import clipping, descent
+from lightning_decgan.gossip.optimizers import clipping
+from lightning_decgan.gossip.optimizers.agreement import Agreement
 from lightning_decgan.gossip.optimizers.lr_scale import LearningRateScale
 from lightning_decgan.gossip.optimizers.momentum import Momentum
-from lightning_decgan.gossip.optimizers.probe import DECAY_NAMES, held, is_dense, is_third_party, with_inner
+from lightning_decgan.gossip.optimizers.own_clipping import OwnClipping
+from lightning_decgan.gossip.optimizers.probe import held, is_dense, is_third_party, with_inner
 from lightning_decgan.gossip.optimizers.profile import OptimizerProfile, profiles
 from lightning_decgan.gossip.optimizers.rare_rows import RareRows
 from lightning_decgan.gossip.optimizers.slow_momentum import SlowMomentum, suitable_groups
@@ -36,10 +37,6 @@ _WATCHED_STEP = 10  # in this step, optimizers in doubt are checked for overwrit
 _STARTS_PROPORTIONAL = (
     "acts like SGD at first and like Adam later, so the factor on its learning rate makes early steps larger than under"
     " DDP. If the start is unstable, lengthen the warm-up, or set lr_scale=1"
-)
-_MAY_BE_A_GAME = (
-    "which could reverse gradients. Slow momentum would harm such a game, so it is off. If none is reversed, many"
-    " workers on a slow network learn sooner with slow_momentum=True (--slow-momentum)"
 )
 _CLOSURES_DIFFER = (
     "LBFGS decides from each machine's own gradients how often it calls its closure, so a collective in the closure"
@@ -118,8 +115,7 @@ class Optimizers:
         found: other optimizers that have stepped and hold parameters of the module.
         copies: the tensors that get a parameter's increments too, by parameter: the leads of slow momentum, and then
             the optimizers' copies of the weights. A parameter's second copy is in a further mapping.
-        slow_momentum: applies the factor of `scale` in the place of the learning rates, where it can.
-        backward_code: a few words on code that could reverse the gradients, once any has been seen (`descent.py`).
+        slow_momentum: applies the factor of `scale` in the place of the learning rates, if the user has declared it.
         pace_factor: scales the whole step of every optimizer, so that a slow worker makes up for taking fewer steps.
         scale: provides a second factor, which applies to learning rates but not to weight decay.
         before_update: is called when an optimizer has its gradients, with the optimizer and whether it only looks
@@ -145,7 +141,10 @@ class Optimizers:
         self.scale.optimizers = self.all
         self.slow_momentum, self._rare_rows = SlowMomentum(), RareRows(module)
         self.copies: list[dict[Tensor, Tensor]] = [self.slow_momentum.leads]
-        self.backward_code = descent.hook_on(module.parameters())
+        self.scale.has_slow_momentum = self.slow_momentum.has
+        self._agreements = defaultdict[int, Agreement](Agreement)  # by the optimizer's place in `all`
+        self._own_clippings = defaultdict[int, OwnClipping](OwnClipping)  # likewise
+        self._clipped_by_torch: set[Optimizer] = set()  # since their last step
         self.pace_factor = 1.0
         self.before_update = before_update
         self.before_clipping: Callable[[Sequence[Tensor]], Callable[[], None]] = lambda parameters: lambda: None
@@ -165,8 +164,6 @@ class Optimizers:
         ]
         clipping.adapt_functions()
         clipping.runs.append(self)
-        descent.watch_backward_code()
-        descent.listeners.append(self._see_backward_code)
 
     @property
     def given(self) -> Sequence[Optimizer]:
@@ -184,18 +181,14 @@ class Optimizers:
             setting: the user's `slow_momentum`.
             swap_steps: the steps in which a link swaps each weight once.
         """
-        optimizers = self.all()
-        may_have = len(optimizers) == 1 if setting is None else setting
         groups = []
-        if may_have and self.scale.workers > 1 and not self._has_weight_copies:
-            groups = [group for each in optimizers for group in suitable_groups(each) if self.scale.is_chosen(each)]
-        if groups and setting is None and self.backward_code:
-            self.scale.log_once(f"the training uses {self.backward_code}, {_MAY_BE_A_GAME}", logging.INFO)
-            groups = []
+        if setting and self.scale.workers > 1 and not self._has_weight_copies:
+            groups = [group for each in self.all() for group in suitable_groups(each) if self.scale.is_chosen(each)]
         self.slow_momentum.begin_batch(groups, swap_steps)
 
-    def _see_backward_code(self, description: str) -> None:
-        self.backward_code = self.backward_code or description
+    def common_shares(self) -> list[float]:
+        """Return what this worker has measured for `scale.common_shares`. A group uses its leader's."""
+        return [round(self._agreements[place].common_share, 2) for place in range(len(self.all()))]
 
     @property
     def _has_weight_copies(self) -> bool:
@@ -207,7 +200,8 @@ class Optimizers:
         return {
             "slow_momentum": self.slow_momentum.state_dict(names),
             "rows": self._rare_rows.state_dict(names),
-            "backward_code": self.backward_code,
+            "agreements": {place: each.state_dict() for place, each in self._agreements.items()},
+            "own_clippings": {place: each.state_dict() for place, each in self._own_clippings.items()},
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -215,15 +209,20 @@ class Optimizers:
         parameters = dict(self._module.named_parameters())
         self.slow_momentum.load_state_dict(state["slow_momentum"], parameters)
         self._rare_rows.load_state_dict(state["rows"], parameters)
-        self.backward_code = self.backward_code or state["backward_code"]
+        self._agreements.clear()
+        for place, each in state.get("agreements", {}).items():  # the checkpoints of 0.11 have none
+            self._agreements[place].load_state_dict(each)
+        for place, each in state.get("own_clippings", {}).items():
+            self._own_clippings[place].load_state_dict(each, held(self.all()[place : place + 1]))
 
     def close(self) -> None:
         """Remove the hooks, and restore the settings that a failed step has left changed."""
         for hook in self._hooks:
             hook.remove()
+        for each in self._own_clippings.values():
+            each.close()
         with suppress(ValueError):  # it may be closed twice
             clipping.runs.remove(self)
-            descent.listeners.remove(self._see_backward_code)
         while self._steps:  # a step has failed
             with suppress(RuntimeError):
                 self._after_step(self._steps[-1].optimizer)
@@ -232,7 +231,7 @@ class Optimizers:
     def used_rates(self) -> dict[str, float]:
         """Return the learning rate of each group's last step, under names such as `lr-Adam` and `lr-Adam-1/pg2`.
 
-        It has all factors in it: √N as far as that has risen, the sites' damping, and the factor for this worker's
+        It has all factors in it: the one for the number of workers, the sites' damping, and the factor for this worker's
         pace. Reading a rate that is on a GPU waits for the device.
         """
         rates, counts = {}, Counter[str]()
@@ -291,7 +290,14 @@ class Optimizers:
     def limit_factor(self, parameters: Sequence[Tensor]) -> float:
         """Return the factor on the limit to which the gradients of these parameters are clipped."""
         # Under Fabric, a run may begin only with its first optimizer step. So no run scales the limit before that.
-        return self.scale.limit_factor(parameters) if self.is_training and self.steps else 1.0
+        if not self.is_training or not self.steps:
+            return 1.0
+        clipped = {*parameters}
+        owners = [each for each in self.all() if not clipped.isdisjoint(held([each]))]
+        self._clipped_by_torch.update(owners)
+        if (factor := self.scale.limit_factor(owners)) != 1:
+            self.scale.log_limit_factor(owners[0], factor)
+        return factor
 
     @contextmanager
     def _looking_ahead(self, optimizer: Optimizer) -> Iterator[None]:
@@ -342,9 +348,31 @@ class Optimizers:
         self._scale_rates(step)
         self.momentum.see_step(optimizer)
         after_update = self.before_update(optimizer, False)  # this gives a group's members the same gradients
-        step.undo += [begin() for begin in step.adjustments] + after_update
+        if not self._is_repeated(step):
+            self._see_gradients(optimizer)
+            step.undo += [begin() for begin in step.adjustments]
+        step.undo += after_update
         if self.steps == _WATCHED_STEP and optimizer in self._finders:
             self._watch_for_overwriting(step)
+
+    def _is_repeated(self, step: _Step) -> bool:
+        """Whether a step is inside another of the same optimizer: torch also reports a call of `super().step`."""
+        return next(each for each in self._steps if each.optimizer is step.optimizer) is not step
+
+    def _see_gradients(self, optimizer: Optimizer) -> None:
+        """Measure the noise in an optimizer's final gradients, or loosen the program's own clipping of them."""
+        known = self.all()
+        is_clipped_by_torch = optimizer in self._clipped_by_torch
+        self._clipped_by_torch.discard(optimizer)
+        if self.scale.workers == 1 or optimizer not in known:
+            return
+        place = known.index(optimizer)
+        if self.scale.has_ceiling(optimizer):
+            self._agreements[place].see_step(held([optimizer]))
+        elif not is_clipped_by_torch and (factor := self.scale.limit_factor([optimizer])) != 1:
+            self._own_clippings[place].before_step(held([optimizer]), factor)
+        elif place in self._own_clippings:
+            self._own_clippings.pop(place).close()
 
     def _scale_rates(self, step: _Step) -> None:
         """Multiply an optimizer's learning rates by their factors, until the step ends."""
@@ -359,7 +387,10 @@ class Optimizers:
         optimizer, rate = step.optimizer, group.get("lr")
         users_rate = rate.clone() if isinstance(rate, Tensor) else rate
         if full_scale != 1.0 and self.scale.is_chosen(optimizer) and not self._has_weight_copies:
-            step.adjustments.append(partial(self._rare_rows.begin_step, group, profile, self.scale.counted_workers))
+            workers, shortfall = self.scale.counted_workers, self.scale.shortfall(optimizer, group)
+            step.adjustments.append(partial(self._rare_rows.begin_step, group, profile, workers, shortfall, self.steps))
+        if full_scale > 1.0:
+            full_scale = min(full_scale, self.scale.ceiling(optimizer, group))
         scale, slow_scale = self.scale.risen(optimizer, full_scale), 1.0
         if self.slow_momentum.has(group):  # it takes effect slowly in any case, and cannot shorten a step
             scale, slow_scale = min(full_scale, 1.0), max(full_scale, 1.0)
@@ -376,10 +407,10 @@ class Optimizers:
             else:
                 step.set(group, "lr", rate * missing_factor, missing_factor)
                 step.rates.append((group["lr"], self.pace_factor * scale))
-        if rate is not None and profile.has_decoupled_decay and (missing_factor, slow_scale) != (1.0, 1.0):
+        if rate is not None and profile.decay_names and (missing_factor, slow_scale) != (1.0, 1.0):
             # A rate that is a tensor belongs to a compiled step, which is compiled again for each new weight decay.
             divisor = 2 ** (round(8 * math.log2(full_scale)) / 8) if isinstance(rate, Tensor) else scale * slow_scale
-            for name in filter(group.get, DECAY_NAMES):
+            for name in filter(group.get, profile.decay_names):
                 step.set(group, name, group[name] / divisor, 1 / divisor)
         return users_rate, missing_factor * slow_scale
 

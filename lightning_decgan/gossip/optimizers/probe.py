@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import logging
 import random
+import sys
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from functools import partial
 from numbers import Number
+from pathlib import Path
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, Literal
 
@@ -35,6 +37,8 @@ Keeps = Literal["settings", "group", "group and state"]
 _IMMUTABLE = (Number, str, bytes, Enum, type, ModuleType, logging.Logger, torch.dtype, torch.device, type(None))
 _KNOWN_PACKAGES = {"torch", "lightning_decgan", "lightning", "pytorch_lightning", "lightning_fabric"}
 _PLAIN_CLASSES = {torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop, torch.optim.SGD}  # they step no other
+# With these methods a step asks the GPU whether it captures a graph. A forked process cannot ask it.
+_GRAPH_CHECKS = [name for name in vars(Optimizer) if name.endswith("graph_capture_health_check")]
 _LARGEST_COPIED = 1024  # tensors up to this size are copied, such as counters and tables for quantization
 _COMPARED = 64  # about this many values of two tensors are compared
 
@@ -42,6 +46,14 @@ _COMPARED = 64  # about this many values of two tensors are compared
 def is_third_party(optimizer: Optimizer) -> bool:
     """Whether an optimizer comes from elsewhere than torch, Lightning and this package."""
     return _package(type(optimizer)) not in _KNOWN_PACKAGES
+
+
+def is_installed(optimizer: Optimizer) -> bool:
+    """Whether all code of an optimizer, and of those inside it, comes from installed libraries."""
+    classes = {cls for each in with_inner(optimizer) for cls in type(each).__mro__[:-1]}
+    modules = (sys.modules.get(cls.__module__) for cls in classes if _package(cls) not in _KNOWN_PACKAGES)
+    folders = (Path(getattr(module, "__file__", None) or "").parts for module in modules)
+    return all("site-packages" in parts or "dist-packages" in parts for parts in folders)
 
 
 def with_inner(optimizer: Optimizer) -> list[Optimizer]:
@@ -106,9 +118,10 @@ class Probe:
         for each in with_inner(self.optimizer):
             for name in ("grad_scale", "found_inf"):  # a gradient scaler sets these for one step of a fused optimizer
                 vars(each).pop(name, None)
+            vars(each).update(dict.fromkeys(_GRAPH_CHECKS, lambda: None))
             for group in each.param_groups:
                 _reset_numbers(group, each.defaults, keeps_others=keeps != "settings")
-                if not is_third_party(original):  # it is tried on the CPU
+                if self.weight.is_cpu:
                     group.update(dict.fromkeys(group.keys() & {"capturable", "fused", "differentiable"}, False))
 
     def set(self, name: str, value: float) -> None:
@@ -117,6 +130,12 @@ class Probe:
             for group in each.param_groups:
                 if (old := group.get(name)) is not None:
                     group[name] = torch.full_like(old, value) if isinstance(old, Tensor) else value
+
+    def update(self, settings: Mapping[str, float]) -> None:
+        """Put settings into all groups."""
+        for each in with_inner(self.optimizer):
+            for group in each.param_groups:
+                group.update(settings)
 
     def set_decay(self, value: float) -> None:
         """Change the weight decay. If there is any, a trace stays: LARS, for example, is plain SGD without it."""

@@ -3,10 +3,13 @@
 A table answers for the most common classes of torch. Of any other optimizer, a copy trains a tiny parameter on made-up
 gradients. Two runs that differ in one thing answer each question: larger gradients, a larger learning rate, weight
 decay, or an increment like those of gossip. Weights, gradients and rates are fixed, so all workers get the same result.
+
+An optimizer's step may do anything, so all but torch's and this package's are tried in a process of their own.
 """
 
 from __future__ import annotations
 
+import copy
 import inspect
 import io
 import math
@@ -18,6 +21,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, replace
 from enum import Enum
+from functools import partial
 from itertools import product
 from types import FunctionType
 from typing import Any, Literal, NamedTuple, get_args
@@ -29,17 +33,20 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer, RMSprop
 
+from lightning_decgan.gossip.optimizers.isolation import run_isolated
 from lightning_decgan.gossip.optimizers.probe import (
     DECAY_NAMES,
     SIZE,
     Keeps,
     Probe,
+    is_installed,
     is_step_wrapper,
     is_third_party,
     resembles,
     with_inner,
 )
 from lightning_decgan.gossip.optimizers.unsharded import CollectiveCalled, GroupOfOne, ListeningGroup, default_group
+from lightning_decgan.gossip.tensors.device import CPU
 from lightning_decgan.utils.random_state import restored_random_state
 from lightning_decgan.utils.temporary import changed
 
@@ -49,6 +56,7 @@ _RATE = 0.004
 _GRADIENT = 0.02  # far above the usual epsilons; the weights are about 1
 _LARGER = 4.0  # gradients that are so much larger still have a norm below 1, where some optimizers clip
 _DECAY = 0.02  # if this is added to the gradient, neither of the two drowns the other
+_LEAST_SHRINKING = 1e-6  # less than this may be rounding
 _INCREMENT = 0.05
 _SMALL_EPSILON = 1e-4  # the table holds up to here; with an epsilon like the gradients, Adam acts like SGD
 
@@ -61,7 +69,7 @@ SECOND_MOMENTS = ("exp_avg_sq", "max_exp_avg_sq")
 DIVISORS = {"exp_avg_sq": 0.5, "square_avg": 0.5, "sum": 0.5, "exp_inf": 1.0}
 """The entries by which optimizers of any package divide a step, each with the power that gives the divisor."""
 
-StepKind = Literal["normalized", "proportional", "own rate", "no rate", "unknown"]
+StepKind = Literal["normalized", "proportional", "own rate", "no rate", "hidden decay", "unknown"]
 
 
 @dataclass(frozen=True)
@@ -71,7 +79,8 @@ class OptimizerProfile:
     Attributes:
         step: `"proportional"` to the gradient as with SGD, `"normalized"` as with Adam, `"own rate"` if the
             optimizer chooses the size of its steps, as Prodigy does, or `"no rate"` if they hardly depend on `lr`.
-        has_decoupled_decay: whether a normalized step shrinks the weights by `lr * weight_decay`, as with AdamW.
+            It is `"hidden decay"` if normalized steps shrink the weights, and no setting of the group says by how much.
+        decay_names: the settings by which, times `lr`, a normalized step shrinks the weights, as AdamW's does.
         state_names: the entries of a parameter's state.
         copy_names: those of them that hold weights to which the optimizer returns, so that they need increments too.
         kept: the share of an increment that is left some steps later, if those entries get it too.
@@ -86,7 +95,7 @@ class OptimizerProfile:
     """
 
     step: StepKind = "unknown"
-    has_decoupled_decay: bool = False
+    decay_names: frozenset[str] = frozenset()
     state_names: frozenset[str] = frozenset()
     copy_names: frozenset[str] = frozenset()
     kept: float = 1.0
@@ -109,7 +118,7 @@ _RMSPROP_STATE = frozenset({"step", "square_avg", "momentum_buffer", "grad_avg"}
 _TABLE: dict[type, OptimizerProfile] = {  # by exact class, as a subclass may take any step
     SGD: OptimizerProfile("proportional", state_names=frozenset({"momentum_buffer"})),
     Adam: _ADAM,
-    AdamW: replace(_ADAM, has_decoupled_decay=True),
+    AdamW: replace(_ADAM, decay_names=frozenset(DECAY_NAMES)),
     RMSprop: OptimizerProfile("normalized", state_names=_RMSPROP_STATE),
 }
 # The results of trials. A model may have hundreds of groups that differ only in their rates.
@@ -164,10 +173,43 @@ def _try(optimizer: Optimizer, group: Mapping[str, Any]) -> OptimizerProfile:
         dist.is_available() and dist.is_initialized(),
     )
     if key not in _by_settings:
-        device = parameter.device if is_third_party(optimizer) else torch.device("cpu")  # a kernel may need its GPU
-        with _one_trial, _without_traces(device):
-            _by_settings[key] = _judge(optimizer, parameter, device)
+        with _one_trial:
+            _by_settings[key] = _judge_safely(optimizer, parameter)
     return _by_settings[key]
+
+
+def _judge_safely(optimizer: Optimizer, parameter: Tensor) -> OptimizerProfile:
+    """Try an optimizer where its step cannot change the program."""
+    if hasattr(optimizer, "consolidate_state_dict"):  # ZeRO: its constructor has divided the parameters
+        return OptimizerProfile(sharding="fixed")
+    if not any(map(is_third_party, with_inner(optimizer))):
+        return _judge(optimizer, parameter, CPU)
+    needs_this_process = not parameter.is_cpu  # if a trial on the CPU fails, a kernel may need its GPU
+    try:
+        found = _judge_in_a_fork(optimizer, parameter)
+    except ChildProcessError as error:
+        listed = (_TABLE[cls] for cls in type(optimizer).__mro__ if cls in _TABLE)
+        found, needs_this_process = replace(next(listed, OptimizerProfile()), failure=str(error)), True
+    if found.failure and needs_this_process and is_installed(optimizer):  # a library knows nothing of the program
+        found = _judge(optimizer, parameter, parameter.device)
+    if found.sharding == "optional" and any(isinstance(each, dist.ProcessGroup) for each in vars(optimizer).values()):
+        return replace(found, sharding="fixed")
+    return found
+
+
+def _judge_in_a_fork(optimizer: Optimizer, parameter: Tensor) -> OptimizerProfile:
+    if not parameter.is_cpu:  # a fork cannot read a GPU's memory, so it gets a copy on the CPU
+        try:
+            with torch.device(CPU):
+                probe = Probe(optimizer, parameter, torch.ones(_dummy_shape(parameter)), "group and state")
+        except (RuntimeError, TypeError) as error:  # the state may hold tensors of any class
+            raise ChildProcessError(f"it cannot be copied to the CPU: {error!s:.100}") from error
+        optimizer, parameter = probe.optimizer, probe.weight
+    return run_isolated(partial(_judge, optimizer, parameter, CPU))
+
+
+def _dummy_shape(parameter: Tensor) -> tuple[int, ...]:
+    return (SIZE,) if parameter.ndim < 2 else (4, SIZE // 4, *[1] * (parameter.ndim - 2))
 
 
 def _settings(values: Mapping[str, Any]) -> tuple[Any, ...]:
@@ -200,9 +242,12 @@ def _without_traces(device: torch.device) -> Iterator[None]:
 
 
 def _judge(optimizer: Optimizer, parameter: Tensor, device: torch.device) -> OptimizerProfile:
+    with _without_traces(device):
+        return _judge_among_workers(optimizer, parameter, device)
+
+
+def _judge_among_workers(optimizer: Optimizer, parameter: Tensor, device: torch.device) -> OptimizerProfile:
     """Try an optimizer as if there were two workers, and again as the only worker if it shards its step."""
-    if hasattr(optimizer, "consolidate_state_dict"):  # ZeRO: its constructor has divided the parameters
-        return OptimizerProfile(sharding="fixed")
     try:
         with default_group(ListeningGroup()):
             return _first_that_works(optimizer, parameter, device)
@@ -214,8 +259,7 @@ def _judge(optimizer: Optimizer, parameter: Tensor, device: torch.device) -> Opt
             return replace(as_base, failure="its step calls a collective")
     with default_group(GroupOfOne(type(optimizer).__name__)):
         alone = _first_that_works(optimizer, parameter, device)
-    has_own_group = any(isinstance(value, dist.ProcessGroup) for value in vars(optimizer).values())
-    return replace(alone, sharding="fixed" if alone.failure or has_own_group else "optional")
+    return replace(alone, sharding="fixed" if alone.failure else "optional")
 
 
 def _first_that_works(
@@ -257,13 +301,13 @@ class _Trial:
     keeps: Keeps
 
     def __post_init__(self) -> None:
-        ndim = self.parameter.ndim
-        shape = (SIZE,) if ndim < 2 else (4, SIZE // 4, *[1] * (ndim - 2))
+        shape = _dummy_shape(self.parameter)
         noise = torch.from_numpy(np.random.default_rng(0).standard_normal((_MANY_STEPS + 2, *shape), np.float32))
         noise = noise.to(self.device)
         self._start, self._increment = noise[0], _INCREMENT * noise[1]
         # AdamP decays less where gradients are orthogonal to the weights, so these are far from that.
         self._gradients = _GRADIENT * (self._start.sign() + 0.7 * noise[2:])
+        self._row_dimension = int(len(shape) > 1)
         self._rate, self._steps = _RATE, _STEPS
         self._takes_closure = not {"closure", "kwargs"}.isdisjoint(inspect.signature(self.step).parameters)
 
@@ -290,10 +334,11 @@ class _Trial:
             copies = {}
         else:  # A moving average needs no increments. An untouched copy may be used later, as by a slow Lookahead.
             copies = {name: value for name, value in copies.items() if value.equal(self._start)}
-        is_decoupled = step == "normalized" and self._is_decay_decoupled()
+        decay_names = frozenset[str]()
+        if step == "normalized":
+            step, decay_names = self._find_decays()
         is_late = step == "normalized" and self._steps == _MANY_STEPS  # the short runs have looked proportional
-        names = frozenset(dict(state))
-        found = OptimizerProfile(step, is_decoupled, names, frozenset(copies), kept)
+        found = OptimizerProfile(step, decay_names, frozenset(dict(state)), frozenset(copies), kept)
         return replace(
             found, starts_proportional=is_late, changes_rate=plain.has_changed_rate, is_sparse=self.is_sparse
         )
@@ -310,15 +355,47 @@ class _Trial:
             self._steps = _MANY_STEPS
         return "proportional" if (1 - a) / b < 0.5 else "normalized"
 
+    def _find_decays(self) -> tuple[StepKind, frozenset[str]]:
+        """Return the kind of a normalized step, and the settings of its decoupled decay, whatever their names are."""
+        names = frozenset(DECAY_NAMES if self._is_decay_decoupled() else ())
+        group = next(each for each in self.optimizer.param_groups if any(self.parameter is it for it in each["params"]))
+        others = {name: value for name, value in group.items() if type(value) is float and value}
+        others = {name: value for name, value in others.items() if name not in ("lr", *DECAY_NAMES)}
+        plain = self._shrinking(others)
+        if plain < _LEAST_SHRINKING or not _is_decoupled(partial(self._shrinking, others), plain):
+            return "normalized", names
+        # A factor on the rate needs settings by whose division the decay is divided too.
+        own = {name for name, value in others.items() if self._shrinking(others | {name: value / 2}) < 0.9 * plain}
+        halved = self._shrinking(others | {name: others[name] / 2 for name in own})
+        if 0.45 * plain < halved < 0.55 * plain:
+            return "normalized", names | own
+        return "hidden decay", frozenset()
+
+    def _shrinking(self, settings: Mapping[str, float], rate: float = 1.0, gradient: float = 1.0) -> float:
+        """Return by which share the weights shrink, although the decay under the usual names is off.
+
+        Two runs get the same gradients and opposite weights. The halves of each row are opposite too, and have the same
+        gradients. So both runs see the same norms and inner products, and only a decay makes their moves differ.
+        """
+        half = self._start.chunk(2, self._row_dimension)[0]
+        start = torch.cat([half, -half], self._row_dimension)
+        mirrored = copy.copy(self)
+        mirrored._gradients = torch.cat(
+            [self._gradients.chunk(2, self._row_dimension + 1)[0]] * 2, self._row_dimension + 1
+        )
+        moves = []
+        for mirrored._start in (start, -start):
+            moves.append(mirrored._run(rate, gradient, steps=self._steps, settings=settings).move)
+        return float(((moves[1] - moves[0]) * start).sum() / (2 * start.square().sum()))
+
     def _is_decay_decoupled(self) -> bool:
-        """Whether the effect of weight decay grows with the rate, and does not depend on the size of the gradients."""
+        """Whether a weight decay under one of the usual names is decoupled."""
 
         def effect(rate: float, gradient: float) -> float:
             without, with_decay = (self._run(rate, gradient, decay, self._steps).move for decay in (0.0, _DECAY))
             return float((with_decay - without).abs().median())
 
-        plain = effect(1.0, 1.0)
-        return 0.8 * plain < effect(1.0, _LARGER) < 1.25 * plain and effect(2.0, 1.0) > 1.5 * plain
+        return _is_decoupled(effect, effect(1.0, 1.0))
 
     def _kept(self, plain: _Run, copy_names: Collection[str]) -> float:
         left = self._run(incremented=copy_names).move - plain.move
@@ -331,6 +408,7 @@ class _Trial:
         decay: float = 0.0,
         steps: int = _STEPS,
         incremented: Collection[str] | None = None,
+        settings: Mapping[str, float] | None = None,
     ) -> _Run:
         """Train a new probe.
 
@@ -340,11 +418,13 @@ class _Trial:
             decay: the weight decay.
             steps: the length of the run.
             incremented: if given, the weights and these entries of the state get an increment halfway.
+            settings: further values for the group.
         """
         _seed(self.device)
         probe = Probe(self.optimizer, self.parameter, self._start, self.keeps)
         probe.set("lr", rate * self._rate)
         probe.set_decay(decay)
+        probe.update(settings or {})
         rates_before = _rates(probe.optimizer)
         if callable(getattr(probe.optimizer, "train", None)):  # schedule-free optimizers have modes
             probe.optimizer.train()
@@ -369,6 +449,14 @@ class _Trial:
         if hasattr(probe.optimizer, "extrapolate"):  # the first half of an extragradient step
             probe.optimizer.extrapolate()
         self.step(probe.optimizer, **({"closure": closure} if self._takes_closure else {}))
+
+
+def _is_decoupled(effect: Callable[[float, float], float], plain: float) -> bool:
+    """Whether a decay's effect grows with the rate, and does not depend on the size of the gradients.
+
+    `effect` takes factors on the rate and on the gradients, and `plain` is its result without them.
+    """
+    return 0.8 * plain < effect(1.0, _LARGER) < 1.25 * plain and effect(2.0, 1.0) > 1.5 * plain
 
 
 def _rates(optimizer: Optimizer) -> list[float]:

@@ -15,8 +15,9 @@ The optimizer's steps count as moves, and so do gossip's increments, which the l
 What the program itself does to its weights does not count, and a weight that is exactly zero, as a pruned one is, has
 no lead.
 
-Two players chase each other with any such delay, so this ruins a GAN. By default it is only for a program with one
-optimizer, whose own momentum shows that a delay does no harm, and whose gradients cannot be reversed (`descent.py`).
+Two players chase each other with any such delay, so this ruins a game. One optimizer can hold both players, and nothing
+that a worker measures tells that reliably: a game among a few weights hides in the noise of the others. So the user has
+to declare it. It is also only for an optimizer whose own momentum shows that a delay does no harm.
 """
 
 from __future__ import annotations
@@ -107,7 +108,9 @@ class SlowMomentum:
         """Prepare a group's step at the user's `rate`, with B = `factor`; returns what to call after the step."""
         kept = self._follow_rate(group, rate)
         stepping = [each for each in group["params"] if each.grad is not None and each in self.leads]
-        return partial(self._end_step, stepping, [each.detach().clone() for each in stepping], kept, factor)
+        # torch has no `clone` for lists
+        starts = [*torch._foreach_mul([each.data for each in stepping], 1.0)] if stepping else []
+        return partial(self._end_step, stepping, starts, kept, factor)
 
     @torch.compiler.disable
     def _end_step(self, parameters: list[Tensor], starts: list[Tensor], kept: Any, factor: float) -> None:
