@@ -35,7 +35,8 @@ _log = logging.getLogger("lightning_decgan")
 _REPORT_SECONDS = 0.25  # the time between two reports of this worker's speed
 _LASTING_REPORTS = 5  # after this many reports in a row, a difference in speed is not due to an outdated report
 _NEARLY_ALL = 0.99  # the highest pace that `pace_of` returns for a worker that skips steps
-_MEASURE_SECONDS, _LARGE_BYTES = 3.0, 1 << 22
+_MEASURE_SECONDS, _PROBE_SECONDS, _LARGE_BYTES = 3.0, 0.05, 1 << 18
+_UNMEASURED = Speed(125_000.0, 0.0, is_lower_bound=True)  # a line that is not known is taken to carry 1 Mbit/s
 _AVERAGE_LATENCIES = 10  # an exact average is assumed to wait for this many one-way latencies
 
 
@@ -314,10 +315,11 @@ class Roster:
         index_among_slow = sorted(slow).index(me)
         return fastest[index_among_slow % len(fastest)]
 
-    def line_speed(self) -> Speed | None:
+    def line_speed(self, **probing: float) -> Speed | None:
         """Return the speed of this machine's line, or None until it is measured. A follower needs none.
 
         The link from the next leader is measured. That leader need not be a neighbour, so at first others stand in.
+        `probing` is passed to `Mesh.measure`.
         """
         me = self._mesh.worker
         others = set() if self.is_follower else {*self.leaders.values()} - {me}
@@ -325,13 +327,19 @@ class Roster:
         if next_worker is None:
             return Speed(math.inf, 0.0)
         with self._mesh.changed:
-            return self._mesh.measure(next_worker) or self._mesh.router.slowest_speed()
+            return self._mesh.measure(next_worker, **probing) or self._mesh.router.slowest_speed()
 
     def bandwidth_for(self, size_bytes: int) -> float:
-        """Return the bytes a second of `line_speed`, or infinity. For a large transfer, wait a little to learn them."""
-        with self._mesh.changed:
-            speed = self._mesh.changed.wait_for(self.line_speed, _MEASURE_SECONDS * (size_bytes > _LARGE_BYTES))
-        return speed.bytes_a_second if speed and not speed.is_lower_bound else math.inf
+        """Return the bytes a second that the line is known to carry. For a large transfer, wait a little to learn them.
+
+        The estimate errs on the low side: a worker whose heartbeats queue behind an unexpectedly long mean is evicted.
+        """
+        deadline = time.perf_counter() + _MEASURE_SECONDS * (size_bytes > _LARGE_BYTES)
+        speed = self.line_speed() or _UNMEASURED
+        while speed.is_lower_bound and size_bytes > speed.bytes_a_second and time.perf_counter() < deadline:
+            time.sleep(_PROBE_SECONDS)
+            speed = self.line_speed(every=0.0) or _UNMEASURED
+        return speed.bytes_a_second
 
     def average_seconds(self, model_bytes: int) -> float:
         """Estimate how long an exact average takes; infinite until the line is measured."""
