@@ -278,6 +278,7 @@ def as_run(node):
     """Return what sending a checkpoint needs of a Trainer's `Run`."""
     engine = node.engine
     run = SimpleNamespace(worker=node.rank, peers=engine.peers, sites=engine.sites, settings=engine.settings)
+    run.module = torch.nn.Identity()
     run.trainer = SimpleNamespace(strategy=DecentralizedGossipStrategy())
     run.gather_values = lambda value, what: [*engine.peers.collectives.gather_values(what, value).values()]
     return run

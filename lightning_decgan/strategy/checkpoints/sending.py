@@ -2,7 +2,8 @@
 
 All workers say what they have under the checkpoint's name, and the one with the newest file sends it to those that want
 it. `local_copy` gives them a temporary copy to load, and `ensure_local` keeps that copy. If workers may mean different
-checkpoints, they first take the same `CheckpointId` (`catalog.py`).
+checkpoints, they first take the same `CheckpointId` (`catalog.py`). Tensors that the takers have in their models, such
+as a frozen network, do not travel (`known_tensors.py`).
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ import shutil
 import tempfile
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 import torch
 
@@ -29,6 +30,7 @@ from lightning_decgan.peers.protocols.transfer import Content, FileSender, Ticke
 from lightning_decgan.peers.transport.limits import TooLarge
 from lightning_decgan.strategy.checkpoints import own_files, site_filter
 from lightning_decgan.strategy.checkpoints.format import CheckpointError, damaged, is_plain, save_and_wait
+from lightning_decgan.strategy.checkpoints.known_tensors import KnownTensors, Part, cut_out, digest_of, find_parts
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.damage import DAMAGED, is_damaged_file
 from lightning_decgan.utils.files import replaced
@@ -37,6 +39,7 @@ from lightning_decgan.utils.temporary import changed
 _log = logging.getLogger("lightning_decgan")
 
 _INDEX_BYTES = 1 << 16  # a checkpoint is a zip file, and this many bytes at its end hold the checksums of its parts
+_WHAT, _LOST = "sending a checkpoint", "that worker was lost"
 
 
 class NotSent(PeerError):
@@ -57,6 +60,16 @@ class _Holding(NamedTuple):
     written_at: float = -math.inf
     checksum: int = 0
     size_bytes: int = 0
+
+
+class _Outline(NamedTuple):
+    """What the source tells the takers of a file before it sends it, or why it sends none."""
+
+    refusal: str = ""
+    size_bytes: int = 0
+    digest: str = ""
+    parts: Sequence[Any] = ()
+    is_of_other_site: bool = False
 
 
 def follow_plugin(plugin: CheckpointIO) -> None:
@@ -127,62 +140,120 @@ def _transfer(
     path: str, copy: str, run: Run, source: _Holding, takers: list[int], weights_only: bool
 ) -> Content | None:
     """Send the source's `path` to the takers' `copy`, but return what comes from another site. All must call this."""
-    mesh, is_source, is_private = run.peers.mesh, source.worker == run.worker, run.sites.is_private
-    if is_source or run.worker in takers:
-        _log.info("%s (%.1f MB) is sent to the machines that lack it", _name(path), source.size_bytes / 1e6)
-    offer, refusal = None, ""
-    if is_source:
+    mesh, is_source, is_taker = run.peers.mesh, source.worker == run.worker, run.worker in takers
+    content, own_outline = _open(path, run, weights_only) if is_source else (Content(), None)
+    outline = _Outline(*_from_source(run, own_outline) or [_LOST])
+    parts = [*map(Part._make, outline.parts)]
+
+    known = KnownTensors(_own_tensors(run, outline.is_of_other_site) if is_taker else (), parts)
+    answers = run.gather_values(known.digests if is_taker else None, _WHAT)
+    of_takers = [{*digests} for digests in answers if digests is not None]
+    left_out = [part for part in parts if all(part.digest in digests for digests in of_takers)]
+
+    offer, refusal = None, outline.refusal
+    if is_source and not refusal:
         try:
-            offer = _offer(path, run, takers, is_private, weights_only)
-        except CheckpointError:
-            refusal = f"it {DAMAGED}"
-        except pickle.UnpicklingError:
-            refusal = (
-                "it holds Python objects, such as hyperparameters that are no plain values, and only tensors and plain"
-                " values are sent. Copy the file yourself, or say --data shared if the data is not confidential"
-            )
+            offer = _offer(content, left_out, _name(path), run, takers)
         except OSError as error:  # the others wait for this worker's answer
-            refusal = f"that machine could not read or copy it ({error.strerror})"
-        except Exception as error:
-            refusal = f"that machine's CheckpointIO could not read it ({type(error).__name__})"
-    answers = run.gather_values(is_source and [offer and offer.ticket, refusal, is_private], "sending a checkpoint")
-    ticket, refusal, is_of_other_site = next(filter(None, answers), (None, "that worker was lost", False))
+            refusal = _explain(error)
+    ticket, refusal = _from_source(run, is_source and [offer and offer.ticket, refusal]) or (None, _LOST)
+    if ticket and (is_source or is_taker):
+        _log.info("%s (%.1f MB) is sent to the machines that lack it", _name(path), Ticket(*ticket).size_bytes / 1e6)
+
     problem: Exception | None = None
-    of_other_site = Content() if is_of_other_site else None
     if offer is not None:
         offer.wait()
-    elif run.worker in takers:
+    elif is_taker:
         try:
             if ticket is None:
                 raise NotSent(f"{_name(path)} stays with {mesh.label(source.worker)}: {refusal}")
-            with open(copy, "wb") as written:
-                download(mesh, Ticket(*ticket), of_other_site or Content(written), _name(path))
+            content = content if outline.is_of_other_site else Content(open(copy, "w+b"))  # noqa: SIM115
+            with content.at(0) as file:
+                _receive(Ticket(*ticket), outline, left_out, known, file, _name(path), run)
         except _FAILURES as error:
             problem = error
     # Any worker may relay the file, so all stay until it has arrived. Only the source knows when all takers are done,
     # so only its wait has a deadline.
     with changed(mesh, world_timeout=mesh.world_timeout if is_source else math.inf):
-        run.gather_values(None, "sending a checkpoint")
+        run.gather_values(None, _WHAT)
     if problem is not None:
         raise problem
-    return of_other_site
+    return content if is_taker and outline.is_of_other_site else None
 
 
-def _offer(path: str, run: Run, workers: list[int], is_private: bool, weights_only: bool) -> FileSender:
-    """Offer a checkpoint to some workers. With `is_private` they get only what may leave this site."""
-    content = Content(None if is_private else open(path, "rb"))  # noqa: SIM115
-    if is_private:
-        if weights_only and not own_files.is_among(path, own_files.digests):
-            checkpoint = read(path, run)
-        else:
-            checkpoint = call_loading(run.trainer.strategy.checkpoint_io.load_checkpoint, path, weights_only=False)
+def _from_source(run: Run, value: Any) -> Any:
+    """Return the value of the only worker that has one, or None if it is lost. All workers must call this."""
+    return next(filter(None, run.gather_values(value, _WHAT)), None)
+
+
+def _open(path: str, run: Run, weights_only: bool) -> tuple[Content, _Outline]:
+    """Return what other workers may get of a checkpoint, and its outline."""
+    is_private = run.sites.is_private
+    try:
+        content = _filtered(path, run, weights_only) if is_private else Content(open(path, "rb"))  # noqa: SIM115
         with content.at(0) as file:
-            torch.save(site_filter.for_others(checkpoint, run), file)
-        with content.at(0) as file:
-            if torch.serialization.get_unsafe_globals_in_checkpoint(file):
-                raise pickle.UnpicklingError
+            digest, parts = digest_of(file, 0, content.size_bytes), find_parts(file)
+    except Exception as error:  # a plugin may raise anything, and the others wait for this worker's answer
+        return Content(), _Outline(_explain(error))
+    return content, _Outline("", content.size_bytes, digest, parts, is_private)
+
+
+def _filtered(path: str, run: Run, weights_only: bool) -> Content:
+    """Return a file with what may leave this machine of a checkpoint."""
+    if weights_only and not own_files.is_among(path, own_files.digests):
+        checkpoint = read(path, run)
+    else:
+        checkpoint = call_loading(run.trainer.strategy.checkpoint_io.load_checkpoint, path, weights_only=False)
+    content = Content()
+    with content.at(0) as file:
+        torch.save(site_filter.for_others(checkpoint, run), file)
+    with content.at(0) as file:
+        if torch.serialization.get_unsafe_globals_in_checkpoint(file):
+            raise pickle.UnpicklingError
+    return content
+
+
+def _explain(error: Exception) -> str:
+    """Say why a checkpoint cannot be sent, without the text of the error, which may quote private data."""
+    if isinstance(error, CheckpointError):
+        return f"it {DAMAGED}"
+    if isinstance(error, pickle.UnpicklingError):
+        return (
+            "it holds Python objects, such as hyperparameters that are no plain values, and only tensors and plain"
+            " values are sent. Copy the file yourself, or say --data shared if the data is not confidential"
+        )
+    if isinstance(error, OSError):
+        return f"that machine could not read or copy it ({error.strerror})"
+    return f"that machine's CheckpointIO could not read it ({type(error).__name__})"
+
+
+def _own_tensors(run: Run, is_of_other_site: bool) -> list[torch.Tensor]:
+    """Return the tensors that this worker need not be sent. Another site must not learn what its buffers hold."""
+    has_private_buffers = is_of_other_site or run.sites.is_private
+    return [*run.module.parameters(), *(() if has_private_buffers else run.module.buffers())]
+
+
+def _offer(content: Content, left_out: list[Part], what: str, run: Run, workers: list[int]) -> FileSender:
+    """Offer some workers a file without the parts that they have."""
+    if left_out:
+        whole, content = content, Content()
+        with whole.at(0) as file, content.at(0) as rest:
+            cut_out(file, left_out, rest, whole.size_bytes)
     names = [row.name for worker, row in run.peers.mesh.view.rows.items() if worker in workers]
-    return FileSender(run.peers.mesh, content, os.path.basename(path), names)
+    return FileSender(run.peers.mesh, content, what, names)
+
+
+def _receive(
+    ticket: Ticket, outline: _Outline, left_out: list[Part], known: KnownTensors, file: IO[bytes], what: str, run: Run
+) -> None:
+    """Download a file, complete it with this worker's tensors, and check that it equals the source's."""
+    mesh, received = run.peers.mesh, Content()
+    download(mesh, ticket, received, what)
+    mesh.limits.check({"from": ticket.sender}, what, ticket.size_bytes + sum(part.size_bytes for part in left_out))
+    with received.at(0) as rest:
+        known.put_back(rest, left_out, file, outline.size_bytes)
+    if digest_of(file, 0, file.tell()) != outline.digest:
+        raise NotSent(f"{what} has changed while it was sent")
 
 
 def read(path: str, run: Run) -> Any:
