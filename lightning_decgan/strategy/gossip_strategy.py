@@ -288,7 +288,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.logs = Logs(run)
         self.evaluations = Evaluations(run, evaluate)
         self.checkpoints = Checkpoints(run, self.files, self.evaluations)
-        self.scored_sites = ScoredSites(run)
+        self.scored_sites = ScoredSites(run, self.evaluations, self.checkpoints.catalog)
         run.on_members = self.files.update_members
         self.steps: Steps | None = None  # the training loop of the current `fit`
         self._adapter: TrainerAdapter | None = None

@@ -56,6 +56,11 @@ def files_by_score(trainer: Any) -> bool:
     return bool(savers_by_score(trainer)) or any(map(_SCORE_IN_NAME.search, names))
 
 
+def pass_over_step(saver: Any, trainer: Any) -> None:
+    """Make a `ModelCheckpoint` save nothing more at this step."""
+    saver._last_global_step_saved = trainer.global_step
+
+
 def time_limit_of(callback: Any) -> str | None:
     """Return the name of the attribute that holds a callback's time limit, or None if no limit is set."""
     return next((name for name in ("_duration", "_train_time_interval") if getattr(callback, name, None)), None)

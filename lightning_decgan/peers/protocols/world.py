@@ -134,12 +134,13 @@ class World:
     @contextmanager
     def without(self, workers: Iterable[int]) -> Iterator[None]:
         """Give these workers no rank within the block. They are still members, but their programs are elsewhere."""
-        self._left_out = frozenset(workers)
+        before = self._left_out
+        self._left_out = before.union(workers)
         self.refresh()
         try:
             yield
         finally:
-            self._left_out = frozenset()
+            self._left_out = before
 
     def solo(self) -> AbstractContextManager[None]:
         """Return a context within which this worker is rank 0 of 1, and its collectives reach nobody."""

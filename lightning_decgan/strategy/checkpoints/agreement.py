@@ -14,7 +14,7 @@ from typing import Any
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.strategy.evaluation import means
 from lightning_decgan.strategy.evaluation.setup import Evaluations
-from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.fit_state import Run, Stage
 
 
 @dataclass
@@ -25,13 +25,20 @@ class Agreement:
         name: the file name that this worker uses.
         mark: a random token that tells the shards from those of an older checkpoint of the same name.
         has_mean: whether the file gets the mean of all workers, or the first worker's own model.
+        is_stale: whether the weights lack training that the step counts, so that nothing is saved.
         average: the averaged state dict that Lightning was given for this checkpoint.
     """
 
     name: str
     mark: str
     has_mean: bool = True
+    is_stale: bool = False
     average: dict[str, Any] | None = None
+
+
+def is_catching_up(run: Run) -> bool:
+    """Whether this worker has joined with weights that are older than its step, and gossip has yet to replace them."""
+    return run.engine is not None and run.stage is Stage.TRAINING and run.engine.freshness.is_catching_up
 
 
 def _make_offer(run: Run, evaluations: Evaluations, path: str | Path) -> list[Any]:
@@ -40,7 +47,7 @@ def _make_offer(run: Run, evaluations: Evaluations, path: str | Path) -> list[An
         engine.consensus.restore()
     is_recent = not engine or engine.consensus.is_recent()
     name = "" if run.sites.has_own_data else os.path.basename(path)
-    return [name, uuid.uuid4().hex[:16], is_recent, evaluations.vote()]
+    return [name, uuid.uuid4().hex[:16], is_recent, evaluations.vote(), is_catching_up(run)]
 
 
 def agree(run: Run, evaluations: Evaluations, path: str | Path) -> Agreement | None:
@@ -60,15 +67,18 @@ def agree(run: Run, evaluations: Evaluations, path: str | Path) -> Agreement | N
         world.begin_echoing()
         world.refresh()  # if the first worker is gone, the next one writes
         return None
-    names, tokens, are_recent, votes = zip(*offers, strict=True)
+    names, tokens, are_recent, votes, are_catching_up = zip(*offers, strict=True)
     name = names[0] if all(names) else os.path.basename(path)  # sites do not tell theirs
     is_evaluating = bool(engine and engine.consensus.is_applied)
+    has_mean = True
     if engine and not all(are_recent):  # the model may have changed on only one worker
         engine.consensus.restore()
         engine.consensus.forget()
-        if not means.is_taken(votes):
-            return Agreement(name, tokens[0], has_mean=False)
-        evaluations.means.take(is_evaluated=evaluations.model == "consensus")
-        if is_evaluating:
+        has_mean = means.is_taken(votes)
+        if has_mean:
+            evaluations.means.take(is_evaluated=evaluations.model == "consensus")
+        if has_mean and is_evaluating:
             engine.consensus.apply()
-    return Agreement(name, tokens[0])
+    # This is asked again, as the last worker with fresh weights may have been lost during the mean.
+    is_stale = any(are_catching_up) and all(run.gather_values(is_catching_up(run), "save_checkpoint"))
+    return Agreement(name, tokens[0], has_mean, is_stale)

@@ -3,20 +3,23 @@
 In a run without rounds the writer may have changed, so the first worker collects them. Under `decgan run`,
 `best_model_path` and `last_model_path` then open on every machine. A machine uses the first worker's file if it shares
 that disk, or else the final model that it has saved itself (`own_model.py`) if that is the same model. Only otherwise
-is the file sent.
+is the file sent. If it has stayed with a machine that is gone, the next best takes its place.
 """
 
 from __future__ import annotations
 
-import os
-import secrets
+import logging
+from collections.abc import Callable
 from typing import Any
 
 from lightning_decgan.compat.lightning_api import ModelCheckpoint
-from lightning_decgan.strategy.checkpoints.catalog import Catalog, Record
+from lightning_decgan.strategy.checkpoints.catalog import Catalog, Record, free_name
+from lightning_decgan.strategy.checkpoints.format import is_plain
 from lightning_decgan.strategy.checkpoints.sending import ensure_local
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.files import stamp_of
+
+_log = logging.getLogger("lightning_decgan")
 
 PATHS = ("best_model_path", "last_model_path")
 """The attributes of a `ModelCheckpoint` that scripts open after `fit`."""
@@ -54,14 +57,18 @@ def bring_to_first(run: Run, catalog: Catalog) -> None:
         ensure_local(catalog.find(checkpoint_id), run, is_wanted=run.peers.world.is_first)
 
 
-def bring_to_each_machine(run: Run, catalog: Catalog) -> None:
-    """Give each machine the checkpoints that `PATHS` name. All workers must call this."""
+def bring_to_each_machine(run: Run, catalog: Catalog, newest_here: Callable[[], str]) -> None:
+    """Give each machine the checkpoints that `PATHS` name, or else `newest_here()`. All workers must call this."""
     for saver in savers_of(run.trainer):
         best: Record | None = None
         best_file = ""
         for attribute in PATHS:
             path = getattr(saver, attribute)
             file = catalog.file_for(path)
+            if run.peers.world.is_first and _is_lost(run, catalog[file]):
+                ranked = _ranked_files(saver, catalog) if attribute == "best_model_path" else []
+                file = next(filter(stamp_of, ranked), "") or newest_here()
+                _log.warning("%s is on no machine that is left, so %s names %s", path, attribute, file)
             record = catalog.resolve(file)
             # The last checkpoint often is the best, under another name. A step of 0 is unknown.
             is_best = bool(record and best and record.step and record.has_model_of(best))
@@ -79,17 +86,23 @@ def bring_to_each_machine(run: Run, catalog: Catalog) -> None:
                 catalog.records.setdefault(file, Record(file)).same_model_stamp = stamp_of(file)
 
 
+def _is_lost(run: Run, record: Record) -> bool:
+    """Whether a checkpoint is missing on this disk, where a plugin of the user's cannot have it elsewhere."""
+    is_local = bool(record.file) and "://" not in record.file and is_plain(run.trainer.strategy.checkpoint_io)
+    return is_local and not record.is_here and not stamp_of(record.file)
+
+
+def _ranked_files(saver: ModelCheckpoint, catalog: Catalog) -> list[str]:
+    """Return the files that a callback keeps, with the best first."""
+    scores = {catalog.file_for(path): float(score) for path, score in saver.best_k_models.items()}
+    return sorted(scores, key=scores.__getitem__, reverse=saver.mode == "max")
+
+
 def _bring(run: Run, catalog: Catalog, file: str, stamp: list[int]) -> str:
     """Return this machine's file for the first worker's, which has this stamp; "" if it could not get one."""
     found = file if stamp_of(file) == stamp else catalog.own_file_like(file)
     is_wanted = bool(file) and not found and run.is_first_of_command
-    target = file if run.peers.world.is_first else _free_name(file)
+    target = file if run.peers.world.is_first else free_name(file)
     if ensure_local(target, run, is_wanted):
         found = target
     return run.sites.from_first_of_machine(_WHAT, found)
-
-
-def _free_name(file: str) -> str:
-    """Return `file`, or a name beside it if an earlier run has left such a file."""
-    name, ending = os.path.splitext(file)
-    return f"{name}-{secrets.token_hex(3)}{ending}" if os.path.lexists(file) else file

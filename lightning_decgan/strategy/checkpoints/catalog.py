@@ -7,7 +7,9 @@ checkpoint by a random token, its mark. A file's stamp is its size and time (`st
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+import secrets
+import shutil
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,7 +20,7 @@ from torch import Tensor
 from lightning_decgan.gossip.averaging.edits import fingerprints
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
-from lightning_decgan.utils.files import stamp_of
+from lightning_decgan.utils.files import replaced, stamp_of
 
 
 class CheckpointId(NamedTuple):
@@ -88,10 +90,23 @@ class Catalog:
         self.records: dict[str, Record] = {}
         self.saved_as: dict[str, str] = {}
         self.resumed_paths: set[str] = set()
+        self._protected: set[str] = set()
 
     def __getitem__(self, file: str) -> Record:
         """Return a file's record; an empty one if this run has not saved the file."""
         return self.records.get(file) or Record(file)
+
+    def protect(self, paths: Iterable[str]) -> None:
+        """Keep the checkpoints that now have these names, as the next of the same name may be worse."""
+        self._protected.update(map(self.file_for, paths))
+
+    def make_way(self, file: str) -> None:
+        """Before a file is written, keep a protected checkpoint of that name as `NAME-earlier.ckpt`."""
+        if file in self._protected and os.path.isfile(file):
+            name, ending = os.path.splitext(file)
+            with replaced(Path(free_name(f"{name}-earlier{ending}"))) as temporary:
+                shutil.copyfile(file, temporary)  # the name must open at all times
+        self._protected.discard(file)
 
     def resolve(self, file: str) -> Record | None:
         """Return the record of the saved file to which a path leads, as a link named last.ckpt does."""
@@ -141,6 +156,12 @@ class Catalog:
 def renamed(path: str | Path, other: str) -> str:
     """Return the path with the folder of `path` and the file name of `other`."""
     return os.path.join(os.path.dirname(path), os.path.basename(other))
+
+
+def free_name(file: str) -> str:
+    """Return `file`, or a name beside it if there is such a file."""
+    name, ending = os.path.splitext(file)
+    return f"{name}-{secrets.token_hex(3)}{ending}" if os.path.lexists(file) else file
 
 
 def _is_plain(value: Any) -> bool:

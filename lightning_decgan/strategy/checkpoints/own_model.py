@@ -18,6 +18,7 @@ from lightning_decgan.compat.lightning_api import ModelCheckpoint
 from lightning_decgan.peers import RunEnded, WorkerLost
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model
+from lightning_decgan.strategy.checkpoints.agreement import is_catching_up
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.introspection.hooks import has_hook
@@ -81,13 +82,25 @@ class OwnModel:
             elif not is_first and any(saver.best_model_path for saver in self._savers()):
                 self._save_unless_there(0)  # all checkpoints were written before this worker joined
         self._checkpoints.finish()
-        best_model.bring_to_each_machine(self._run, self._checkpoints.catalog)
+        best_model.bring_to_each_machine(self._run, self._checkpoints.catalog, self._newest_here)
+
+    def _newest_here(self) -> str:
+        """Return this machine's newest checkpoint. If it has none, save one."""
+        if self._launcher.journal.newest() is None:
+            self._save_unless_there(self._run.engine.steps if self._run.engine else 0)
+        newest = self._launcher.journal.newest()
+        return newest.path if newest else ""
 
     def save_on_leaving(self, error: BaseException) -> None:
-        """Save this worker's model if it leaves in good order. After its own error its state cannot be trusted."""
-        engine = self._run.engine
+        """Save this worker's model if it leaves in good order, or if the script asks for that after any error."""
+        engine, world = self._run.engine, self._run.peers.world
+        savers = [each for each in best_model.savers_of(self._run.trainer) if getattr(each, "save_on_exception", False)]
+        if engine is not None and len(world.workers) + len(engine.roster.lost) > 1:
+            for saver in savers:  # it is about to save one worker's own model, which may be worse than a mean
+                self._checkpoints.catalog.protect([saver.last_model_path, saver.best_model_path, *saver.best_k_models])
         is_signal = isinstance(error, SystemExit) and self._run.trainer.received_sigterm
         is_leaving = is_signal or isinstance(error, KeyboardInterrupt | RunEnded | WorkerLost)
+        is_leaving |= bool(savers) and not world.is_first  # Lightning saves only on rank 0
         if not self._is_needed or engine is None or not (is_leaving and self.has_trained):
             return
         if not engine.group.has_sound_weights():
@@ -130,13 +143,14 @@ class OwnModel:
     def _name(self) -> str:
         """Return a file name that no other machine or training uses, and that `ckpt_path="last"` finds.
 
-        The weights of an evicted worker may be older than the run's checkpoints, so "last" must not find those.
+        The weights of a joining worker may be older than the run's checkpoints, so "last" must not find those.
         """
         journal = self._launcher.journal
         training = journal.training()
         token = hashlib.sha256(repr((journal.folder, training and training.number)).encode()).hexdigest()[:6]
         saver = next(iter(self._savers()), ModelCheckpoint)
-        return f"{'apart' if self._run.is_outside else saver.CHECKPOINT_NAME_LAST}-{token}{saver.FILE_EXTENSION}"
+        is_apart = self._run.is_outside or is_catching_up(self._run)
+        return f"{'apart' if is_apart else saver.CHECKPOINT_NAME_LAST}-{token}{saver.FILE_EXTENSION}"
 
 
 def _assign(values_by_weight: dict[Tensor, Tensor]) -> None:

@@ -6,6 +6,7 @@ worker writes the file.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
@@ -18,7 +19,7 @@ from lightning_decgan.launch.activity import Activity
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import best_model, own_files, own_state, site_filter
 from lightning_decgan.strategy.checkpoints import format as stored
-from lightning_decgan.strategy.checkpoints.agreement import Agreement, agree
+from lightning_decgan.strategy.checkpoints.agreement import Agreement, agree, is_catching_up
 from lightning_decgan.strategy.checkpoints.catalog import Catalog, Record, renamed
 from lightning_decgan.strategy.checkpoints.disk_tasks import DiskTasks
 from lightning_decgan.strategy.checkpoints.each_machine import save_on_each_machine
@@ -30,12 +31,15 @@ from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.utils.files import stamp_of
 from lightning_decgan.utils.temporary import changed
 
+_log = logging.getLogger("lightning_decgan")
+
 
 class Checkpoints:
     """Saves and removes the checkpoints of a run.
 
     A new checkpoint may still be in the operating system's cache when training continues. A background thread waits
-    until it is on disk, and only then removes older ones, so that a power cut cannot destroy both.
+    until it is on disk, and only then removes older ones, so that a power cut cannot destroy both. An older one stays
+    if its successor was not saved, or lies on another disk.
 
     Attributes:
         written: the host name and the path of the last checkpoint.
@@ -51,6 +55,7 @@ class Checkpoints:
         self.catalog, self._tasks = Catalog(run, files), DiskTasks(run)
         self.loader = Loader(run, files, self.catalog, self._tasks)
         self._together: Agreement | None = None
+        self._lacks_newest = False  # whether the checkpoint that the script has last asked for is not on this disk
         self._removed: set[str] = set()  # removed checkpoints whose shards other machines have yet to remove
         self._has_warned = False  # whether the user was warned of objects that torch does not load by default
         self._has_warned_of_shards = False
@@ -67,25 +72,41 @@ class Checkpoints:
         """
         if self._run.connection is None:
             original(filepath, *args, **kwargs)
-        # A worker that is still joining leaves the saving to those that train.
-        elif not (self._run.is_outside and self._run.stage is Stage.TRAINING):
-            world, engine = self._run.peers.world, self._run.engine
-            with world.among(world.participants):
-                together = agree(self._run, self._evaluations, filepath)
-                holding = engine.consensus.applied() if engine and together and together.has_mean else nullcontext()
-                # A hook may save another checkpoint meanwhile. `changed` restores this one's agreement after that.
-                with holding, changed(self, _together=together):
-                    original(filepath, *args, **kwargs)
+            return
+        run, engine = self._run, self._run.engine
+        if run.is_outside and run.stage is Stage.TRAINING:  # a worker that is joining leaves this to those that train
+            self._lacks_newest = True
+            return
+        with run.peers.world.among(run.peers.world.participants):
+            together = agree(run, self._evaluations, filepath)
+            if self._is_spoilt(together):
+                _log.warning("%s is not saved, as the weights here lack training that its step counts", filepath)
+                self._lacks_newest = True
+                return
+            holding = engine.consensus.applied() if engine and together and together.has_mean else nullcontext()
+            # A hook may save another checkpoint meanwhile. `changed` restores this one's agreement after that.
+            with holding, changed(self, _together=together):
+                original(filepath, *args, **kwargs)
+
+    def _is_spoilt(self, together: Agreement | None) -> bool:
+        """Whether the weights for a checkpoint are stale, or an error has interrupted a collective that writes them."""
+        run = self._run
+        if together is not None:
+            return together.is_stale
+        if run.engine is not None and run.trainer.interrupted and not run.engine.group.has_sound_weights():
+            return True
+        return is_catching_up(run)
 
     def save_alone(self, path: str, is_last: bool = True) -> str:
         """Save this worker's state without meeting the others, wait until it is on disk, and return the file.
 
         With `is_last=False` it is an additional file, and the run's last checkpoint stays the one that it was.
         """
-        before = self.written, self.last_saved
+        before, lacks_newest = (self.written, self.last_saved), self._lacks_newest
         with self._run.peers.world.solo(), changed(self, _together=None):
             self.write(internals.dump_checkpoint(self._run.trainer), path, None)
         self.finish()
+        self._lacks_newest = lacks_newest
         if is_last:
             self.written = []  # it is not elsewhere
         else:
@@ -109,6 +130,7 @@ class Checkpoints:
         """Write the checkpoint file and, for a run that can resume bit for bit, each worker's shard."""
         self.finish()  # a pending task may be about to remove an older checkpoint of this name
         run, together = self._run, self._together
+        self._lacks_newest = True
         checkpoint = stored.with_plain_settings(checkpoint)
         if run.connection is not None and run.settings.data is None and run.sites.may_differ:
             checkpoint[own_state.SITES_KEY] = True
@@ -119,7 +141,11 @@ class Checkpoints:
         mark = together.mark if together else ""
         self.catalog.records[file] = Record(file, self._step, mark, shards=self.catalog[file].shards)
         self._removed.discard(renamed(path, file))  # the file exists again
-        write = partial(self._plugin.save_checkpoint, checkpoint, file, storage_options=storage_options)
+
+        def write() -> None:
+            self.catalog.make_way(file)
+            self._plugin.save_checkpoint(checkpoint, file, storage_options=storage_options)
+
         with Activity(f"saving {os.path.basename(path)}"):
             if together is None:
                 self._write_alone(checkpoint, file, write)
@@ -235,9 +261,11 @@ class Checkpoints:
         return self._run.engine.steps if self._run.engine else 0
 
     def _note_on_disk(self, checkpoint: dict[str, Any], file: str) -> None:
-        """Tell `decgan run` that this machine has a checkpoint."""
+        """Record that this machine has a new checkpoint, also for `decgan run`."""
+        self._lacks_newest = False
         if self._run.stage is not Stage.SETUP:
-            self._run.launcher.journal.note_checkpoint(file, self._step, can_resume="optimizer_states" in checkpoint)
+            can_resume = "optimizer_states" in checkpoint and not is_catching_up(self._run)
+            self._run.launcher.journal.note_checkpoint(file, self._step, can_resume)
 
     @property
     def _plugin(self) -> Any:
@@ -322,7 +350,8 @@ class Checkpoints:
         if self._run.settings.data == "own" and not self.catalog.is_own(str(path)):
             return  # a callback has this name from another site
         file = self.catalog.saved_as.pop(str(path), self._files.place(path))
-        if self._is_in_charge_of(file):  # With per-worker metrics, other workers may disagree about keeping the file.
+        # With per-worker metrics, other workers may disagree about keeping the file.
+        if self._is_in_charge_of(file) and not self._lacks_newest:
             self._tasks.add(partial(self._plugin.remove_checkpoint, file))
             self._remove_shards(file, self._replace_shards(file, []))
             self._removed.add(renamed(path, file))

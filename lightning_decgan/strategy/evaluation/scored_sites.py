@@ -1,7 +1,10 @@
-"""Keeps scores from being compared unless the same sites have measured them.
+"""Keeps scores from being compared unless they were measured on the same data.
 
 Each site validates on its own data. So a logged score means something else once a site has joined or left. Every worker
 remembers the sites of a score for itself, and tells the others only how they differ from the present ones.
+
+Those workers count that answer when the score is there. If one that had a share of the data does not, the score is
+*partial*, and is compared with no other.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import enum
 import itertools
 import logging
 import math
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -19,7 +23,9 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from lightning_decgan.compat.lightning_api import EarlyStopping, ModelCheckpoint
 from lightning_decgan.gossip.workers.sites import data_of, do_digests_match
 from lightning_decgan.strategy import internals
+from lightning_decgan.strategy.checkpoints.catalog import Catalog
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
+from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run
 
 _log = logging.getLogger("lightning_decgan")
@@ -128,18 +134,33 @@ def _change(earlier: Marks, present: Marks) -> Change:
     return Change.FEWER if absent else Change.NONE
 
 
-class ScoredSites:
-    """Looks after Lightning's own users of scores when the sites differ from those of the last validation.
+class _Answer(NamedTuple):
+    """What a worker says when there are new scores.
 
-    `EarlyStopping` and `ReduceLROnPlateau` start anew, which can only cost time. A `ModelCheckpoint` is left alone, and
-    the user is warned: its score may be of data that all sites have, and a reset would then delete the best model.
+    Attributes:
+        validators: the workers among which it has seen the data divided.
+        has_same_sites: whether the sites that it sees are those of the last scores.
+        was_partial: whether the last scores were partial.
+    """
+
+    validators: Sequence[int]
+    has_same_sites: bool
+    was_partial: bool
+
+
+class ScoredSites:
+    """Looks after Lightning's own users of scores when new scores cannot be compared with the last ones.
+
+    `EarlyStopping` and `ReduceLROnPlateau` start anew, which can only cost time. With other sites a `ModelCheckpoint`
+    does so too, but its files stay. It never ranks a partial score, whose model is saved as `NAME-partial.ckpt`.
 
     Attributes:
         have_changed: whether the sites have changed since the training began. Only runs that monitor a score look.
     """
 
-    def __init__(self, run: Run) -> None:
-        self._run = run
+    def __init__(self, run: Run, evaluations: Evaluations, catalog: Catalog) -> None:
+        self._run, self._evaluations, self._catalog = run, evaluations, catalog
+        self._was_partial = False
         self._last: Marks | None = None
         self.have_changed = False
 
@@ -161,22 +182,51 @@ class ScoredSites:
         self._last, self.have_changed = state.get("sites"), state.get("have_changed", False)
 
     def see_new_scores(self) -> None:
-        """React to a change of sites, before any callback sees the new scores. All workers must call this."""
+        """Find out who has measured the new scores, before any callback sees them. All workers must call this."""
         run = self._run
-        if run.trainer.sanity_checking or run.is_outside or not self._is_needed:
+        if run.trainer.sanity_checking or not self._is_needed:
             return
-        change, _ = compare_sites(run.trainer.strategy, self._last)
-        self._last = present_sites(run.trainer.strategy)
+        has_same_sites = _change(self._last or [[*_UNKNOWN]], present_sites(run.trainer.strategy)) is Change.NONE
+        own = _Answer(self._evaluations.validators, has_same_sites, self._was_partial)
+        gathered = run.peers.collectives.gather_values("the workers of a score", own)
+        if run.is_outside:  # the others have evicted this worker, so it has validated alone
+            for saver in self._savers():
+                internals.pass_over_step(saver, run.trainer)
+            return
+        answers = [*map(_Answer._make, gathered.values())]
+        validators = {worker for answer in answers for worker in answer.validators}
+        self._was_partial = not validators <= gathered.keys()
+        with self._evaluations.among(gathered):
+            if self._was_partial or not validators or not all(answer.has_same_sites for answer in answers):
+                self._follow_sites()
+            else:
+                self._last = present_sites(run.trainer.strategy)
+            if self._was_partial:
+                text = f"a worker was lost in the validation, so the scores of step {self._step} lack its share"
+                self._warn(text, *self._reset_patience(), *self._file_as_partial())
+            elif any(answer.was_partial for answer in answers):
+                self._reset_patience()
+
+    def _follow_sites(self) -> None:
+        """Start anew if the sites are not those of the last scores. All workers must call this."""
+        strategy = self._run.trainer.strategy
+        change, _ = compare_sites(strategy, self._last)
+        self._last = present_sites(strategy)
         if change is Change.NONE:
             return
         self.have_changed = True
-        consequences = [*self._start_anew()]
-        is_open = run.settings.mode.is_open
-        if run.is_first_of_command if is_open else run.is_first_of_machine:
-            what = "a site has joined" if change is Change.NEW else "a site is absent"
-            step = run.trainer.fit_loop.epoch_loop.batch_progress.total.processed
-            text = f"{what}, so the scores from step {step} on cannot be compared with those before"
-            _log.warning("%s", ". ".join([text, *consequences]))
+        what = "a site has joined" if change is Change.NEW else "a site is absent"
+        text = f"{what}, so the scores from step {self._step} on cannot be compared with those before"
+        self._warn(text, *self._reset_patience(), *self._reset_savers())
+
+    @property
+    def _step(self) -> int:
+        return self._run.trainer.fit_loop.epoch_loop.batch_progress.total.processed
+
+    def _warn(self, *sentences: str) -> None:
+        run = self._run
+        if run.is_first_of_command if run.settings.mode.is_open else run.is_first_of_machine:
+            _log.warning("%s", ". ".join(sentences))
 
     @property
     def _is_needed(self) -> bool:
@@ -194,18 +244,38 @@ class ScoredSites:
         schedulers = (config.scheduler for config in self._run.trainer.lr_scheduler_configs)
         return [scheduler for scheduler in schedulers if isinstance(scheduler, ReduceLROnPlateau)]
 
-    def _start_anew(self) -> Iterator[str]:
+    def _reset_patience(self) -> list[str]:
         """Make the callbacks and schedulers that wait for a better score forget their best one, and name them."""
+        names = []
         for stopper in self._stoppers():
             stopper.best_score, stopper.wait_count = torch.tensor(worst_score(stopper.mode), device="cpu"), 0
-            yield f"EarlyStopping(monitor={stopper.monitor!r}) starts anew"
+            names.append(f"EarlyStopping(monitor={stopper.monitor!r})")
         for scheduler in self._schedulers():
             scheduler.best, scheduler.num_bad_epochs = worst_score(scheduler.mode), 0
-            yield "ReduceLROnPlateau starts anew"
+            names.append("ReduceLROnPlateau")
+        return [f"{name} starts anew" for name in names]
+
+    def _reset_savers(self) -> Iterator[str]:
+        """Make the checkpoint callbacks forget their scores and leave their files, and say so."""
         for saver in self._savers():
             if saver.best_k_models and not getattr(saver, "_follows_sites", False):
+                self._catalog.protect(saver.best_k_models)
                 saver.best_k_models = {}  # Lightning deletes only the files on this list
                 yield f"ModelCheckpoint(monitor={saver.monitor!r}) starts anew, and leaves {saver.best_model_path}"
+
+    def _file_as_partial(self) -> Iterator[str]:
+        """Keep the checkpoint callbacks from ranking the scores, and name the files that they save instead."""
+        trainer = self._run.trainer
+        for saver in self._savers():
+            scores = saver._monitor_candidates(trainer)
+            if saver.check_monitor_top_k(trainer, scores.get(str(saver.monitor))):
+                name, ending = os.path.splitext(saver.format_checkpoint_name(scores))
+                path = f"{name}-partial{ending}"
+                saver.best_model_path = saver.best_model_path or path
+                saver._save_checkpoint(trainer, path)
+                yield f"ModelCheckpoint(monitor={saver.monitor!r}) does not rank them, and has saved {path}"
+            saver._save_last_checkpoint(trainer, scores)
+            internals.pass_over_step(saver, trainer)
 
 
 def worst_score(mode: str) -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -36,6 +36,7 @@ class Evaluations:
         has_mean: whether the workers average their models for the current validation.
         has_collectives: whether the user's code calls collectives in validation steps; None until that is known.
         validates_as: the rank and the world size for which the validation loaders were made.
+        validators: the workers among which the data of the current validation was divided.
         scripts_state: the random state from before `fit`. The script continues from it when that call returns.
     """
 
@@ -46,6 +47,7 @@ class Evaluations:
         self.has_mean = True
         self.has_collectives: bool | None = None
         self.validates_as: tuple[int, int] | None = None
+        self.validators: tuple[int, ...] = ()
         self.scripts_state: dict[str, Any] = {}
         self._last_state: dict[str, Any] = {}
         self._calls_before_batches = 0
@@ -123,6 +125,18 @@ class Evaluations:
             self.apply_mean()
         if self._follow_ranks():  # a worker was lost after this worker had taken its share of the data
             internals.validation_loop(run.trainer).reset()
+        self.validators = run.peers.world.workers
+
+    @contextmanager
+    def among(self, answered: Collection[int]) -> Iterator[None]:
+        """Within the block, give ranks and data only to the workers that have answered.
+
+        A worker whose script has left `fit` remains a member of the run until its process ends.
+        """
+        world = self._run.peers.world
+        with world.without(() if world.is_outside else {*world.workers} - {*answered}):
+            self._run.update_members()
+            yield
 
     @contextmanager
     def ending_epoch(self) -> Iterator[None]:
@@ -175,6 +189,7 @@ class Evaluations:
             if before:
                 go_on_from(before)  # all workers must agree on the script's next draws, such as a data split
             return
+        self.validators = ()
         run.engine.consensus.restore()
         if self._run.draws is not None:
             self._run.draws.restore(keeps_new_seed=False)

@@ -54,15 +54,15 @@ class Validations:
         own = _Report(evaluations.vote(), evaluations.has_collectives, self._engine.roster.pace_of(worker), batch_sizes)
         reports = {each: _Report(*fields) for each, fields in collectives.gather_values("a validation", own).items()}
         reports.setdefault(worker, own)  # the others may have evicted this worker, and met without it
-        self._run.update_members()
-        capacities = self._capacities(reports)
-        is_one_site = len(capacities) == len(reports)  # otherwise not all workers may have a share to weight by
-        with (
-            changed(evaluations, has_mean=means.is_taken([report.vote for report in reports.values()])),
-            samplers.validating_by_pace(loaders if capacities else [], batches, capacities, worker) as samples,
-            changed(self._logs, share=samples if is_one_site else 0),
-        ):
-            yield
+        with self._evaluations.among(reports):
+            capacities = self._capacities(reports)
+            is_one_site = len(capacities) == len(reports)  # otherwise not all workers may have a share to weight by
+            with (
+                changed(evaluations, has_mean=means.is_taken([report.vote for report in reports.values()])),
+                samplers.validating_by_pace(loaders if capacities else [], batches, capacities, worker) as samples,
+                changed(self._logs, share=samples if is_one_site else 0),
+            ):
+                yield
 
     def _capacities(self, reports: dict[int, _Report]) -> dict[int, tuple[float, list[int | None]]]:
         """Return the pace and the batch sizes of each worker of this site; nothing if they take equal shares."""
