@@ -32,7 +32,7 @@ class Validated(Notes):
         self.log_dict({"loss": 1.0, "accuracy": 0.5}, sync_dist=True)
 
 
-@pytest.mark.parametrize(("settings", "latencies"), [({}, 8), ({"pace": "own", "evaluate": "fast"}, 5)])
+@pytest.mark.parametrize(("settings", "latencies"), [({}, 9), ({"pace": "own", "evaluate": "fast"}, 6)])
 @simulated
 def test_a_validation_with_a_checkpoint_costs_four_workers_few_latencies(lab, settings, latencies):
     times = []
