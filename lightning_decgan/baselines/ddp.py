@@ -6,8 +6,10 @@ import time
 from typing import Any, override
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parameter import is_lazy
 
 from lightning_decgan.baselines.metering import Traffic, metered_groups
 from lightning_decgan.compat.lightning_api import DDPStrategy, _register_ddp_comm_hook
@@ -90,3 +92,15 @@ class DDP(DDPStrategy):
         if not self._is_in_backward:
             self.line.seconds += self._owed_seconds
             self._owed_seconds = 0.0
+
+
+class Unwrapped(DDP):
+    """Has DDP's process group and samplers, but no wrapper that averages the gradients."""
+
+    @override
+    def configure_ddp(self) -> None:
+        """Give all workers the first one's weights."""
+        assert self.model is not None
+        for parameter in self.model.parameters():
+            if not is_lazy(parameter):
+                dist.broadcast(parameter.detach(), src=0)

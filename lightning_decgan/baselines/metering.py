@@ -26,7 +26,7 @@ def _ring(size_bytes: int, workers: int) -> Traffic:
     return Traffic(size_bytes * (workers - 1) / workers, workers - 1)
 
 
-def _two_rings(size_bytes: int, workers: int) -> Traffic:
+def all_reduce_traffic(size_bytes: int, workers: int) -> Traffic:
     """Reduce the parts in one pass round the ring, and spread them in a second."""
     return Traffic(2 * size_bytes * (workers - 1) / workers, 2 * (workers - 1))
 
@@ -43,7 +43,7 @@ def _direct(size_bytes: int, workers: int) -> Traffic:
 
 # The algorithms are gloo's. Each gets the size of the method's largest argument. torch has renamed some methods.
 _ALGORITHMS = {
-    _two_rings: "allreduce allreduce_coalesced reduce",
+    all_reduce_traffic: "allreduce allreduce_coalesced reduce",
     _ring: "allgather _allgather_base all_gather_single reduce_scatter _reduce_scatter_base reduce_scatter_single",
     _tree: "broadcast barrier",
     _direct: "send gather scatter alltoall alltoall_base all_to_all_single",

@@ -1,6 +1,7 @@
 """The baselines, and what each method costs on an emulated network, against closed forms."""
 
 import json
+import math
 import os
 from dataclasses import replace
 
@@ -24,6 +25,8 @@ WORKERS, STEPS, SIDE, RATE = 3, 12, 256, 0.5
 MODEL_BYTES = 4 * SIDE**2
 NETWORK = Network(mbit=1, latency_ms=30, step_ms=100)
 RING_BYTES = 2 * (WORKERS - 1) / WORKERS * MODEL_BYTES
+MEAN_SECONDS = NETWORK.transfer_seconds(RING_BYTES / 2, rounds=2 * (WORKERS - 1))  # in 16 bits
+FITTING_STEPS = math.ceil(2 * MEAN_SECONDS / 0.05)
 
 
 def target(rank):
@@ -70,6 +73,25 @@ class TwoPasses(Pulled):
         return [torch.optim.SGD([weight], RATE) for weight in (self.weight, self.other)]
 
 
+class GrowsLater(Pulled):
+    """A frozen layer is in the optimizer from the start, and in the third step another joins it."""
+
+    def __init__(self):
+        super().__init__()
+        self.late = torch.nn.Parameter(torch.zeros(SIDE, SIDE), requires_grad=False)
+        self.frozen = torch.nn.Parameter(torch.zeros(SIDE, SIDE), requires_grad=False)
+
+    def on_train_batch_start(self, batch, batch_idx):
+        if batch_idx == 2:
+            self.trainer.optimizers[0].add_param_group({"params": [self.late.requires_grad_()]})
+
+    def training_step(self, batch, batch_idx):
+        return self.loss(self.weight) + self.loss(self.late)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD([self.weight, self.frozen], RATE)
+
+
 class OwnMessages(Callback):
     def on_train_batch_end(self, trainer, *_):
         rank = trainer.global_rank
@@ -94,12 +116,17 @@ def fit(folder, make, options, module=Pulled, network=NETWORK, steps=STEPS, ever
 @pytest.fixture(scope="module")
 def baselines(tmp_path_factory):
     folder = tmp_path_factory.mktemp("baselines")
+    diloco = {"every": 4, "outer_lr": 0.7, "outer_momentum": 0.9}
     cases = {
         "ddp": (DDP, {}),
         "fp16": (DDP, {"ddp_comm_hook": fp16_compress_hook}),
         "power": (PowerSGD, {"rank": 1, "warm_up": 2, "find_unused_parameters": True}, TwoPasses),
         "local": (LocalSGD, {"every": 4}),
-        "diloco": (LocalSGD, {"every": 4, "outer_lr": 0.7, "outer_momentum": 0.9}),
+        "diloco": (LocalSGD, diloco),
+        "often validated": (LocalSGD, diloco, Pulled, NETWORK, STEPS, 3),
+        "ends between": (LocalSGD, diloco, Pulled, NETWORK, 3),
+        "grows": (LocalSGD, {"every": 4}, GrowsLater),
+        "fitted": (LocalSGD, {}, Pulled, replace(NETWORK, step_ms=50), FITTING_STEPS * 2),
     }
     return run_cases(WORKERS, {name: (fit, folder, *case) for name, case in cases.items()})
 
@@ -158,8 +185,30 @@ def test_local_sgd_and_diloco_follow_their_equations(baselines, name, outer_lr, 
         common += outer_lr * (change + momentum * velocity)
     for outcome in baselines[name]:
         torch.testing.assert_close(outcome["weights"][0].double(), common, rtol=4e-3, atol=0)  # they travel in 16 bits
-    means_seconds = STEPS // 4 * NETWORK.transfer_seconds(RING_BYTES / 2, rounds=2 * (WORKERS - 1))
+    means_seconds = STEPS // 4 * MEAN_SECONDS
     assert last_validation(baselines[name])["seconds"] == pytest.approx(STEPS * 0.1 + means_seconds, abs=1e-3)
+
+
+def test_a_validation_sees_the_workers_mean_and_does_not_change_diloco(baselines):
+    for seldom, often in zip(baselines["diloco"], baselines["often validated"], strict=True):
+        assert torch.equal(seldom["weights"][0], often["weights"][0])
+    mean = (1 - 0.5**3) * MEAN_TARGET
+    first = baselines["often validated"][0]["summary"]["validations"][0]
+    assert first["values"]["mean"] == pytest.approx(mean.mean().item(), rel=1e-3)
+    for outcome in baselines["ends between"]:
+        torch.testing.assert_close(outcome["weights"][0], mean, rtol=4e-3, atol=0)
+
+
+def test_local_sgd_averages_a_layer_that_joins_later_and_sends_no_frozen_one(baselines):
+    for outcome in baselines["grows"]:
+        torch.testing.assert_close(outcome["weights"][1], (1 - 0.5 ** (STEPS - 2)) * MEAN_TARGET, rtol=4e-3, atol=0)
+    assert last_validation(baselines["grows"])["bytes_sent"] == pytest.approx(STEPS // 4 * RING_BYTES, abs=1)
+
+
+def test_on_a_slow_line_local_sgd_waits_for_a_third_of_the_time(baselines):
+    assert FITTING_STEPS > 50
+    seconds = last_validation(baselines["fitted"])["seconds"]
+    assert seconds == pytest.approx(2 * (FITTING_STEPS * 0.05 + MEAN_SECONDS), abs=1e-3)
 
 
 @pytest.mark.parametrize(("name", "hidden_seconds"), [("paper", 0.0), ("textbook", 0.1)])
