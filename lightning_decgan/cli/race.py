@@ -1,11 +1,11 @@
-"""Finds out which of several methods reaches a score soonest."""
+"""Finds out which of several methods reaches a score soonest, and whether that can be more than chance."""
 
 from __future__ import annotations
 
 import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -14,6 +14,12 @@ Validation = Mapping[str, Any]
 """An entry of `validations` in a run's `summary.json`."""
 
 Cost = Literal["step", "seconds", "bytes_sent"]
+
+_CHANCE = 0.05  # how often equal methods may seem to differ
+# The factors by which two clocks may differ for equal work. Emulated clocks that share the time of a step differ only
+# by gossip's processor time.
+_SCATTER_OF_SHARED_CLOCKS, _SCATTER_OF_MEASURED_CLOCKS = 1.05, 1.25
+_BEYOND_ANY_SEED = 3  # the factor by which faster steps win, however few seeds there are
 
 
 def describe_network(summary: Mapping[str, Any]) -> str:
@@ -51,6 +57,7 @@ class Contender:
         network: its emulated network in words, or "" if its times were measured.
         seeds: the validations of each of its runs.
         features: the network behind its scores. Only contenders with the same one are compared.
+        step_ms: the time that its emulated clock adds for a step, if that may differ among the contenders.
     """
 
     name: str
@@ -58,6 +65,7 @@ class Contender:
     network: str
     seeds: Sequence[Sequence[Validation]]
     features: str = ""
+    step_ms: float | None = None
 
     def curves(self, name: str, cost: Cost) -> list[dict[float, float]]:
         """Return each seed's values of this name, by what they have cost. `"distance"` is that between workers."""
@@ -66,6 +74,11 @@ class Contender:
             points = ((each[cost], ({"distance": each["distance"]} | each["values"]).get(name)) for each in validations)
             curves.append({x: value for x, value in points if x is not None and value is not None})
         return curves
+
+    def different_seeds(self, name: str) -> list[Contender]:
+        """Return a contender for each seed that has this value. Seeds with the same values count once."""
+        seeds = {(*curve.items(),): seed for curve, seed in zip(self.curves(name, "step"), self.seeds, strict=True)}
+        return [replace(self, seeds=[seed]) for points, seed in seeds.items() if points]
 
     def at_end(self, name: str) -> tuple[float | None, ...]:
         """Return the seeds' means of a value, the step, the seconds and the bytes, at their last validations."""
@@ -101,22 +114,30 @@ class Race(NamedTuple):
 
     @property
     def verdict(self) -> str:
-        """A sentence on who has reached the target soonest, and by how much; "" if there is no target."""
+        """A line on who has reached the target soonest, or on why no winner is named; "" if there is no target."""
         if self.goal.target is None:
             return ""
-        winner, *others = self.contenders
-        rival = _rivals(winner, others)[0]
-        seconds, rival_seconds = winner.seconds_to(self.goal), rival.seconds_to(self.goal)
+        first, *others = self.contenders
+        rival = _rivals(first, others)[0]
+        seconds, rival_seconds = first.seconds_to(self.goal), rival.seconds_to(self.goal)
         score = f"{self.goal.name} = {self.goal.target:.4g}"
-        where = f" (emulated: {winner.network})" if winner.network else ""
+        where = f" (emulated: {first.network})" if first.network else ""
         if seconds == math.inf:
             return f"Nothing has reached {score}{where}."
         if seconds == 0:
             return f"No two settings have improved on the untrained model's {score}{where}."
+        if doubt := _doubt(first, rival, self.goal):
+            of_rival = f"after {_duration(rival_seconds)}" if rival_seconds < math.inf else "did not"
+            times = f"{first.name} reached {score} after {_duration(seconds)}, and {rival.name} {of_rival}"
+            return f"No winner: {times}{where}. {doubt}"
         margin = f"{rival_seconds / seconds:.3g} times as soon as {rival.name}"
         if rival_seconds == math.inf:
-            margin = "and no other has reached it"
-        return f"{winner.name} reached {score} soonest: after {seconds:,.{int(seconds < 100)}f} s, {margin}{where}."
+            margin = f"and {rival.name} did not"
+        verdict = f"{first.name} reached {score} soonest: after {_duration(seconds)}, {margin}{where}."
+        if level := [other.name for other in others if _doubt(first, other, self.goal)]:
+            more = f" and {len(level) - 1} more" if len(level) > 1 else ""
+            verdict += f" Its lead over {level[0]}{more} may be chance."
+        return verdict
 
     def lines(self) -> list[str]:
         """Return a line for a terminal on where each contender has ended, and when it has reached the target."""
@@ -162,6 +183,54 @@ def _race(contenders: list[Contender], goal: Goal) -> Race:
 
 def _rivals(winner: Contender, others: Sequence[Contender]) -> Sequence[Contender]:
     return [other for other in others if other.method != winner.method] or others
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:,.{int(seconds < 100)}f} s"
+
+
+def _doubt(first: Contender, rival: Contender, goal: Goal) -> str:
+    """Return why the first contender's lead may be chance, or "" if it is beyond the scatter of seeds and clocks."""
+    if all(first.curves(goal.name, cost) == rival.curves(goal.name, cost) for cost in ("step", "bytes_sent")):
+        return "Both have the same scores at the same steps."
+    seconds, rival_seconds = first.seconds_to(goal), rival.seconds_to(goal)
+    shares_clock = first.network and first.step_ms == rival.step_ms
+    scatter = _SCATTER_OF_SHARED_CLOCKS if shares_clock else _SCATTER_OF_MEASURED_CLOCKS
+    if rival_seconds < scatter * seconds:
+        return "That is within the scatter of the clocks."
+    if _wins_by_faster_steps(first, rival, goal):
+        return ""
+    # Some seeds never reach the target, so the test compares scores at the first one's time, and not times.
+    ahead, behind = _scores_after(first, seconds, goal), _scores_after(rival, scatter * seconds, goal)
+    if min(len(ahead), len(behind)) < 2:
+        return "One seed cannot tell that from chance: run three or more."
+    return "" if _is_surely_lower(ahead, behind) else "That is within the scatter of the seeds."
+
+
+def _wins_by_faster_steps(first: Contender, rival: Contender, goal: Goal) -> bool:
+    """Whether the rival's steps and its way to the target both take several times as long. No seed changes a step."""
+    _, steps, seconds, _ = first.at_end(goal.name)
+    _, rival_steps, rival_seconds, _ = rival.at_end(goal.name)
+    if not (steps and seconds and rival_steps and rival_seconds):
+        return False
+    has_slower_steps = rival_seconds / rival_steps >= _BEYOND_ANY_SEED * seconds / steps
+    return has_slower_steps and min(rival.seconds_to(goal), rival_seconds) >= _BEYOND_ANY_SEED * first.seconds_to(goal)
+
+
+def _scores_after(contender: Contender, seconds: float, goal: Goal) -> list[float]:
+    """Return each seed's best score until then, with the goal's sign."""
+    curves = (seed.best_so_far(goal) for seed in contender.different_seeds(goal.name))
+    return [float(np.interp(seconds, times, best)) for times, best in curves if len(times)]
+
+
+def _is_surely_lower(lower: Sequence[float], higher: Sequence[float]) -> bool:
+    """Compare two samples by Welch's test. It is two-sided, as the results have chosen which one is called lower."""
+    from scipy.stats import ttest_ind_from_stats
+
+    ours, theirs = ((np.mean(each), np.std(each, ddof=1), len(each)) for each in (lower, higher))
+    with np.errstate(divide="ignore", invalid="ignore"):  # a sample may have no scatter
+        test = ttest_ind_from_stats(*ours, *theirs, equal_var=False)
+    return bool(test.statistic < 0 and test.pvalue < _CHANCE)
 
 
 def _choose_target(contenders: Sequence[Contender], goal: Goal) -> float:

@@ -23,10 +23,11 @@ from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.peers.transport.emulation import Network
 from lightning_decgan.utils.errors import UsageError, as_usage_error
 from lightning_decgan.utils.files import import_from_here, write_json_atomically
+from lightning_decgan.utils.locks import lock
 
 log = logging.getLogger(__name__)
 
-_NO_MATTER = re.compile(r"lr$|lr_scheduler|seed$|partition|alpha$|devices|_dir$|val_")  # for the time of a step
+_NO_MATTER = re.compile(r"lr$|lr_scheduler|betas|seed$|partition|alpha$|devices|_dir$|val_")  # for a step's time
 
 
 def settle_network(config: DictConfig, is_sweep: bool) -> Network | None:
@@ -51,12 +52,28 @@ def settle_network(config: DictConfig, is_sweep: bool) -> Network | None:
         return network
     if not is_sweep:
         return replace(network, step_ms=_measure_apart(config))
-    sections = OmegaConf.to_container(OmegaConf.masked_copy(_resolved(config), ["model", "data", "trainer"]))
-    work = [leaf for leaf in leaves(sections) if not _NO_MATTER.search(leaf[0])]
-    file = Path(config.run_dir).parent / f".step-{hashlib.sha256(repr(work).encode()).hexdigest()[:12]}.json"
-    if not file.is_file():
-        write_json_atomically(file, {"step_ms": _measure_apart(config)})
+    file = Path(config.run_dir).parent / f".step-{work_of_step(_resolved(config))}.json"
+    file.parent.mkdir(parents=True, exist_ok=True)
+    with lock(file.with_suffix(".lock"), lambda: log.info("another job is timing the same steps ...")):
+        if not file.is_file():
+            write_json_atomically(file, {"step_ms": _measure_apart(config)})
     return replace(network, **json.loads(file.read_text()))
+
+
+def work_of_step(config: DictConfig) -> str:
+    """Return a key that is equal for jobs whose steps do the same work.
+
+    A rate or a weight changes the numbers and not the work, unless it is zero.
+
+    Example:
+        >>> keys = [work_of_step(OmegaConf.create({"model": {"decay": decay}})) for decay in (0.9, 0.99, 0.0)]
+        >>> keys[0] == keys[1] != keys[2]
+        True
+    """
+    sections = OmegaConf.to_container(OmegaConf.masked_copy(config, ["model", "data", "trainer"]))
+    options = [(key, value) for key, value in leaves(sections) if not _NO_MATTER.search(key)]
+    work = [(key, bool(value) if isinstance(value, float) else value) for key, value in options]
+    return hashlib.sha256(repr(work).encode()).hexdigest()[:12]
 
 
 def _resolved(config: DictConfig) -> DictConfig:

@@ -58,7 +58,8 @@ class Setting:
         runs = self.finished or _one_for_each_seed(self.runs)
         method = (runs[0].typed or {}).get("strategy") or runs[0].summary["strategy"]
         features = runs[0].summary["features"] or ""
-        return Contender(self.name, method, runs[0].network, [run.validations for run in runs], features)
+        step_ms = (runs[0].summary["network"] or {}).get("step_ms")
+        return Contender(self.name, method, runs[0].network, [run.validations for run in runs], features, step_ms)
 
 
 def _one_for_each_seed(runs: Iterable[Run]) -> list[Run]:
