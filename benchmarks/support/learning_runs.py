@@ -74,7 +74,8 @@ def _train(task: Task, case: Result, cifar: Path) -> list[str]:
 def _compare(task: Task, case: Result) -> list[str]:
     flags = (
         f"compare --methods {case['method']} --workers {max(case['workers'], 2)} --mbit {_mbit(task, case)}"
-        f" --latency-ms {task.latency_ms} --step-ms {task.step_ms} --steps {case['steps']} --score {task.score} -o run"
+        f" --latency-ms {task.latency_ms} --step-ms {task.step_ms} --steps {case['steps']} --score {task.score}"
+        " --mode min -o run"
     )
     arguments = f"--rate {case['rate']} --steps {case['steps']} --seed {case['seed']} {task.options} {case['options']}"
     return [*flags.split(), str(_SUPPORT / task.script), *arguments.split()]

@@ -2,9 +2,8 @@
 
 A patch is the last resort, for where a library has no hook. `tests/versions/test_patches.py` fails when the code of
 one of these targets changes, so that somebody reads it again. This module imports no library itself.
-Python's code is not compared: `strategy/signals/requeue.py` wraps `Process.start`, `decgan train` turns off a
-check of argparse, and `cli/comparing/protection.py` wraps `open`. Nor is that of Hydra 1.4, whose partials
-`hydra_api.py` lets `decgan train` send to its workers.
+Python's code is not compared: `strategy/signals/requeue.py` wraps `Process.start`, and `decgan train` turns off a
+check of argparse. Nor is that of Hydra 1.4, whose partials `hydra_api.py` lets `decgan train` send to its workers.
 """
 
 from __future__ import annotations
@@ -95,7 +94,7 @@ PATCHES = {
     "torch.distributed.distributed_c10d:ProcessGroup": "is a subclass that counts bytes, while DDP's group is made",
     "lightning.pytorch:Trainer.__init__": "gives a script the strategy and the workers that are compared",
     "lightning.pytorch:Trainer.fit": "ends the script when it has trained",
-    "torch:save": "leaves the user's files as they are, also in the process that tries an optimizer",
+    "torch:save": "writes nothing in the process that tries an optimizer (gossip/optimizers/isolation.py)",
     # ---- only during a sweep, by compat/hydra_api.py ----
     "hydra._internal.core_plugins.basic_sweeper:BasicSweeper.get_job_batch": "passes `~key` on as it was typed",
     # ---- only during a search with Optuna, by gan_trainer/search.py ----

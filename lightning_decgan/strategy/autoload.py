@@ -9,7 +9,7 @@ In a worker of `decgan run`, the same import hook does two more things. It passe
 Fabric through `takeover.py`, and it gives Hydra the time at which `decgan run` began, so that all workers choose the
 same output folder. There `install` also prepares torch for scripts without Lightning (`torchrun/hooks.py`).
 
-In a script that `decgan compare` runs, it hands over to `cli/comparing/takeover.py`.
+In a script that `decgan compare` runs, it hands over to `watching.py` and `takeover.py` of `cli/comparing/`.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ def install() -> None:
         sys.meta_path.insert(0, _Finder())
     if "DECGAN_BEGAN" in os.environ and "torch.optim" in sys.modules:
         import_module(_DDP_HOOKS).install()
-    if "DECGAN_COMPARE" in os.environ and "torch.serialization" in sys.modules:
-        import_module(_COMPARING).protect_files()
+    if "DECGAN_COMPARE" in os.environ and "torch.optim" in sys.modules:
+        import_module("lightning_decgan.cli.comparing.watching").watch()
 
 
 def _patch_for(name: str) -> Callable[[ModuleType], None] | None:

@@ -2,15 +2,15 @@
 
 import csv
 import json
-import os
-import time
 
 import pytest
 
+from lightning_decgan.cli.comparing.goals import Wish, check_early, choose_goals
+from lightning_decgan.utils.errors import UsageError
 from tests.cli.reports import Page
 
 SCRIPT = """
-import os, pathlib, sys
+import logging, os, pathlib, warnings
 import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -18,6 +18,10 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.loggers import CSVLogger
 
 class Model(BoringModel):
+    def on_train_start(self):
+        warnings.warn(f"a warning of rank {torch.distributed.get_rank()}")
+        logging.getLogger("mine").warning("a warning in the %s", "log")
+
     def training_step(self, batch, index):
         self.log("train_loss", loss := self.step(batch))
         return loss
@@ -32,8 +36,7 @@ class Model(BoringModel):
             assert "layer.weight" in torch.load("best.pt")
             with open("notes.txt", "a") as file:
                 print("validated", file=file)
-            if "remove" in sys.argv:
-                os.remove("old/last.ckpt")
+            pathlib.Path("old/last.ckpt").unlink(missing_ok=True)
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.01)
@@ -57,7 +60,6 @@ def project(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     for name in OWN_FILES:
         (tmp_path / name).write_text("mine")
-        os.utime(tmp_path / name, (time.time() - 60,) * 2)
     return tmp_path
 
 
@@ -72,9 +74,13 @@ def test_a_script_runs_three_ways_and_its_files_stay_as_they_are(decgan, project
     assert ended.code == 0, ended.err
     assert_untouched(project)
     assert "the score is val_loss, and lower is better" in ended.err
+    for run in "single", "ddp", "gossip":
+        assert ended.err.count(f"{run}: warning: a warning of rank 0\n") == 1
+        assert ended.err.count(f"{run}: warning: a warning in the log\n") == 1
+    assert "gossip: warning: a warning of rank 1\n" in ended.err
     verdict = ended.out.splitlines()[0]
     assert " reached val_loss = " in verdict
-    assert verdict.endswith("(emulated: 20 Mbit/s, latency 25 ms).")
+    assert "(emulated: 20 Mbit/s, latency 25 ms)." in verdict
     assert Page(project / "out" / "report.html").text.partition("train.py ")[2].startswith(verdict)
     with (project / "out" / "results.csv").open(newline="") as file:
         rows = [*csv.DictReader(file)]
@@ -89,11 +95,45 @@ def test_a_script_runs_three_ways_and_its_files_stay_as_they_are(decgan, project
     assert json.loads((project / "out" / "gossip" / "summary.json").read_text())["workers"] == 2
 
 
-def test_a_script_that_would_remove_a_file_of_the_users_is_stopped(decgan, project):
-    ended = decgan("compare", "--steps", "10", "-o", "out", "train.py", "remove", cwd=project)
-    assert ended.code == 1
-    assert f"the script would change or remove {project / 'old' / 'last.ckpt'}" in ended.err
-    assert_untouched(project)
+def test_a_script_without_a_trainer_is_refused_in_its_first_steps(refused, project):
+    (project / "loop.py").write_text(
+        "import torch\n"
+        "optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1)\n"
+        "for step in range(1000):\n"
+        "    optimizer.step()\n"
+        "    print('step', step, flush=True)\n"
+    )
+    assert "it trains without a Lightning Trainer" in refused("compare", "-o", "out", "loop.py")
+    assert (project / "out/single/output.log").read_text().count("step ") < 10
+
+
+def summary_with(name, modes=(), monitors=()):
+    rising = [{"values": {name: value, "other": value}} for value in (1.0, 2.0)]
+    return {"validations": rising, "monitors": monitors, "modes": {name: modes}}
+
+
+@pytest.mark.parametrize(
+    ("name", "modes", "users", "is_maximized"),
+    [
+        ("val_loss", [], None, False),
+        ("Loss/val/dataloader_idx_1", [], None, False),
+        ("val_loss", ["max"], None, True),
+        ("error", ["min", "min"], None, False),
+        ("error", ["max"], "min", False),
+        ("reward", [], "max", True),
+    ],
+)
+def test_the_script_or_the_user_says_which_way_is_better(name, modes, users, is_maximized):
+    (goal,) = choose_goals(Wish(None, users, None), summary_with(name, modes))
+    assert (goal.name, goal.is_maximized) == (name, is_maximized)
+
+
+@pytest.mark.parametrize(("name", "modes"), [("error", []), ("neg_loss", []), ("accuracy", ["min", "max"])])
+def test_otherwise_the_command_asks_as_soon_as_the_score_is_logged(name, modes):
+    wish = Wish(None, None, None)
+    check_early(wish, summary_with(name, modes, monitors=["logged later"]))
+    with pytest.raises(UsageError, match=f"a lower or a higher {name} is better: add --mode"):
+        check_early(wish, summary_with(name, modes))
 
 
 @pytest.mark.parametrize(

@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import math
 import statistics
-import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, NoReturn, override
+from typing import Any, override
 
 from lightning_decgan.callbacks.batches import StopAfterBatches, find_callback, training_batches
 from lightning_decgan.callbacks.emulated_clock import EmulatedClock
@@ -51,7 +50,7 @@ class Recorder(RunSummary):
         has_finished: whether `fit` has trained to its end. A Tuner's search does not count.
     """
 
-    own_attributes = (*RunSummary.own_attributes, "_of_steps", "_every")
+    own_attributes = (*RunSummary.own_attributes, "_of_steps", "_every", "_modes_of_metrics")
 
     def __init__(self, job: Job) -> None:
         super().__init__(job.summary_file)
@@ -59,12 +58,13 @@ class Recorder(RunSummary):
         self.has_finished = False
         self._every = max(job.steps // _POINTS, 1)
         self._of_steps = defaultdict[str, list[float]](list)
+        self._modes_of_metrics: dict[str, str] = {}
 
     @override
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         super().on_train_start(trainer, pl_module)
         if training_batches(trainer):
-            self._refuse(f"it resumes a checkpoint at step {training_batches(trainer)}: let it begin anew")
+            self._job.refuse(f"it resumes a checkpoint at step {training_batches(trainer)}: let it begin anew")
         epoch_steps = trainer.num_training_batches
         epochs = trainer.max_epochs if trainer.max_epochs and trainer.max_epochs > 0 else math.inf
         steps = min(self._job.steps, epochs * epoch_steps)
@@ -91,6 +91,7 @@ class Recorder(RunSummary):
 
     @override
     def logged_values(self, trainer: Trainer) -> dict[str, float]:
+        self._note_modes_of_metrics(trainer)
         means = {name: statistics.fmean(values) for name, values in self._of_steps.items() if values}
         for values in self._of_steps.values():
             values.clear()
@@ -102,11 +103,28 @@ class Recorder(RunSummary):
         super().on_fit_end(trainer, pl_module)
         self.has_finished = True
         if trainer.is_global_zero:
-            watchers = [*trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks]
-            monitors = {each.monitor: each.mode for each in watchers if getattr(each, "monitor", None)}  # type: ignore[attr-defined]
-            facts = {"step_ms": find_callback(trainer, StepTimer).step_ms, "monitors": monitors}
-            write_json_atomically(self.path, json.loads(self.path.read_text()) | facts)
+            step_ms = find_callback(trainer, StepTimer).step_ms
+            write_json_atomically(self.path, json.loads(self.path.read_text()) | {"step_ms": step_ms})
 
-    def _refuse(self, reason: str) -> NoReturn:
-        self._job.refusal_file.write_text(reason, encoding="utf-8")
-        sys.exit(2)
+    @override
+    def summary(self, trainer: Trainer) -> dict[str, Any]:
+        """Add the values that callbacks monitor, and all that the script says about which way a value is better."""
+        watchers: list[Any] = [*trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks]
+        monitors = [(each.monitor, each.mode) for each in watchers if getattr(each, "monitor", None)]
+        plateaus = [each for each in trainer.lr_scheduler_configs if each.reduce_on_plateau and each.monitor]
+        of_schedulers = [(each.monitor, getattr(each.scheduler, "mode", None)) for each in plateaus]
+        modes = defaultdict[str, list[str]](list)
+        for name, mode in (*monitors, *of_schedulers, *self._modes_of_metrics.items()):
+            if mode is not None:
+                modes[name].append(mode)
+        return super().summary(trainer) | {"monitors": [name for name, _ in monitors], "modes": modes}
+
+    def _note_modes_of_metrics(self, trainer: Trainer) -> None:
+        """Note `higher_is_better` of the torchmetrics that the script logs."""
+        loop = trainer.fit_loop.epoch_loop
+        for results in (loop._results, loop.val_loop._results):
+            for result in results.values():
+                is_maximized = getattr(result.value, "higher_is_better", None)
+                if is_maximized is not None:
+                    names = *results._forked_name(result, on_step=True), *results._forked_name(result, on_step=False)
+                    self._modes_of_metrics |= dict.fromkeys(names, "max" if is_maximized else "min")

@@ -12,26 +12,21 @@ from typing import Any
 
 import torch
 
-from lightning_decgan.cli.comparing.job import Job
-from lightning_decgan.cli.comparing.protection import Protection
+from lightning_decgan.cli.comparing.job import ALONE, Job
+from lightning_decgan.cli.comparing.watching import note_trainer, watch
 from lightning_decgan.compat.patches import patch
-
-
-@cache
-def protect_files() -> Protection:
-    """Protect the user's files from now on."""
-    return Protection(Job.read())
 
 
 @cache
 def take_over(module: ModuleType) -> None:
     """Change the class `Trainer` in this module of Lightning."""
-    protect_files()  # torch's import has tried that, but ignores errors
+    watch()  # torch's import has tried that, but ignores errors
     construct, fit, save = module.Trainer.__init__, module.Trainer.fit, module.Trainer.save_checkpoint
     job = Job.read()
 
     @wraps(construct)
     def construct_for_job(*args: Any, **kwargs: Any) -> None:
+        note_trainer()
         call = inspect.signature(construct).bind(*args, **kwargs)
         call.apply_defaults()
         _change_arguments(call.arguments, job)
@@ -45,7 +40,8 @@ def take_over(module: ModuleType) -> None:
 
     @wraps(save)
     def save_in_folder(trainer: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
-        is_inside = Path(filepath).is_relative_to(job.folder)
+        # The copy in which the script runs is inside too.
+        is_inside = "://" not in str(filepath) and Path(filepath).resolve().is_relative_to(job.folder)
         save(trainer, filepath if is_inside else Path(job.folder, "checkpoints", Path(filepath).name), *args, **kwargs)
 
     patch(module.Trainer, __init__=construct_for_job, fit=fit_and_exit, save_checkpoint=save_in_folder)
@@ -88,13 +84,13 @@ def _make_strategy(job: Job, scripts_strategy: Any, workers_per_device: int) -> 
     """Make the job's preset. A gossip strategy of the script's own keeps its settings."""
     from omegaconf import OmegaConf
 
-    from lightning_decgan.cli.comparing.job import ALONE
+    from lightning_decgan.baselines.ddp import DDP, Unwrapped
     from lightning_decgan.cli.conf_folder import preset
     from lightning_decgan.compat.hydra_api import instantiate
     from lightning_decgan.strategy import DecentralizedGossipStrategy
 
-    if job.method == ALONE:
-        return "auto"
+    if job.method == ALONE:  # it has a process group, as the script may need one
+        return Unwrapped() if scripts_strategy == "auto" else DDP(find_unused_parameters=True)
     if job.method == "gossip" and isinstance(scripts_strategy, DecentralizedGossipStrategy):
         scripts_strategy.workers_per_device = workers_per_device
         scripts_strategy._start_method = "popen"
