@@ -33,14 +33,18 @@ class Ends:
     Args:
         topic: the key under which each worker publishes its progress in its status.
         peers: the connections to the other workers.
-        clock: this worker's `Clock`. Its batch records (the counters after each batch) are sent once any worker has
-            reached its end, so that workers without data can follow the others.
+        clock: this worker's `Clock`, which holds the batch records (the counters after each batch).
+        sends_records: whether a worker that has reached its end needs those records, to follow the others. If the
+            clock has kept them back, they are sent then.
 
     Attributes:
         is_near: whether some worker has reached its end in the epoch of the last call of `note`.
     """
 
-    def __init__(self, topic: Literal["fetched", "begun"], peers: Peers, clock: Clock) -> None:
+    def __init__(
+        self, topic: Literal["fetched", "begun"], peers: Peers, clock: Clock, sends_records: bool = False
+    ) -> None:
+        self._sends_records = sends_records
         self._topic, self._mesh, self._clock = topic, peers.mesh, clock
         self._own = _Progress()
         self.is_near = False
@@ -117,8 +121,7 @@ class Ends:
             theirs = _Progress(*row.status.get(self._topic, []))
             if theirs.epoch_id == self._own.epoch_id and theirs.is_last:
                 self.is_near = True
-                if not self._clock.is_shared:
-                    self._clock.is_shared = True
+                if self._sends_records and not self._clock.is_shared:
                     self._clock.flush(after=(theirs.epoch, theirs.batch))
                 self._publish()
                 return

@@ -50,6 +50,10 @@ class StepCounts:
         self.asked_in = math.inf
         self._mesh.on(_QUESTION, self._hear)
 
+    def take_over(self, asked_in: float) -> None:
+        """Adopt another worker's `asked_in`, when this one joins the run."""
+        self.asked_in = asked_in
+
     def count_missing(self, position: Position, steps: int, others: Callable[[], Iterable[int]]) -> int:
         """Record a batch's optimizer steps, and return how many more the `others`, who train it too, have taken."""
         is_short = steps < max([1, *(count for _, count in self._history)])

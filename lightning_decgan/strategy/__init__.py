@@ -6,7 +6,7 @@
     replaced_methods.py  hands methods of Lightning's loops to the strategy
     added_hooks.py       adds the hooks and proxies that Lightning lacks
     internals.py         reads and sets the private state of Lightning's loops
-    loop/                the training loop, with rounds or without
+    loop/                the training loop
     introspection/       observes the state that the user's code keeps
     data/, evaluation/   each worker's share of the samples; which model is validated
     checkpoints/         the format, and saving, sending and loading

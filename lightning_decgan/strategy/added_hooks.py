@@ -80,17 +80,16 @@ def allow_apples_gpu() -> None:
     patch(module._AcceleratorConnector, _check_config_and_set_final_flags=check)
 
 
-class Batches(Proxy):
-    """A proxy for Lightning's data fetcher during one batch, which gets the batch from `fetch`."""
+class OneBatch(Proxy):
+    """A proxy for Lightning's data fetcher that calls `on_taken`, and takes its only batch out of `fetched`."""
 
-    def __init__(self, fetcher: Any, fetch: Callable[[], tuple[Any, bool]]) -> None:
+    def __init__(self, fetcher: Any, fetched: list[Any], is_last: bool, on_taken: Callable[[], None]) -> None:
         super().__init__(fetcher)
-        self._fetch = fetch
-        self._is_last = False
+        self._fetched, self._is_last, self._on_taken = fetched, is_last, on_taken
 
     def __next__(self) -> Any:
-        fetched, self._is_last = self._fetch()
-        return fetched
+        self._on_taken()
+        return self._fetched.pop()
 
     @property
     def done(self) -> bool:

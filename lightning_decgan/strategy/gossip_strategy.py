@@ -61,9 +61,7 @@ from lightning_decgan.strategy.introspection.access_tracking import AccessTracke
 from lightning_decgan.strategy.introspection.attributes import Attributes, Reading, differences
 from lightning_decgan.strategy.like_ddp import Unwrapped
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
-from lightning_decgan.strategy.loop.asynchronous import AsynchronousSteps
-from lightning_decgan.strategy.loop.rounds import RoundSteps
-from lightning_decgan.strategy.loop.steps import Steps
+from lightning_decgan.strategy.loop.loop import Loop
 from lightning_decgan.strategy.outputs.gossip_stats import Monitoring
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
@@ -290,7 +288,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.checkpoints = Checkpoints(run, self.files, self.evaluations)
         self.scored_sites = ScoredSites(run, self.evaluations, self.checkpoints.catalog)
         run.on_members = self.files.update_members
-        self.steps: Steps | None = None  # the training loop of the current `fit`
+        self.steps: Loop | None = None  # the training loop of the current `fit`
         self._adapter: TrainerAdapter | None = None
         self._before_resume: Reading | None = None  # the attributes before a checkpoint is loaded into them
         self._planned_workers = 0  # until a Trainer has this strategy
@@ -483,12 +481,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         adapter = TrainerAdapter(run, self.files, self.evaluate, resumed)
         engine = Engine(adapter, self.peers, self.settings, interrupt=run.check_signal)
         run.engine = engine
-        steps_class: type[RoundSteps | AsynchronousSteps] = AsynchronousSteps
-        if self.settings.mode.has_rounds:
-            steps_class = RoundSteps
         run.stage = Stage.SETUP
         self._adapter = adapter
-        self.steps = steps_class(run, engine, adapter, self.logs, self.evaluations, self.checkpoints)
+        self.steps = Loop(run, engine, adapter, self.logs, self.evaluations, self.checkpoints)
         self.trainer.callbacks.insert(0, added_hooks.FirstHooks())
 
     @override
@@ -570,7 +565,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             else:
                 engine.move_to(trainer.fit_loop.total_batch_idx + 1)
 
-    def _begin_or_join(self, engine: Engine, steps: Steps, is_resumed: bool) -> None:
+    def _begin_or_join(self, engine: Engine, steps: Loop, is_resumed: bool) -> None:
         """Begin the run with the other workers, or join it if it has begun."""
         assert self._adapter is not None
         self._adapter.begin_training()  # A join loads the state that this begins to watch.

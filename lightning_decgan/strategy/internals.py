@@ -193,6 +193,20 @@ def is_resumed_epoch_over(trainer: Trainer) -> bool:
     return is_past_end and not hasattr(loop, "restarted_on_train_batch_end")
 
 
+def resumes_validation(trainer: Any) -> bool:
+    """Whether the epoch loop's next `advance` trains nothing, as a validation follows the resumed checkpoint's batch.
+
+    If not, `advance` trains a batch even if the validation interval changes before that.
+    """
+    loop = trainer.fit_loop.epoch_loop
+    if loop.restarting and not is_validation_due(trainer):
+        loop.restarting = False
+    if not loop.restarting:
+        return False
+    # Since 2.5, Lightning may instead count that validation as done.
+    return getattr(loop, "restarted_on_last", True) or loop.val_loop.restarted_mid_evaluation
+
+
 def call_hook(trainer: Trainer, name: str) -> None:
     """Call a hook without arguments on the callbacks and the module, as the loops do."""
     call = sys.modules[f"{PACKAGE}.trainer.call"]
@@ -236,6 +250,11 @@ def fetch_anew(trainer: Trainer, is_endless: bool) -> None:
     iter(fetcher(trainer))
     if is_endless and not takes_batches_itself(trainer):
         fetcher(trainer).length = sys.maxsize
+
+
+def uncount_fetched(trainer: Trainer, batches: int) -> None:
+    """Take batches off the count by which the fetcher finds the end of the loaders."""
+    fetcher(trainer).fetched -= batches
 
 
 def validation_loop(trainer: Trainer) -> Any:

@@ -17,7 +17,7 @@ from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.internals import stop_and_save_callbacks
-from lightning_decgan.strategy.loop.steps import Steps
+from lightning_decgan.strategy.loop.loop import Loop
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 
 
@@ -27,7 +27,7 @@ class Parts(Protocol):
     run: Run
     checkpoints: Checkpoints
     logs: Logs
-    steps: Steps | None
+    steps: Loop | None
 
 
 Route = Callable[[Parts, Any], Callable[..., Any] | None]

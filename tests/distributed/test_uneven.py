@@ -25,13 +25,13 @@ class Uneven(Line):
         self.kind, self.stop = kind, stop
 
     def train_dataloader(self):
-        if self.kind == "stream":
+        if self.kind.startswith("stream"):
             return DataLoader(Stream([4 * batches for batches in BATCHES]), 4)
         return DataLoader(Subset(data(), range(4 * (BATCHES[dist.get_rank()] or 5))), 4)
 
     def training_step(self, batch, batch_idx):
         self.trainer.should_stop |= self.stop == (self.global_rank, self.global_step)
-        if self.kind == "collective":
+        if self.kind.endswith("collective"):
             self.all_gather(batch[2])
         return super().training_step(batch, batch_idx)
 
@@ -65,7 +65,9 @@ def found(folder):
         cases[f"{kind} within"] = (fit, folder / "rest", kind, {"max_epochs": 2, "val_check_interval": 5})
         cases[f"{kind} stop"] = (fit, folder / "rest", kind, {"max_epochs": 20}, (1, 21))
     soon = {"timeout": timedelta(seconds=3)}
-    return run_cases(3, cases | {"collective": (fit, folder / "rest", "collective", {"max_epochs": 1}, None, soon)})
+    for kind in ("collective", "stream with collective"):  # the error comes last, as it ends the run
+        cases[kind] = (fit, folder / "rest", kind, {"max_epochs": 1}, None, soon)
+    return run_cases(3, cases)
 
 
 def assert_one_end(workers):
@@ -78,7 +80,7 @@ def test_an_epoch_lasts_until_the_longest_data_has_ended(found, folder, kind, or
     workers = found[f"{kind} {order}"]
     assert_one_end(workers)
     assert (workers[0][0], workers[0][3][:2]) == (30, [12, 24])
-    assert [step for *_, step, _ in workers[0][2]] == [*range(7), *range(12, 19), *range(24, 30)]
+    assert [step for *_, step, _ in workers[0][2]] == [*range(30)]
     assert [rate for *_, rate in workers[0][2]] == pytest.approx([0.05 * 0.99**step for *_, step, _ in workers[0][2]])
     for step in (10, 20, 30):
         assert torch.load(folder / kind / order / f"step={step}.ckpt")["global_step"] == step
@@ -96,5 +98,10 @@ def test_a_stop_on_one_worker_ends_all(found, kind):
     assert 22 <= found[f"{kind} stop"][0][0] <= 26
 
 
-def test_a_collective_in_a_batch_that_one_worker_lacks_is_an_error(found):
-    assert all("worker 2 has no more data in this epoch" in text for text in found["collective"])
+def test_a_worker_that_repeats_its_shard_takes_part_in_the_collectives_of_each_batch(found):
+    assert_one_end(found["collective"])
+    assert found["collective"][0][0] == 12
+
+
+def test_a_collective_in_a_batch_is_an_error_if_one_stream_is_empty(found):
+    assert all("worker 2 has no more data in this epoch" in text for text in found["stream with collective"])

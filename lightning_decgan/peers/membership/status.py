@@ -94,8 +94,6 @@ class Status(TypedDict, total=False):
     begun: Sequence[Any]
     #: The session, and the plan of an epoch whose share it will finish in time (`strategy/loop/promises.py`).
     promise: Sequence[int]
-    #: The session and the epoch in which it has run out of data, at equal pace.
-    idle: Sequence[int]
 
     # ---- its group: gossip/workers/grouping.py, peers/group.py ----
     #: The session, and the fields of the `GroupOffer` by which the workers of a machine choose their groups.

@@ -36,7 +36,6 @@ class DataOrder:
 
     Attributes:
         goes_on: whether the next epoch continues each loader where the last epoch left it.
-        is_sharded: whether the samplers themselves leave out the samples that a resumed epoch has already trained on.
     """
 
     def __init__(self, seen: Callable[[], int]) -> None:
@@ -47,7 +46,9 @@ class DataOrder:
         self._scripts_states: dict[str, Any] | None = None
         self._set_aside: dict[str, Any] | None = None
         self._unfinished: dict[int, Iterator[Any]] = {}  # unfinished iterators, by the id of their loader
-        self.goes_on = self.is_sharded = False
+        self.goes_on = False
+        self._is_sharded = False
+        self._repeats_after = 0
         self._has_restored = False
 
     def follow(self, loader: DataLoader, on_length: Callable[[], object] = bool) -> None:
@@ -77,14 +78,33 @@ class DataOrder:
         self._loaders.clear()
         self._unfinished.clear()
 
+    @property
+    def repeats_after(self) -> int:
+        """After how many batches of this epoch the loader has last begun again; 0 if this is its first pass."""
+        return self._repeats_after if self._seen() else 0
+
+    def begin_again(self) -> None:
+        """Record that the loaders have ended within the epoch, and are about to repeat their data."""
+        self.goes_on = False
+        self._repeats_after = self._seen() if len(self._loaders) == 1 else 0
+
+    def end_epoch(self, goes_on: bool) -> None:
+        """Record that an epoch has ended, and whether the next one continues the loaders' iteration."""
+        self.goes_on, self._repeats_after = goes_on, 0
+
+    def note_shares(self) -> None:
+        """Record that the samplers themselves leave out the samples that a resumed epoch has already trained on."""
+        self._is_sharded = True
+
     def state_dict(self, now: dict[str, Any] | None = None) -> dict[str, Any]:
         """Return what a resumed run needs. `now` holds the random states to continue with; by default the current."""
         now = (now or get_random_state()) | self._generators()
-        return {"now": now, "epoch_start": self._epoch_start}
+        return {"now": now, "epoch_start": self._epoch_start, "repeats_after": self.repeats_after}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a `state_dict`. The position in the data is restored when the first batch is fetched."""
         self._restored = state
+        self._repeats_after = state.get("repeats_after", 0)
 
     def set_aside_for_hooks(self) -> None:
         """Give the hooks at the start of the training the script's random states, if a checkpoint's are restored.
@@ -114,10 +134,11 @@ class DataOrder:
         # This is a generator, so that nothing runs before Lightning asks for the first batch. Lightning restores its
         # counters, and the position of a stateful loader, only after it has called iter().
         restored, self._restored = self._restored, None
+        self._repeats_after = self.repeats_after
         skip = 0
         if restored is not None:
             if len(self._loaders) == 1 and not isinstance(loader, _Stateful) and restored["epoch_start"] is not None:
-                skip = 0 if self.is_sharded else self._seen()
+                skip = 0 if self._is_sharded else self._seen() - self._repeats_after
             if not self._has_restored:
                 self._scripts_states = get_random_state()
             if skip or not self._has_restored:  # otherwise keep the states, as hooks may have drawn from them

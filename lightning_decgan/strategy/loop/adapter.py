@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -25,6 +25,7 @@ from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_filter, site_paths
 from lightning_decgan.strategy.checkpoints.format import with_plain_settings
 from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.introspection import snapshots
 from lightning_decgan.strategy.introspection.attributes import Attributes
 from lightning_decgan.strategy.introspection.state_transfer import COPY_BYTES, StateLacking, StateTransfer
 from lightning_decgan.strategy.introspection.unregistered import UnregisteredNetworks
@@ -131,6 +132,17 @@ class TrainerAdapter:
         internals.set_counts(self._trainer, record.batch, record.is_last, record.counts)
         move_schedules(self.schedulers(), self.optimizers(), record)
         self._run.engine.move_to(record.steps)
+
+    def skip(self, records: Sequence[BatchRecord]) -> None:
+        """Move to the last of these records, and adopt the shared values that have changed in their batches."""
+        values: dict[str, Any] = {}
+        for record in records:
+            for path, value in snapshots.from_json(record.values).items():
+                values.pop(path, None)  # the order matters, as a dictionary and its entries may both be set
+                values[path] = value
+        if values:
+            self.attributes.assign(values)
+        self.move_to(records[-1])
 
     # ---- a copy for a newcomer ----
 

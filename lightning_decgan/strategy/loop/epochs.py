@@ -1,9 +1,10 @@
-"""Plans the length of each epoch, and who trains on which samples, when workers have their own pace or come and go.
+"""Plans the length of each epoch, and who trains on which samples.
 
 An epoch has one of two lengths. Normally it is one pass through the data by all workers together, so its number of
 batches changes with the workers and their speeds. But if the user's code may depend on that number, the epoch has a
 fixed length: the `trainer.num_training_batches` that Lightning has reported. Workers of equal pace and batch size split
-the data as DDP does.
+the data as DDP does. A run in rounds must not depend on timing, so its epochs always have a fixed length, its workers
+meet only when they have new loaders, and their samplers are left alone until a shard has lost its worker.
 
 Workers change the plan only at a meeting: a collective in which each reports its remaining samples and its pace. To
 make exactly one pass, they meet when the epoch begins, when workers or paces have changed, and before the last step, to
@@ -51,6 +52,8 @@ class Plan:
         reason: why the epoch has a fixed length; empty if it is one pass through the data.
         is_exact: whether the workers meet so that each sample is trained on exactly once.
         has_sites: whether the plan is for several sites, each with its own data.
+        is_even: whether all workers are known to have equally many batches.
+        has_streams: whether the data set of some worker is iterable, or has no length.
         paces: the pace of each worker for which the plan was made.
         shares: each worker's samples; empty if the data is not divided by pace.
         first: how many batches of the epoch were done when the shares were assigned.
@@ -64,6 +67,8 @@ class Plan:
     reason: str = ""
     is_exact: bool = False
     has_sites: bool = False
+    is_even: bool = True
+    has_streams: bool = False
     paces: dict[int, float] = field(default_factory=dict)
     shares: dict[int, Share] = field(default_factory=dict)
     first: int = 0
@@ -94,6 +99,7 @@ class _Report(NamedTuple):
         lost: its estimate of the samples that lost workers have left over.
         site: the first worker of its site.
         drawn: how many samples it has drawn in this epoch.
+        has_stream: whether the data set of one of its loaders is iterable.
     """
 
     present: list[int]
@@ -109,6 +115,7 @@ class _Report(NamedTuple):
     lost: Share
     site: int
     drawn: int
+    has_stream: bool
 
 
 class Epochs:
@@ -116,7 +123,6 @@ class Epochs:
 
     Attributes:
         plan: the plan for the current epoch.
-        reason: why, by this worker's observations, epochs must have a fixed length; or "".
         batches_trained: how many batches this worker has trained in this epoch.
     """
 
@@ -125,12 +131,21 @@ class Epochs:
         self._trainer = run.trainer
         self._mesh, self._world = engine.peers.mesh, engine.peers.world
         self.plan = Plan()
-        self.reason = ""
+        self._in_rounds = run.settings.mode.has_rounds
+        self._reason = ""  # why, by this worker's observations, epochs must have a fixed length
         self.batches_trained = 0
         self._group, self._promises = engine.group, Promises(engine)
         self._has_rest = True  # whether a member of this worker's group has samples left
         self._saved_rest: Share | None = None  # the samples left in the epoch that a checkpoint resumes
         self._said_passes = 1.0  # the passes through the data per epoch that the user was last told of
+
+    def count_batch(self) -> None:
+        """Count a batch that this worker has trained."""
+        self.batches_trained += 1
+
+    def fix_length(self, reason: str) -> None:
+        """Give the epochs a fixed length from the next meeting on."""
+        self._reason = reason
 
     # ---- before each batch ----
 
@@ -142,7 +157,7 @@ class Epochs:
         plan = self.plan
         is_meeting_point = self._is_meeting_point(batches)
         may_meet = is_meeting_point and plan.met_after < batches
-        if plan.epoch != self._trainer.current_epoch:
+        if plan.epoch != self._trainer.current_epoch or self._loaders.are_new:
             self._begin_epoch(batches)
         elif plan.is_exact and plan.met_after < self._before_last_step <= batches:
             self._meet_before_last_step(batches)
@@ -256,6 +271,7 @@ class Epochs:
             lost=[span for worker in self.plan.shares.keys() - {*present} for span in self._guess_rest(worker)],
             site=self._run.sites.own.workers[0],
             drawn=self.batches_trained * loaders.batch_size,
+            has_stream=loaders.has_stream,
         )
         gathered = self._engine.peers.collectives.gather_values(_MEETING, report, group)
         # A member that has just been evicted has met nobody, and must still plan what its group does.
@@ -268,6 +284,8 @@ class Epochs:
     def _own_reason(self) -> str:
         """Return why, as far as this worker knows, the epoch must have a fixed length; or ""."""
         trainer, loaders = self._trainer, self._loaders
+        if self._in_rounds:
+            return "the workers gossip in rounds"
         if self._run.accesses.length_read_in:
             return f"the program has read it in {self._run.accesses.length_read_in}"
         if trainer.max_steps == -1 and any(config.interval == "step" for config in trainer.lr_scheduler_configs):
@@ -276,7 +294,7 @@ class Epochs:
             return "limit_train_batches sets it"
         if len(loaders.samplers) > 1 or internals.takes_batches_itself(trainer):
             return "a step takes batches from several loaders, or by itself"
-        return self.reason
+        return self._reason
 
     def _is_outdated(self) -> bool:
         """Whether the plan was made for other workers, or for other paces."""
@@ -299,20 +317,26 @@ class Epochs:
 
     def _begin_epoch(self, batches: int) -> None:
         """Start an epoch, with a new plan if the workers meet, and otherwise with the last epoch's."""
-        plan, trainer = self.plan, self._trainer
-        self._loaders.follow_ranks()
+        plan, trainer, loaders = self.plan, self._trainer, self._loaders
+        has_new_loaders = loaders.are_new or internals.loaded_in(trainer) == trainer.current_epoch
+        loaders.note_compared()
+        loaders.follow_ranks()
         self.batches_trained = 0
         reports = {}
         may_change = not plan.reason and math.isfinite(plan.length)
-        if plan.epoch < 0 or self._follows_changes or internals.loaded_in(trainer) == trainer.current_epoch:
+        if plan.epoch < 0 or self._follows_changes or has_new_loaders:
             reports = self._meet("all")
-        elif self._wants_meeting(lambda: may_change and (bool(plan.first) or self._is_outdated())):
+        elif not self._in_rounds and self._wants_meeting(
+            lambda: may_change and (bool(plan.first) or self._is_outdated())
+        ):
             reports = self._meet("any")
         plan.epoch, plan.met_after = trainer.current_epoch, batches
         if reports:
             self._plan_epoch(reports, batches)
-        internals.set_length(trainer, plan.length)
-        self._take_share(batches)
+        if not self._in_rounds or not plan.is_even:
+            internals.set_length(trainer, plan.length)
+        if not self._in_rounds or any(sampler.num_replicas > len(self._world.workers) for sampler in loaders.samplers):
+            self._take_share(batches)
 
     def _plan_epoch(self, reports: dict[int, _Report], batches: int) -> None:
         """Choose the epoch's length and, if it is one pass through the data, each worker's share."""
@@ -320,6 +344,11 @@ class Epochs:
         plan.reason = max(report.reason for report in reports.values())
         plan.length = max(report.length for report in reports.values())
         plan.paces = {worker: report.pace for worker, report in reports.items()}
+        has_no_length = math.isinf(plan.length)
+        plan.is_even = len(reports) == 1 or not (
+            has_no_length or len({report.length for report in reports.values()}) > 1
+        )
+        plan.has_streams = has_no_length or any(report.has_stream for report in reports.values())
         plan.shares = {}
         plan.is_exact = plan.has_sites = False
         plan.first = 0
@@ -516,6 +545,7 @@ class Epochs:
             return
         self.plan = Plan(**description["plan"])
         self.batches_trained = 0
+        self._loaders.note_compared()
         internals.set_length(self._trainer, self.plan.length)
         self._trainer.val_check_batch = description["validates_every"]
         if self.plan.epoch == self._trainer.current_epoch:
@@ -530,9 +560,16 @@ class Epochs:
         rest_of_others = (span for worker in plan.shares.keys() - {this_worker} for span in self._guess_rest(worker))
         return {"epoch": plan.epoch, "length": plan.length, "rest": [*self._loaders.rest, *rest_of_others]}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resume the epoch from a `state_dict`. Call this before Lightning checks whether that epoch is over."""
-        if state["epoch"] == self._trainer.current_epoch and self._loaders.samplers:
+    def resume(self, state: dict[str, Any] | None) -> None:
+        """Give a resumed epoch its length, and its samples from a `state_dict`. All workers must call this.
+
+        Call it before Lightning checks whether that epoch is over, or a worker with a short shard would end it alone.
+        """
+        if internals.batches_done(self._trainer):
+            longest = max(self._run.gather_values(self._loaders.length, "a comparison of epochs"))
+            if longest != self._loaders.length:
+                internals.set_length(self._trainer, longest)
+        if state and state["epoch"] == self._trainer.current_epoch and self._loaders.samplers and not self._in_rounds:
             internals.set_length(self._trainer, state["length"])
             if internals.batches_done(self._trainer) < state["length"]:
                 self._saved_rest = state["rest"]

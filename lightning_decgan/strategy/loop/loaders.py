@@ -1,7 +1,7 @@
-"""Manages one worker's training loaders when workers may come and go, or skip steps.
+"""Manages one worker's training loaders.
 
-If a `DistributedSampler` splits the data, the worker is given a share of the samples (`epochs.py`). Loaders that the
-user's code splits by rank are recreated when the ranks change, and a worker that gets through only a part of such a
+If a `DistributedSampler` splits the data, the worker can be given a share of the samples (`epochs.py`). Loaders that
+the user's code splits by rank are recreated when the ranks change, and a worker that gets through only a part of such a
 loader continues from there in the next epoch. A worker that must train after its data has ended reuses samples.
 """
 
@@ -19,6 +19,7 @@ from torch.utils.data import IterableDataset
 
 from lightning_decgan.compat.lightning_api import MisconfigurationException, extract_batch_size
 from lightning_decgan.engine.core import Engine
+from lightning_decgan.gossip.seeding.generators import drawing_from
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import sharding
@@ -44,6 +45,9 @@ class Loaders:
         has_stream: whether the data set of a loader is iterable.
         samplers: the samplers of all loaders if every one can be given a share; otherwise empty.
         samples: the number of samples in the last batch.
+        are_new: whether the program has made the loaders since the workers last compared their lengths.
+        has_ended: whether the data has ended at least once in this epoch.
+        is_overstated: whether it has done so before the length that it states.
     """
 
     def __init__(self, run: Run, engine: Engine) -> None:
@@ -54,6 +58,9 @@ class Loaders:
         self.samples = 1.0
         self.drops_last = self.is_limited = self.has_stream = False
         self.samplers: list[Any] = []
+        self.are_new = self.has_ended = self.is_overstated = False
+        self._is_empty = False  # whether even a new iteration has had no batch in this epoch
+        self._has_shares = False
         self._fetcher = None
         self._made_for = self._rank_and_size()  # the rank and the world size for which the loaders were made
         self._share: Share = []  # the share of the first sampler
@@ -62,8 +69,9 @@ class Loaders:
 
     def close(self) -> None:
         """Restore the samplers' original behaviour."""
-        for sampler in self.samplers:
-            give_share(sampler, None)
+        if self._has_shares:
+            for sampler in self.samplers:
+                give_share(sampler, None)
 
     def follow(self) -> None:
         """Inspect the loaders if they are new. Call this before anything overwrites their length in the Trainer."""
@@ -71,6 +79,11 @@ class Loaders:
             if self._fetcher is not None:  # the first loaders were made earlier, for the ranks of that time
                 self._made_for = self._rank_and_size()
             self._inspect_loaders()
+            self.are_new = True
+
+    def note_compared(self) -> None:
+        """Record that the plan of the epoch holds for the present loaders."""
+        self.are_new = False
 
     def follow_ranks(self) -> None:
         """Recreate loaders that the user's code splits by rank, if the ranks have changed."""
@@ -83,8 +96,8 @@ class Loaders:
         """Give each sampler its share and restart the iteration. See `give_share` for `keeps_order`."""
         for sampler, share in zip(self.samplers, shares, strict=True):
             give_share(sampler, share, keeps_order)
-        self._share, self._taken = shares[0], 0
-        self._run.data_order.is_sharded = True
+        self._share, self._taken, self._has_shares = shares[0], 0, True
+        self._run.data_order.note_shares()
         internals.fetch_anew(self._trainer, is_endless=True)
 
     @property
@@ -95,38 +108,65 @@ class Loaders:
 
     # ---- batches ----
 
-    def fetch(self) -> tuple[Any, bool]:
-        """Return the next batch, and whether it is the loaders' last."""
-        self.follow_ranks()
-        fetcher = internals.fetcher(self._trainer)
-        if (fetched := next(fetcher, None)) is None:
-            self._begin_again()
-            fetched = next(fetcher)
+    def begin_epoch(self) -> None:
+        """Forget where the data has ended in the last epoch. A resumed epoch may be repeating it already."""
+        self.has_ended = self._run.data_order.repeats_after > 0
+        self.is_overstated = self._is_empty = False
+
+    def fetch(self) -> Any:
+        """Return what Lightning's fetcher gives for the next batch, or None if the data has ended."""
+        if not internals.takes_batches_itself(self._trainer):  # then the loaders' end is the epoch's, on all workers
+            self.follow_ranks()
+        fetcher, data_order = internals.fetcher(self._trainer), self._run.data_order
+        if not self._fetched:  # Lightning counts all batches of a resumed epoch as one pass
+            internals.uncount_fetched(self._trainer, data_order.repeats_after)
+        fetched = next(fetcher, None)
+        if fetched is None and not data_order.goes_on:
+            self.is_overstated |= fetcher.fetched < (fetcher.length or 0)
+        return self._count(fetched)
+
+    def fetch_from_start(self) -> Any:
+        """Begin the data again, and return what `fetch` does. A share begins at another sample on each worker."""
+        if self._is_empty:
+            return None
+        trainer, worker = self._trainer, self._run.worker
+        self._run.data_order.begin_again()
+        if self._has_shares:
+            for sampler in self.samplers:
+                size = len(sampler.dataset)
+                start = int(GOLDEN * size * (worker + 1)) + self._fetched * self.batch_size
+                share = sharding.in_turn(max(size, self.batch_size), start=start)
+                give_share(sampler, share, keeps_order=bool(sampler.kept_order))
+        # The other workers draw no new order here, and must go on drawing the same numbers as this one.
+        with drawing_from([torch.initial_seed(), worker, trainer.current_epoch, internals.batches_done(trainer)]):
+            internals.fetch_anew(trainer, is_endless=self._has_shares)
+            fetched = next(internals.fetcher(trainer), None)
+        self._is_empty = fetched is None
+        return self._count(fetched)
+
+    def _count(self, fetched: Any) -> Any:
+        self.has_ended |= internals.fetcher(self._trainer).done
+        if fetched is None:
+            return None
         self._fetched += 1
         self._taken += 1
         if isinstance(fetched, tuple):  # otherwise the user's code fetches the batches itself
             batch, *_ = fetched
             self.samples = self.batch_size or _count_samples(batch)
             self._compare_first_batches(batch)
-        return fetched, fetcher.done
+        return fetched
 
-    def end_epoch(self, trained: int) -> None:
-        """Let the next epoch continue the loaders' iteration, if `trained` batches have not exhausted them.
+    def end_epoch(self, trained: int, planned: float) -> None:
+        """Let the next epoch continue the loaders' iteration, if this worker could not get through them.
 
         This applies only to loaders that cannot be given a share.
+
+        Args:
+            trained: how many batches this worker has trained in the epoch.
+            planned: the length of the epoch.
         """
         has_rest = not self.samplers and not internals.fetcher(self._trainer).done and trained < self.length
-        self._run.data_order.goes_on = has_rest
-
-    def _begin_again(self) -> None:
-        """Restart the loaders after their data has ended. A sampler begins at another sample on each worker."""
-        self._run.data_order.goes_on = False
-        for sampler in self.samplers:
-            size = len(sampler.dataset)
-            start = int(GOLDEN * size * (self._engine.peers.mesh.worker + 1)) + self._fetched * self.batch_size
-            share = sharding.in_turn(max(size, self.batch_size), start=start)
-            give_share(sampler, share, keeps_order=bool(sampler.kept_order))
-        internals.fetch_anew(self._trainer, is_endless=bool(self.samplers))
+        self._run.data_order.end_epoch(goes_on=has_rest and (self._engine.policy.may_skip or planned < self.length))
 
     def check_late_start(self) -> None:
         """Refuse to join if the others' `setup` may have divided all data among them already."""
@@ -145,7 +185,7 @@ class Loaders:
         self._fetcher = internals.fetcher(trainer)
         self.length = trainer.fit_loop.max_batches
         self._fetched = 0
-        self._share = []
+        self._share, self._has_shares, self._is_empty = [], False, False
         self.batch_size = batch_size_of(loaders[0]) or 0
         self.has_stream = any(isinstance(getattr(each, "dataset", None), IterableDataset) for each in loaders)
         samplers = [*map(sampler_of, loaders)]
@@ -157,7 +197,7 @@ class Loaders:
     def _make_anew(self) -> None:
         """Recreate the loaders for the current ranks, keeping the epoch's length and its validation interval."""
         self._made_for = self._rank_and_size()
-        self._run.data_order.goes_on = False
+        self._run.data_order.end_epoch(goes_on=False)
         length, interval = self._trainer.fit_loop.max_batches, self._trainer.val_check_batch
         # With fewer batches than before, Lightning may refuse `val_check_interval`, but only after it has created the
         # loaders.
@@ -172,7 +212,9 @@ class Loaders:
     def _compare_first_batches(self, batch: Any) -> None:
         """Warn if another worker began with the same batch: then the data is not split, or is split by an old rank."""
         mesh = self._engine.peers.mesh
-        if self.samplers or self._fetched > _COMPARED_BATCHES or self._run.sites.is_private:
+        if self.samplers or self._fetched > _COMPARED_BATCHES or not self._engine.policy.pairs_by_moment:
+            return
+        if self._run.sites.is_private:
             return
         if self._fetched == 1:
             tensors = [leaf for leaf in tree_leaves(batch) if isinstance(leaf, torch.Tensor) and not leaf.is_sparse]

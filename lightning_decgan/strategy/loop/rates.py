@@ -25,11 +25,15 @@ class RunsRates:
         self._own: dict[Position, Sequence[float]] = {}
         self._heard: dict[Position, Sequence[float]] = {}
         self._followed: Sequence[float] = ()  # empty while the script's own rates are used
-        self.has_joined = False
+        self._has_joined = False
+
+    def note_join(self) -> None:
+        """Compare the rates from now on, because this worker has joined the run late."""
+        self._has_joined = True
 
     def after_batch(self, record: BatchRecord) -> BatchRecord:
         """Compare the rates after a batch that this worker has trained, and return its record with the run's."""
-        if self.has_joined:
+        if self._has_joined:
             self._compare(record)
         if self._followed:
             self.apply()
@@ -39,12 +43,13 @@ class RunsRates:
 
     def follow_leader(self) -> None:
         """Use the same rates as the leader of this worker's group. All members must call this before a batch."""
-        if self.has_joined:
+        if self._has_joined:
             self._followed = self._engine.group.ask("a comparison of learning rates", lambda: self._followed)
 
     def apply(self) -> None:
         """Overwrite the rates that the script has set, if they have been found to differ."""
-        set_rates(self._engine.optimizers.given, self._followed)
+        if self._followed:
+            set_rates(self._engine.optimizers.given, self._followed)
 
     def _compare(self, record: BatchRecord) -> None:
         mesh, view = self._mesh, self._mesh.view

@@ -184,6 +184,6 @@ class Skipping:
         trainer, last = self._trainer, self._last
         is_within_epoch = last.epoch == record.epoch and not record.is_last
         if not has_stepped and not trainer.lightning_module.automatic_optimization:
-            self._epochs.reason = "training_step adds up the gradients of several batches"
+            self._epochs.fix_length("training_step adds up the gradients of several batches")
         elif trainer.max_steps == -1 and is_within_epoch and last.rates != record.rates:
-            self._epochs.reason = "a learning rate changes within it"
+            self._epochs.fix_length("a learning rate changes within it")

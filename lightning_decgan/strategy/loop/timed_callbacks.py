@@ -23,11 +23,11 @@ class TimeLimits:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self.next_check = 0
         self.begin_timing()
 
-    def begin_timing(self) -> None:
+    def begin_timing(self, next_check: int = 0) -> None:
         """Start measuring the time per batch. Call this before this worker's first batch."""
+        self.next_check = next_check
         self._looked = self._trainer.fit_loop.total_batch_idx, time.perf_counter()  # batch and time of the last check
 
     def after_batch(self, callback: Any, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:

@@ -1,25 +1,22 @@
-"""The part of the training loop that all runs have in common.
+"""`Loop`: the training loop of a Trainer. `Loop.advance` tells a batch from top to bottom.
 
-`replaced_methods.py` hands four methods of Lightning's loop to `Steps`. Each runs at a moment: a tuple that names a
-point in the training. Collectives of different workers are paired if they are called at the same moment.
+`replaced_methods.py` hands four methods of Lightning's loop to it. Each runs at a moment: a tuple that names a point in
+the training. If workers can miss batches, their collectives are paired by these moments.
 
     begin_epoch   an epoch's start      moment (epoch, 0, 0)
-    advance       a batch               moment (epoch, batch, 0)
+    advance       a batch               moment (epoch, batch, 0), after a wait for it at (epoch, batch, -1)
     after_batch   perhaps a validation  moment (epoch, batch, 1)
     end_epoch     the hooks at its end  moment (epoch, LAST, 2)
-
-Two subclasses add the rest. In `rounds.py` all workers go through the same batches. In `asynchronous.py` they may come
-and go, and the collectives that divide the data among them run before a batch, at (epoch, batch, -1).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from contextlib import ExitStack, nullcontext
+from typing import Any, NoReturn
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.edit_notices import Notices
-from lightning_decgan.engine.epoch_ends import Ends
 from lightning_decgan.engine.step_counts import StepCounts
 from lightning_decgan.gossip.averaging.edits import Edits
 from lightning_decgan.launch.activity import Activity
@@ -29,20 +26,24 @@ from lightning_decgan.strategy import added_hooks, internals
 from lightning_decgan.strategy.checkpoints.own_model import OwnModel
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.evaluation.setup import Evaluations
+from lightning_decgan.strategy.evaluation.shares import Validations
 from lightning_decgan.strategy.fit_state import Run, Stage
 from lightning_decgan.strategy.introspection.hooks import has_hook, is_users_hook
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
+from lightning_decgan.strategy.loop.batches import Batches, NotTrained
+from lightning_decgan.strategy.loop.epochs import Epochs
+from lightning_decgan.strategy.loop.loaders import Loaders
+from lightning_decgan.strategy.loop.newcomers import Newcomers
+from lightning_decgan.strategy.loop.pace import Pace
+from lightning_decgan.strategy.loop.rates import RunsRates
+from lightning_decgan.strategy.loop.skipping import Skipping
 from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 from lightning_decgan.strategy.outputs.progress import TrainerDetails
 from lightning_decgan.utils.temporary import changed
 
 
-class NotTrained(Exception):
-    """Raised to leave Lightning's code for a batch that this worker has counted as done without training it."""
-
-
-class Steps:
+class Loop:
     """Runs the batches and epochs of one `fit`.
 
     Attributes:
@@ -60,22 +61,45 @@ class Steps:
         evaluations: Evaluations,
         checkpoints: Checkpoints,
     ) -> None:
-        self._run, self._engine, self._adapter = run, engine, adapter
-        self._trainer = run.trainer
+        self._run, self._engine = run, engine
+        self._trainer, self._world = run.trainer, engine.peers.world
         self._logs, self._evaluations, self._checkpoints = logs, evaluations, checkpoints
-        self._mesh, self._world, self._group = engine.peers.mesh, engine.peers.world, engine.group
-        self._batches = self._trainer.fit_loop.epoch_loop.batch_progress
+        self._progress = self._trainer.fit_loop.epoch_loop.batch_progress
+        self._may_miss_batches = engine.policy.pairs_by_moment
         self._stop = Stop(engine.peers)
-        self._is_stop_agreed = self._has_met_group = False
+        self._is_stop_agreed = False
         self._time_limits = TimeLimits(self._trainer)
-        # For streams, which are loaders without a length.
-        self._stream_ends = Ends("fetched", engine.peers, engine.clock)
-        # For epochs that `on_train_batch_start` ends by returning -1.
-        self._early_ends = Ends("begun", engine.peers, engine.clock)
-        self._may_end_early = has_hook(self._trainer, "on_train_batch_start")
-        self._group_may_end_early: bool | None = None  # a script may give a callback to one rank alone
         self._step_counts: StepCounts | None = None  # only a step of the user's can leave out an optimizer's
+        if not run.module.automatic_optimization and is_users_hook(run.module, "training_step"):
+            self._step_counts = StepCounts(engine)
         self._global_step_before = 0
+        self._loaders = Loaders(run, engine)
+        self._epochs = Epochs(run, engine, self._loaders)
+        self._batches = Batches(run, engine, adapter, self._epochs, self._loaders, self._step_counts)
+        self._skipping = Skipping(run, engine, adapter, self._epochs)
+        self._rates = RunsRates(engine)
+        self._newcomers = Newcomers(
+            run,
+            engine,
+            adapter,
+            epochs=self._epochs,
+            loaders=self._loaders,
+            skipping=self._skipping,
+            rates=self._rates,
+            time_limits=self._time_limits,
+            step_counts=self._step_counts,
+        )
+        self._pace = Pace(
+            run,
+            engine,
+            adapter,
+            epochs=self._epochs,
+            batches=self._batches,
+            skipping=self._skipping,
+            rates=self._rates,
+            newcomers=self._newcomers,
+        )
+        self._validations = Validations(run, engine, evaluations, logs)
         self.own_model = OwnModel(run, checkpoints)
         assert run.draws is not None
         self.draws = run.draws
@@ -86,7 +110,7 @@ class Steps:
 
     def close(self) -> None:
         """Stop watching the other workers and reporting progress, at the end of `fit`."""
-        for part in (self._stop, self._stream_ends, self._early_ends):
+        for part in (self._stop, self._batches, self._newcomers, self._loaders):
             part.close()
         self._run.launcher.progress.details = None
 
@@ -98,165 +122,159 @@ class Steps:
     def _has_epoch_hooks(self) -> bool:
         return has_hook(self._trainer, "on_train_epoch_start", "on_train_epoch_end")
 
-    # ---- what differs with the pace ----
+    @property
+    def _seeds_hooks(self) -> bool:
+        """Whether the hooks between epochs get their own seed, because some workers may have missed batches."""
+        return self._newcomers.have_come or self._engine.policy.may_skip
 
     @property
     def _seeds_each_batch(self) -> bool:
-        """Whether each batch gets its own seed, because some workers may train a batch that others leave out."""
-        raise NotImplementedError
+        """Whether each batch does, for that reason or because the workers' data may end at different batches."""
+        may_drift = not self._epochs.plan.is_even and not internals.takes_batches_itself(self._trainer)
+        return self._seeds_hooks or (may_drift and not self.draws.are_own)  # different numbers need not stay in step
 
     def begin_training(self) -> None:
         """Start the timers and enter the first epoch. Call this after `Engine.begin` has started or joined the run."""
-        module = self._run.module
-        if not module.automatic_optimization and is_users_hook(module, "training_step"):
-            self._step_counts = StepCounts(self._engine)
+        run = self._run
+        self._loaders.follow()
+        if self._newcomers.have_come:
+            self._loaders.check_late_start()
+        else:
+            self._epochs.resume(self._checkpoints.loader.rest_of_epoch)
+        if run.is_split_in_setup and run.settings.mode.is_open:  # no worker can join, so never pause
+            run.until_return.enter_context(changed(run.settings, min_workers=1))
+        self._engine.gossiper.may_be_late |= internals.takes_batches_itself(self._trainer)
         self._time_limits.begin_timing()
         self._evaluations.begin_training()
-        if not getattr(self._run.module, "_draws_own_latents", False):
+        if not getattr(run.module, "_draws_own_latents", False):
             self.draws.cure = "add the callback lightning_decgan.callbacks.OwnRandomNumbers()"
         self._enter_epoch()
 
-    def has_trained(self) -> None:
-        """React to a trained batch, before the other `on_train_batch_end` hooks run."""
-
-    def before_optimizer_step(self) -> None:
-        """Prepare for the step of an optimizer."""
-
     def rest_of_epoch(self) -> dict[str, Any] | None:
         """Return what a checkpoint needs, in addition to Lightning's counters, to resume within this epoch."""
-        return None
-
-    def _advance(self, train: Callable[[], None]) -> None:
-        """Run one batch by calling `train`, which is Lightning's code for a batch and may raise `NotTrained`."""
-        raise NotImplementedError
-
-    def _before_batch(self) -> None:
-        """Prepare for a batch, just before Lightning fetches it."""
-
-    def _fetch(self) -> tuple[Any, bool]:
-        """Return the next batch, and whether it is the last of the epoch."""
-        fetcher = internals.fetcher(self._trainer)
-        return next(fetcher), fetcher.done
-
-    def _follow_others(self, batch: int) -> None:
-        """Keep up with the other workers through a batch that only they train; `batch` counts from 1 in the epoch."""
-        raise NotImplementedError
-
-    def _run_validation(self, validate: Callable[[], None]) -> None:
-        """Run a validation by calling `validate`, which is Lightning's code for it."""
-        validate()
-
-    def _enter_epoch(self) -> None:
-        """Move to the start of the Trainer's current epoch, before its hooks run."""
-        self._world.enter((self._trainer.current_epoch, 0, 0))
-
-    def _finish_training(self) -> None:
-        """Finish up after all workers have done their last batch."""
+        return self._epochs.state_dict()
 
     # ---- a batch ----
 
     def advance(self, original: Callable[[Any], None], _: Any) -> None:
-        """Replace the epoch loop's `advance`: train the next batch, or skip it, or end the epoch."""
-        self._run.before_batch()
-        self._run.check_signal()
-        is_training = self._run.stage is Stage.TRAINING
+        """Replace the epoch loop's `advance`: train the next batch, or skip it, or end the epoch.
 
-        def train() -> None:
-            # Act as a single worker until Lightning fetches the batch, or Lightning would broadcast its SIGTERM flag.
-            participants = self._world.participants
-            self._world.participants = Participants.SOLO
-            try:
-                see_batch_start = self._see_batch_start if is_training and self._may_end_early else None
-                with added_hooks.seeing_batch_start(see_batch_start):
-                    original(
-                        added_hooks.Batches(internals.fetcher(self._trainer), lambda: self._begin_batch(participants))
-                    )
-            finally:
-                self.draws.restore(keeps_new_seed=True)
-                self._world.participants = participants
-
-        if not is_training:
-            train()
-            return
-        if internals.is_resumed_epoch_over(self._trainer) or (self._is_at_epoch_start and self.follow_stop()):
-            raise StopIteration  # this is how Lightning's epoch loop is ended
-        self._advance(train)
-
-    def _begin_batch(self, participants: Participants) -> tuple[Any, bool]:
-        """Begin a batch when Lightning fetches it, and return the batch and whether it is the last of the epoch.
-
-        Until now `advance` has kept this worker out of collectives. From here on they include `participants` again.
+        `StopIteration` is how Lightning's epoch loop is ended.
         """
-        self._world.participants = participants
-        if self._run.stage is not Stage.TRAINING:
-            return Steps._fetch(self)
+        run, engine, trainer = self._run, self._engine, self._trainer
+        run.before_batch()
+        run.check_signal()
+        is_search = run.stage is not Stage.TRAINING
+        if not is_search and (internals.is_resumed_epoch_over(trainer) or self._stops_before_epoch()):
+            raise StopIteration
+        if internals.resumes_validation(trainer):
+            original(internals.fetcher(trainer))
+            return
+        if is_search:  # a Tuner's batches need no plan
+            fetcher = internals.fetcher(trainer)
+            self._train(original, [next(fetcher)], fetcher.done)
+            return
+
+        # Find out which batch comes next, and from which samples.
         self.edits.close()
-        self._before_batch()
-        position = self._trainer.current_epoch, self._batches.current.ready + 1
-        self._engine.begin_batch(position)
-        self._run.update_members()
-        self._run.check_split()
-        if self._group_may_end_early is None:
-            self._group_may_end_early = self._group.any("a comparison of hooks", self._may_end_early)
-        self._has_met_group = False
-        self.draws.before_step(self._group)
-        fetched = self._fetch()
-        if self._seeds_each_batch:
-            self.draws.save()
-            self.draws.seed("batch", *position)
-        if not self._batches.total.ready:  # latent diffusion models set their scale in the first `on_train_batch_start`
-            self.edits.open()
-        return fetched
+        self._loaders.follow()
+        if not self._may_miss_batches:
+            self._epochs.meet_if_due(self._progress.current.ready)
+        elif not self._pace.wait_for_batch():
+            self.follow_stop()
+            return
+        epoch, batch = trainer.current_epoch, self._progress.current.ready + 1
+
+        try:
+            # Begin it. The ranks stay as they are from here until it ends.
+            engine.begin_batch((epoch, batch))
+            run.update_members()
+            run.check_split()
+            self.draws.before_step(engine.group)
+            *fetched, is_last = self._batches.fetch(batch)
+            if fetched[0] is None:
+                if not self._batches.is_trained_by_others(batch):
+                    raise StopIteration
+                self._follow_others(batch)
+            if self._seeds_each_batch:
+                self.draws.save()
+                self.draws.seed("batch", epoch, batch)
+            if not self._progress.total.ready:  # latent diffusion models set their scale in the first batch's hook
+                self.edits.open()
+
+            # Lightning runs the hooks and the step, and calls the next section's methods and `Engine.gossip`.
+            with added_hooks.seeing_batch_start(self._see_batch_start if self._batches.has_start_hook else None):
+                self._train(original, fetched, is_last)
+        except NotTrained:
+            self.follow_stop()
+            return
+        finally:
+            self.draws.restore(keeps_new_seed=True)
+            run.accesses.watches_ranks = False
+
+        # End it. The stop comes first, so that a worker that skips to this batch knows of it.
+        self._epochs.count_batch()
+        self.follow_stop()
+        if self._may_miss_batches:
+            self._pace.end_batch(self._loaders.samples)
+        else:
+            engine.end_batch(self._loaders.samples)
+
+    def _stops_before_epoch(self) -> bool:
+        return self._is_at_epoch_start and self.follow_stop()
+
+    def _train(self, original: Callable[[Any], None], fetched: list[Any], is_last: bool) -> None:
+        """Run Lightning's code for a batch. It takes the batch out of `fetched`, so that it can free it."""
+        with ExitStack() as until_taken:
+            # Act as a single worker until Lightning takes the batch, or Lightning would broadcast its SIGTERM flag.
+            until_taken.enter_context(changed(self._world, participants=Participants.SOLO))
+            original(added_hooks.OneBatch(internals.fetcher(self._trainer), fetched, is_last, until_taken.close))
+
+    def _follow_others(self, batch: int) -> NoReturn:
+        self._share_edits()
+        self._batches.follow_others(batch)
+
+    def _share_edits(self) -> None:
+        """Send or apply the changes that hooks have made to the first worker's model."""
+        self.edits.close()
+        self._notices.exchange(self._trainer.current_epoch)
+
+    # ---- within Lightning's code for a batch ----
 
     def _see_batch_start(self, response: Any) -> None:
         """Handle the result of `on_train_batch_start`.
 
         A result of -1 ends the epoch if all workers return it. Otherwise this worker leaves the batch to the others.
         """
-        batch = self._batches.current.ready
-        self._early_ends.note(self._trainer.current_epoch, batch - 1, is_last=response == -1)
-        if response == -1 and self._early_ends.goes_on(batch - 1, self._workers_with_data):
-            if self._step_counts is not None:
-                self._step_counts.note((self._trainer.current_epoch, batch), 0)
+        batch = self._progress.current.ready
+        if response == -1 and self._batches.is_trained_by_others(batch):
             self._follow_others(batch)
-            raise NotTrained
 
-    def _workers_with_data(self) -> list[int]:
-        """Return the workers that may still have batches to train in this epoch."""
-        return self._world.present()
+    def before_optimizer_step(self) -> None:
+        """Give the optimizers the run's learning rates, if this worker has joined with others."""
+        self._rates.apply()
 
     def before_training_step(self) -> None:
         """Share the changes that hooks have made to the model, once the hooks before a batch have run."""
         if self._run.stage is Stage.TRAINING:
-            self.edits.close()
-            self._notices.exchange(self._trainer.current_epoch)
+            self._batches.announce_step()
+            self._share_edits()
             self.own_model.has_trained = True
             self._global_step_before = self._trainer.global_step
-            # An optimizer such as L-BFGS calls `training_step` several times.
-            if self._may_only_follow and not self._has_met_group:
-                with self._run.accesses.ignored():
-                    self._does_group_step(not internals.only_accumulates(self._trainer))
+            self._batches.begin_step()
 
     def after_manual_step(self) -> None:
         """Agree with the other workers on the number of optimizer steps that `training_step` has taken."""
-        if self._step_counts is not None:
-            position = self._trainer.current_epoch, self._batches.current.ready
+        if self._step_counts is not None and self._run.stage is Stage.TRAINING:
+            position = self._trainer.current_epoch, self._progress.current.ready
             steps = self._trainer.global_step - self._global_step_before
-            if missing := self._step_counts.count_missing(position, steps, self._workers_with_data):
+            if missing := self._step_counts.count_missing(position, steps, self._world.present):
                 internals.set_global_step(self._trainer, self._trainer.global_step + missing)
 
-    @property
-    def _may_only_follow(self) -> bool:
-        """Whether some member of this worker's group may come to `_follow_others`."""
-        return bool(self._group_may_end_early)
-
-    def _does_group_step(self, steps: bool) -> bool:
-        """Return whether any member of this worker's group ends a step in this batch; `steps` says if this one does.
-
-        A member that trains nothing in the batch must then gossip with the others.
-        """
-        self._has_met_group = True
-        return self._group.any("the start of a training step", steps)
+    def has_trained(self) -> None:
+        """React to a trained batch, before the other `on_train_batch_end` hooks run."""
+        if self._run.stage is Stage.TRAINING:
+            self._batches.end_step()
 
     def clip_gradients(
         self, original: Callable[..., None], optimizer: Any, clip_val: float = 0.0, *args: Any, **kwargs: Any
@@ -277,16 +295,21 @@ class Steps:
         """
         self._time_limits.after_batch(callback, hook, *args, **kwargs)
 
+    # ---- after a batch ----
+
     def after_batch(self, original: Callable[[Any], None], fetcher: Any) -> None:
         """Replace the epoch loop's `on_advance_end`: validate if that is due, and then agree on whether to stop."""
-        if self._run.stage is Stage.TRAINING:
-            batch = self._batches.current.ready
-            moment = self._trainer.current_epoch, (LAST if self._batches.is_last_batch else batch), 1
+        is_training = self._run.stage is Stage.TRAINING
+        if is_training:
+            batch = self._progress.current.ready
+            moment = self._trainer.current_epoch, (LAST if self._progress.is_last_batch else batch), 1
             self._world.enter(moment, batch)
         if internals.is_validation_due(self._trainer):
             self._evaluations.prepare_validation()
-            with self.own_model.validating():
-                self._run_validation(lambda: original(fetcher))
+            self._skipping.note_hooks()
+            may_differ = is_training and self._may_miss_batches  # the workers' paces, and so their shares
+            with self.own_model.validating(), self._validations.agreed() if may_differ else nullcontext():
+                original(fetcher)
             self.draws.restore(keeps_new_seed=False)  # in case that this worker has left the validation out
         else:
             original(fetcher)
@@ -302,13 +325,19 @@ class Steps:
 
     def end_epoch(self, original: Callable[[], None]) -> None:
         """Run the hooks at the end of an epoch."""
+        if self._newcomers.has_missed_epoch_end:
+            internals.forget_logged_values(self._trainer)
+            self._enter_epoch()
+            return
+        self._loaders.end_epoch(self._epochs.batches_trained, self._epochs.plan.length)
+        self.draws.before_hooks("end of epoch", self._trainer.current_epoch, reseeds=self._seeds_hooks)
         if self._run.stage is not Stage.TRAINING:
             original()
             return
         if self._is_at_epoch_start and self._trainer.should_stop and not self.follow_stop():
             # A hook at the start of the epoch wants to stop, but other workers have already begun a batch.
             self._trainer.fit_loop.advance()
-        self._world.enter((self._trainer.current_epoch, LAST, 2), self._batches.current.ready)
+        self._world.enter((self._trainer.current_epoch, LAST, 2), self._progress.current.ready)
         self._run.update_members()
         if self._notices.is_due_each_epoch:
             self.edits.open()
@@ -324,6 +353,17 @@ class Steps:
         self.follow_stop()
         self._enter_epoch()
 
+    def _enter_epoch(self) -> None:
+        """Move to the start of the current epoch, before its hooks run. A worker that joins goes to the run's."""
+        self._newcomers.go_to_epoch()
+        self._loaders.begin_epoch()
+        self._skipping.note_hooks()
+        self._world.enter((self._trainer.current_epoch, 0, 0))
+        self._run.update_members()
+        self._newcomers.welcome()
+        with self.edits.reseeding():
+            self.draws.before_hooks("start of epoch", self._trainer.current_epoch, reseeds=self._seeds_hooks)
+
     def before_last_hooks(self) -> None:
         """End the gossip and give the model the average, before the `on_train_end` hooks run."""
         run, engine = self._run, self._engine
@@ -334,9 +374,10 @@ class Steps:
             engine.end()
             self._checkpoints.wait_for_all()  # the training is not over while other workers still train
             self._logs.write_rows(is_last_call=True)
-            self._finish_training()
+            if self._may_miss_batches:
+                self._pace.end_training()
             self._evaluations.apply_mean()
-            if not run.settings.mode.has_rounds:
+            if self._may_miss_batches:
                 self._checkpoints.bring_to_first()
         run.stage = Stage.OVER
         engine.drift.see_end(engine.steps)
