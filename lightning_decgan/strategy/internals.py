@@ -193,6 +193,11 @@ def is_resumed_epoch_over(trainer: Trainer) -> bool:
     return is_past_end and not hasattr(loop, "restarted_on_train_batch_end")
 
 
+def is_resuming(trainer: Trainer) -> bool:
+    """Whether the epoch loop has yet to go on from the place at which a checkpoint was saved."""
+    return trainer.fit_loop.epoch_loop.restarting
+
+
 def resumes_validation(trainer: Any) -> bool:
     """Whether the epoch loop's next `advance` trains nothing, as a validation follows the resumed checkpoint's batch.
 

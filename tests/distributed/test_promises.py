@@ -325,7 +325,7 @@ def test_complete_gossip_in_exact_order_ends_in_agreement_also_on_buffers_if_ask
 @pytest.mark.parametrize("settings", ["uneven", "uneven, ring", "uneven, two rounds"])
 def test_workers_may_have_different_numbers_of_batches(outcomes: Outcomes, settings: str) -> None:
     steps, swaps = zip(*outcomes[settings], strict=True)
-    assert steps == (60, 60, 60, 60), "whoever has run out counts the steps of the others"
+    assert steps == (60, 60, 60, 60), "a worker whose data has ended repeats it"
     assert min(swaps[0][2:]) >= 2, "they go on swapping in later epochs"
 
 

@@ -142,7 +142,7 @@ def kill_one_of_three(lab, script, seen):
         (split_by_rank, 12, {28}),
         (partial(split_by_rank, 13), 13, {35}),
         (partial(DataLoader, SplitStream()), 12, range(36, 50)),
-        (partial(DataLoader, StatesWholeLength()), 12, range(36, 41)),
+        (partial(DataLoader, StatesWholeLength()), 12, range(36, 45)),
     ],
 )
 @simulated

@@ -40,6 +40,7 @@ from lightning_decgan.strategy.loop.skipping import Skipping
 from lightning_decgan.strategy.loop.timed_callbacks import TimeLimits
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 from lightning_decgan.strategy.outputs.progress import TrainerDetails
+from lightning_decgan.utils.random_state import restored_random_state
 from lightning_decgan.utils.temporary import changed
 
 
@@ -228,6 +229,8 @@ class Loop:
         with ExitStack() as until_taken:
             # Act as a single worker until Lightning takes the batch, or Lightning would broadcast its SIGTERM flag.
             until_taken.enter_context(changed(self._world, participants=Participants.SOLO))
+            if internals.is_resuming(self._trainer):  # Lightning draws a seed for a validation that it counts as done
+                until_taken.enter_context(restored_random_state())
             original(added_hooks.OneBatch(internals.fetcher(self._trainer), fetched, is_last, until_taken.close))
 
     def _follow_others(self, batch: int) -> NoReturn:
