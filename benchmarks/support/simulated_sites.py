@@ -6,6 +6,7 @@ the package chooses for a large model on a GPU.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -112,7 +113,12 @@ class Site:
 
 @contextmanager
 def gossiping(
-    modules: Sequence[Module], optimizers: Sequence[Any], bits: float, is_corrected: bool, lr_scale: Setting = None
+    modules: Sequence[Module],
+    optimizers: Sequence[Any],
+    bits: float,
+    is_corrected: bool,
+    lr_scale: Setting = None,
+    slow_momentum: bool = False,
 ) -> Iterator[Any]:
     """Yield the function to call after each step of all sites; a line carries `bits` a weight and step.
 
@@ -138,14 +144,18 @@ def gossiping(
             hooks.momentum.end_batch()
             hooks.steps = hooks.scale.steps = hooks.steps + 1
             hooks.scale.common_shares = hooks.common_shares()
+            hooks.choose_slow_momentum(slow_momentum, swap_steps)
         return sites[0].correction.damping.factor
 
     part, number_bits = message(_CORRECTED_PART * bits)
     size = Size(round(part * Blocks(sites[0].vector).count), number_bits)
+    swap_steps = max(math.log2(count), 1) / part  # a site's links take turns
     with ExitStack() as stack:
         for site, hooks in zip(sites, all_hooks, strict=True):
             stack.callback(hooks.close)
             hooks.is_training, hooks.scale.workers, hooks.before_update = True, count, site.correction.apply
             hooks.scale.steps, hooks.scale.has_sites = 0, is_corrected
             hooks.scale.damping, hooks.before_clipping = site.correction.damping, site.correction.lend
+            site.vector.copies = hooks.copies
+            hooks.choose_slow_momentum(slow_momentum, swap_steps)
         yield gossip if count > 1 else lambda: 1.0

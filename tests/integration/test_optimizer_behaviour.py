@@ -319,7 +319,7 @@ class Sharded(Signs):
 def train_sharded(remembers_its_rank, into_one_tensor):
     module = nn.ParameterList([torch.zeros(2, 1)])
     optimizer = Sharded(module.parameters(), fixed=into_one_tensor)
-    with Node(module, [optimizer]) as node:
+    with Node(module, [optimizer], lr_scale="auto") as node:
         optimizer.place = (node.rank, 2) if remembers_its_rank else None
         for _ in range(10):
             module[0].grad = torch.full((2, 1), -float(dist.get_rank()))
@@ -334,7 +334,7 @@ def train_sharded(remembers_its_rank, into_one_tensor):
 @pytest.mark.processes
 @pytest.mark.parametrize("into_one_tensor", [False, True])
 def test_a_sharded_optimizer_trains_all_rows_on_the_data_of_all_workers_or_is_refused(into_one_tensor):
-    distance = sum(RATE * (1 + (2**0.25 - 1) * step / 100) for step in range(1, 11))
+    distance = sum(RATE * (1 + (2**0.5 - 1) * step / 100) for step in range(1, 11))
     assert run_workers(2, train_sharded, False, into_one_tensor) == [pytest.approx([distance / 2] * 2)] * 2
     assert all("Sharded shards its step" in text for text in run_workers(2, train_sharded, True, into_one_tensor))
 

@@ -161,9 +161,13 @@ class Remembers(Logger):
 @simulated
 def test_a_learning_rate_monitor_is_joined_by_the_rate_that_the_steps_use(lab):
     class WithAdam(Apart):
+        def training_step(self, batch, batch_idx):
+            time.sleep(0.1)
+            return self.weight * (-1) ** batch_idx  # gradients that agree would get no factor
+
         def configure_optimizers(self):
             return torch.optim.Adam(self.parameters(), 0.01)
 
     logger, settings = Remembers(), {"max_epochs": 30, "limit_val_batches": 0, "log_every_n_steps": 10}
     fit(lab, "equal", lambda _: [LearningRateMonitor()], model=WithAdam, logger=logger, **settings)
-    assert (logger.values["lr-Adam"], logger.values["gossip/lr-Adam"]) == (0.01, pytest.approx(0.01 * 2**0.5))
+    assert (logger.values["lr-Adam"], logger.values["gossip/lr-Adam"]) == (0.01, pytest.approx(0.01 * 2**0.25))

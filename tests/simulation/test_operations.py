@@ -40,10 +40,8 @@ def count_operations(lab, situation, tensors):
     def program():
         weights = nn.ParameterList(torch.randn(3, 100) for _ in range(tensors))
         optimizer = torch.optim.AdamW(weights, foreach=True)
-        settings = {"sites": {"data": "own"}, "decgan run": {"min_workers": 2, "slow_momentum": True}}.get(
-            situation, {}
-        )
-        with Node(weights, [optimizer], **settings) as node:
+        settings = {"sites": {"data": "own"}, "decgan run": {"min_workers": 2}}.get(situation, {})
+        with Node(weights, [optimizer], slow_momentum=situation == "decgan run", **settings) as node:
             for step in range(LAST_STEP + 2):
                 steps.append(step)
                 optimizer.zero_grad()

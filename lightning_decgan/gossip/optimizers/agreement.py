@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_decgan.gossip.optimizers.probe import is_dense
+from lightning_decgan.gossip.optimizers.probe import dense_gradients
 from lightning_decgan.gossip.tensors.device import Download
 from lightning_decgan.gossip.tensors.views import sample
 
@@ -67,13 +67,11 @@ class Agreement:
             self._samples = []
 
     def _take_sample(self, parameters: Sequence[Tensor]) -> None:
-        gradients = [
-            _in_memory_order(each.grad) for each in parameters if each.grad is not None and is_dense(each.grad)
-        ]
+        gradients = dense_gradients(parameters)
         gradients = [each for each in gradients if each.numel() and each.device == gradients[0].device]
         if gradients:
             chosen = gradients[:: math.ceil(len(gradients) / _TENSORS)]
-            self._samples.append(Download(torch.cat([sample(each, _NUMBERS) for each in chosen])))
+            self._samples.append(Download(torch.cat([sample(_in_memory_order(each), _NUMBERS) for each in chosen])))
 
     def _compare(self, samples: Sequence[Tensor]) -> None:
         if len(samples) != 2 or samples[0].shape != samples[1].shape:  # the two steps have trained other parameters

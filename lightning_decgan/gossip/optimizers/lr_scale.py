@@ -138,10 +138,9 @@ class LearningRateScale:
 
     def has_ceiling(self, optimizer: Optimizer) -> bool:
         """Whether an optimizer has the default factor, so that the noise of its gradients has to be measured."""
-        is_normalized = any(
-            profile.step == "normalized" for each in with_inner(optimizer) for profile in profiles(each)
-        )
-        return is_normalized and any(self._is_default(optimizer, group) for group in optimizer.param_groups)
+        if not self.is_chosen(optimizer) or "normalized" not in _kinds_of_steps([optimizer]):
+            return False
+        return any(self._is_default(optimizer, group) for group in optimizer.param_groups)
 
     def ceiling(self, optimizer: Optimizer, group: dict[str, Any]) -> float:
         """Return the most that a group's factor may be in this step. Only the default has such a ceiling."""
@@ -270,8 +269,7 @@ class LearningRateScale:
 
     def limit_factor(self, owners: Sequence[Optimizer]) -> float:
         """Return the factor on the limit to which the gradients of some optimizers are clipped together."""
-        steps = {profile.step for owner in owners for each in with_inner(owner) for profile in profiles(each)}
-        if steps - {"unknown"} != {"proportional"} or not all(map(self.is_chosen, owners)):
+        if _kinds_of_steps(owners) - {"unknown"} != {"proportional"} or not all(map(self.is_chosen, owners)):
             return 1.0
         return float(self.counted_workers**FULL_POWER)
 
@@ -315,6 +313,10 @@ class LearningRateScale:
             if self._should_log():
                 _log.log(logging.WARNING if factor == 1 else logging.INFO, "%s", line)
         return factor
+
+
+def _kinds_of_steps(optimizers: Sequence[Optimizer]) -> set[str]:
+    return {profile.step for outer in optimizers for each in with_inner(outer) for profile in profiles(each)}
 
 
 def _has_stepped(state: Any) -> bool:

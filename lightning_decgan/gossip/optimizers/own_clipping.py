@@ -10,13 +10,14 @@ All decisions are tensors, so no step waits for a GPU.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from lightning_decgan.gossip.optimizers.probe import is_dense
+from lightning_decgan.gossip.optimizers.probe import dense_gradients
 from lightning_decgan.gossip.tensors.device import bundles
 
 _TOLERANCE = 1e-4  # norms that differ by less than this share are equal
@@ -42,16 +43,15 @@ class OwnClipping:
         """Lengthen the final gradients of these parameters if they have been clipped."""
         self._watch(parameters)
         raw_norm, self._raw_norm = self._raw_norm, None
-        gradients = _gradients(parameters)
+        gradients = dense_gradients(parameters)
         if raw_norm is None or not gradients:
             return
         norm = _norm(gradients)
         tolerance = max(_TOLERANCE, *(torch.finfo(dtype).eps for dtype in {each.dtype for each in gradients}))
         last_raw_norm, last_norm, plain_ratio = self._known.to(norm.device, non_blocking=True)
         ratio = raw_norm / norm
-        is_clipped = torch.isclose(norm, last_norm, tolerance, 0) & ~torch.isclose(
-            raw_norm, last_raw_norm, tolerance, 0
-        )
+        is_same = partial(torch.isclose, rtol=tolerance, atol=0)
+        is_clipped = is_same(norm, last_norm) & ~is_same(raw_norm, last_raw_norm)
         factor = torch.where(is_clipped & ratio.isfinite(), (ratio / plain_ratio).clamp(1, limit_factor), 1.0)
         for bundle in bundles(gradients, lambda gradient: gradient, device_numbers=_ANY_SIZE):
             torch._foreach_mul_(bundle, factor.to(bundle[0].device))
@@ -80,7 +80,7 @@ class OwnClipping:
 
     @torch.no_grad()
     def _measure(self) -> None:
-        if gradients := _gradients(self._parameters):
+        if gradients := dense_gradients(self._parameters):
             self._raw_norm = _norm(gradients)
 
     def close(self) -> None:
@@ -98,10 +98,6 @@ class OwnClipping:
         self._known = torch.tensor(state["known"])
         self._parameters = parameters
         self._hook_on(next((each for each in parameters if each.requires_grad), None))
-
-
-def _gradients(parameters: Sequence[Tensor]) -> list[Tensor]:
-    return [each.grad for each in parameters if each.grad is not None and is_dense(each.grad)]
 
 
 def _norm(gradients: Sequence[Tensor]) -> Tensor:

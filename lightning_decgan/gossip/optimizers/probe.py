@@ -78,6 +78,11 @@ def is_dense(thing: Any) -> bool:
     return type(thing) in (Tensor, nn.Parameter) and thing.is_floating_point() and thing.layout == torch.strided
 
 
+def dense_gradients(parameters: Sequence[Tensor]) -> list[Tensor]:
+    """Return those gradients of some parameters that are dense."""
+    return [each.grad for each in parameters if each.grad is not None and is_dense(each.grad)]
+
+
 def values_of(tensor: Tensor) -> Tensor:
     """Return a few of a tensor's numbers on the host, to compare them with those of another."""
     return convert(sample(tensor, _COMPARED), "cpu", torch.float64)

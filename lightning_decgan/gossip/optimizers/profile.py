@@ -379,10 +379,9 @@ class _Trial:
         """
         half = self._start.chunk(2, self._row_dimension)[0]
         start = torch.cat([half, -half], self._row_dimension)
+        gradients = self._gradients.chunk(2, self._row_dimension + 1)[0]
         mirrored = copy.copy(self)
-        mirrored._gradients = torch.cat(
-            [self._gradients.chunk(2, self._row_dimension + 1)[0]] * 2, self._row_dimension + 1
-        )
+        mirrored._gradients = torch.cat([gradients, gradients], self._row_dimension + 1)
         moves = []
         for mirrored._start in (start, -start):
             moves.append(mirrored._run(rate, gradient, steps=self._steps, settings=settings).move)
