@@ -18,9 +18,8 @@ import torch
 from torch import Tensor
 
 from lightning_decgan.compat.lightning_api import Callback, LightningModule, TQDMProgressBar, Trainer
-from lightning_decgan.data.images import LINE_SECONDS
 from lightning_decgan.utils.checks import check_integer
-from lightning_decgan.utils.terminal import COLUMNS, fitting
+from lightning_decgan.utils.terminal import COLUMNS, LINE_SECONDS, fitting
 
 _BAR_COLUMNS = 58  # a bar with its counts and times
 

@@ -19,8 +19,8 @@ from PIL import Image
 
 from lightning_decgan.data.folder.contents import Contents
 from lightning_decgan.data.folder.sources import open_source
-from lightning_decgan.data.images import with_progress
 from lightning_decgan.utils.files import replaced
+from lightning_decgan.utils.terminal import with_progress
 
 URL = "https://www.cs.toronto.edu/~kriz/cifar-10-python.tar.gz"
 MD5 = "c58f30108f718f92721af3b95e74349a"

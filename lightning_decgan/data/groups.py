@@ -11,7 +11,8 @@ from torch import Tensor
 from torch.nn import functional
 from torch.utils.data import default_collate
 
-from lightning_decgan.data.images import one_thread, with_progress
+from lightning_decgan.data.images import one_thread
+from lightning_decgan.utils.terminal import with_progress
 
 _SAMPLE = 8192
 _THUMBNAIL = 14

@@ -2,21 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 import torch
-from rich.console import Console
-from rich.markup import escape
-from rich.progress import track
 from torch import Tensor
 from torch.utils.data import Dataset
-
-LINE_SECONDS = 10.0
-"""Between two lines about progress, where no bar can be drawn."""
 
 
 class InMemoryImages(Dataset[tuple[Tensor, Tensor]]):
@@ -57,17 +48,3 @@ def one_thread() -> Iterator[None]:
         yield
     finally:
         torch.set_num_threads(threads)
-
-
-def with_progress(items: Iterable[Any], total: int | None, text: str) -> Iterator[Any]:
-    """Show a progress bar on standard error while items are read; a file gets a plain line now and then."""
-    console = Console(stderr=True)
-    if console.is_interactive or console.is_jupyter:
-        yield from track(items, escape(text), total, console=console, transient=True)
-        return
-    printed = time.monotonic()
-    for done, item in enumerate(items):
-        if time.monotonic() - printed > LINE_SECONDS:
-            printed = time.monotonic()
-            print(f"{text}: {done:,}" + (f" of {total:,}" if total else ""), file=sys.stderr, flush=True)
-        yield item

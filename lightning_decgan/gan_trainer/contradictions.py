@@ -44,9 +44,6 @@ def contradictions(config: DictConfig, trainer: Trainer, model: Any, data: Any) 
                 f"strategy.find_unused_parameters must be true with model.{name}={getattr(model, name)}, where one"
                 " player moves without the other, found false"
             )
-    factors = OmegaConf.select(config, "strategy.lr_scale")
-    if OmegaConf.is_list(factors) and len(factors) != 2:
-        yield f"lr_scale must list the discriminator's factor and then the generator's, found {factors}"
     if model.schedule == "extragradient" and getattr(trainer.precision_plugin, "scaler", None) is not None:
         yield f"trainer.precision must be 32-true or bf16-mixed with extragradient steps, found {trainer.precision}"
     for name in config.callbacks if find_callback(trainer, FidelityCallback) is None else ():

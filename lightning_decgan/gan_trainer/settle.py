@@ -16,14 +16,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
 from lightning_decgan.cli.conf_folder import config_dir
+from lightning_decgan.cli.own_topology import needs_workers
 from lightning_decgan.compat.hydra_api import register_resolver
 from lightning_decgan.gan_trainer import sweep
 from lightning_decgan.gan_trainer.options import joining
 from lightning_decgan.gan_trainer.options.advice import Advice
+from lightning_decgan.gan_trainer.options.headers import check_headers
 from lightning_decgan.gan_trainer.options.own_images import RECIPE, register_recipe
 from lightning_decgan.gan_trainer.options.own_networks import drop_recipe_settings
 from lightning_decgan.gan_trainer.options.parse import CommandLine, quoted
@@ -34,11 +36,14 @@ from lightning_decgan.launch.description import Launch
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.utils.checks import check_integer
 from lightning_decgan.utils.errors import UsageError, as_usage_error
+from lightning_decgan.utils.files import import_from_here
 
 if TYPE_CHECKING:
     from lightning_decgan.gan_trainer.changes import Changes
     from lightning_decgan.gan_trainer.options.pretrained import Pretrained
     from lightning_decgan.peers.transport.emulation import Network
+
+_GAN_MODULE = "lightning_decgan.gan.DecentralizedGANModule", "lightning_decgan.DecentralizedGANModule"
 
 
 @dataclass(frozen=True)
@@ -95,6 +100,7 @@ def prepare(line: CommandLine, offer: joining.RunOffer | None = None) -> Request
     """
     flags = _hydras_flags(line.flags)
     _check_output_folders(line)
+    about_headers = check_headers(line)
     checkpoint = _find_checkpoint(line)
     has_recipe, told = register_recipe(line, offer)
     resumes = "resume" in line.typed
@@ -112,7 +118,7 @@ def prepare(line: CommandLine, offer: joining.RunOffer | None = None) -> Request
             overrides.append(f"++{option.name}={quoted(folder)}")
         elif option.name != "resume":
             overrides.append(option.word)
-    told += _hidden_files(line.flags)
+    told += _hidden_files(line.flags) + about_headers
     return Request(line, offer, RESUMED if resumes else "train", flags, overrides, "\n".join(told))
 
 
@@ -146,11 +152,13 @@ def settle(config: DictConfig, request: Request, swept: Mapping[str, str] | None
         pretrained = Pretrained.read(str(config.init_from))
         pretrained.take_networks(config, typed)
     _check_values(config)
+    _defer_topology(config)
     _fit_to_machine(config, is_sweep=swept is not None)
     if swept is not None and (summary := sweep.go_on(config)):
         return Settled(config, typed, summary=summary)
     changes = None if config.ckpt_path is None else Changes(config, typed)  # it replaces keys that are gone
     check_keys(config)
+    _check_strategy(config)
     if changes is not None or request.offer is not None:
         _follow_other_runs(config, changes, request.offer)
     return Settled(config, typed, pretrained, changes, settle_network(config, is_sweep=swept is not None))
@@ -225,6 +233,30 @@ def _check_values(config: DictConfig) -> None:
         if config.get(key) is not None:
             with as_usage_error(TypeError, ValueError):
                 check_integer(key, config[key], least, 2**32 - 1 if key == "seed" else None)
+
+
+def _defer_topology(config: DictConfig) -> None:
+    """Let the strategy make a topology that is named by its `_target_`, because it knows the number of workers."""
+    for key in ("topology", "strategy.topology"):
+        section = OmegaConf.select(config, key)
+        if isinstance(section, DictConfig) and "_target_" in section and needs_workers(section):
+            with open_dict(section):
+                section._partial_ = True
+
+
+def _check_strategy(config: DictConfig) -> None:
+    """Refuse the strategy's options now: timing a step and the classifier for the scores both train for a while."""
+    from lightning_decgan.gan_trainer.build import make
+
+    if isinstance(config.strategy, str):
+        return
+    import_from_here()
+    with warnings.catch_warnings(action="ignore"):  # they come when the run's own strategy is built
+        make(config, "strategy")
+    factors = config.strategy.get("lr_scale")
+    has_two_players = str(config.model.get("_target_")) in _GAN_MODULE  # a subclass may have more optimizers
+    if has_two_players and OmegaConf.is_list(factors) and len(factors) != 2:
+        raise UsageError(f"lr_scale must list the discriminator's factor and then the generator's, found {factors}")
 
 
 def _fit_to_machine(config: DictConfig, is_sweep: bool) -> None:

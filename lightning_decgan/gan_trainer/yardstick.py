@@ -13,8 +13,8 @@ from lightning_decgan.callbacks import FidelityCallback
 from lightning_decgan.callbacks.batches import find_callback
 from lightning_decgan.compat.lightning_api import Trainer
 from lightning_decgan.data import ImageDataModule, ImageFolderDataModule
-from lightning_decgan.data.images import with_progress
 from lightning_decgan.metrics import ScoreSettings, extract, score
+from lightning_decgan.utils.terminal import with_progress
 
 SHRINK = 2
 """By this factor the real images are shrunk before they are enlarged again. With 4, some blots scored better."""

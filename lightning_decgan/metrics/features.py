@@ -19,11 +19,12 @@ from torch.utils.data import DataLoader, Subset
 
 from lightning_decgan.data import ImageDataModule
 from lightning_decgan.data.groups import learn_groups
-from lightning_decgan.data.images import one_thread, with_progress
+from lightning_decgan.data.images import one_thread
 from lightning_decgan.metrics.cache import cached, digest, network_digest
 from lightning_decgan.metrics.inception import ExtractorFeatures
 from lightning_decgan.utils.checks import check_choice, check_integer
 from lightning_decgan.utils.files import import_from_here
+from lightning_decgan.utils.terminal import with_progress
 
 _VERSION = 2  # counts changes of the classifier and its training, so that older cached ones are not used
 _ONCE = "(first run only; the result is cached)"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import inspect
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -50,10 +51,15 @@ def build_topology(
     """
     settings = {"seed": check_integer("seed", seed, 0), "rounds_per_draw": rounds}
     kind = _by_name(spec) if isinstance(spec, str) else spec
+    given = {}
+    if isinstance(kind, partial) and not kind.args:  # this is how Hydra gives a class that is named by its _target_
+        kind, given = kind.func, kind.keywords
     topology: object
     if isinstance(kind, type) and issubclass(kind, Topology):
         taken = inspect.signature(kind).parameters  # a subclass may have settled what its base takes
-        topology = kind(workers, **{name: settings[name] for name in kind.settings if name in taken})
+        topology = kind(workers, **{name: settings[name] for name in kind.settings if name in taken} | given)
+        if given:
+            topology.resized = partial(build_topology, spec, seed=seed, rounds=rounds)  # type: ignore
     elif hasattr(spec, "nodes") and not isinstance(spec, Topology):
         topology = GraphTopology(spec)  # type: ignore[arg-type]  # which says so if it is no networkx graph
     elif isinstance(spec, Sequence) or hasattr(spec, "__array__"):

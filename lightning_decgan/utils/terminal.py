@@ -5,11 +5,14 @@ from __future__ import annotations
 import logging
 import os
 import sys
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import override
+from typing import Any, override
 
 COLUMNS = 100
+LINE_SECONDS = 10.0
+"""Between two lines about progress, where no bar can be drawn."""
 
 _log = logging.getLogger("lightning_decgan")
 _LIGHTNINGS = "lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric"
@@ -58,6 +61,34 @@ def fitting(parts: Iterable[str], columns: int = COLUMNS) -> list[str]:
         if len(", ".join([*kept, part])) <= columns:
             kept.append(part)
     return kept
+
+
+def short(value: float) -> str:
+    """Format a number with three significant digits, or as a whole number from 1,000 on.
+
+    Example:
+        >>> short(0.1234), short(102.4), short(10_000)
+        ('0.123', '102', '10,000')
+    """
+    return f"{value:,.0f}" if value >= 999.5 else f"{value:.3g}"
+
+
+def with_progress(items: Iterable[Any], total: int | None, text: str) -> Iterator[Any]:
+    """Show a progress bar on standard error while items are read; a file gets a plain line now and then."""
+    from rich.console import Console
+    from rich.markup import escape
+    from rich.progress import track
+
+    console = Console(stderr=True)
+    if console.is_interactive or console.is_jupyter:
+        yield from track(items, escape(text), total, console=console, transient=True)
+        return
+    printed = time.monotonic()
+    for done, item in enumerate(items):
+        if time.monotonic() - printed > LINE_SECONDS:
+            printed = time.monotonic()
+            print(f"{text}: {done:,}" + (f" of {total:,}" if total else ""), file=sys.stderr, flush=True)
+        yield item
 
 
 class _Terminal(logging.Handler):

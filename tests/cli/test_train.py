@@ -300,7 +300,7 @@ LOSS_SCALING = "trainer.plugins=[{_target_:lightning.pytorch.plugins.MixedPrecis
     ids=str,
 )
 def test_what_cannot_be_used_is_said_in_one_line_before_any_worker_starts(decgan, tmp_path, monkeypatch, words, reason):
-    monkeypatch.setattr("lightning_decgan.data.images.LINE_SECONDS", float("inf"))  # a slow machine reports progress
+    monkeypatch.setattr("lightning_decgan.utils.terminal.LINE_SECONDS", float("inf"))  # a slow machine reports progress
     ended = decgan("train", "debug=default", "callbacks=none", *words, cwd=tmp_path)
     assert ended.code == 2
     (line,) = ended.err.splitlines()

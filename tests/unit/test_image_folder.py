@@ -212,7 +212,7 @@ def test_a_cache_that_is_damaged_or_cannot_be_written_changes_no_image(classes, 
 
 
 def test_long_reading_shows_progress_in_a_log_file(classes, monkeypatch, capsys):
-    monkeypatch.setattr("lightning_decgan.data.images.LINE_SECONDS", -1)
+    monkeypatch.setattr("lightning_decgan.utils.terminal.LINE_SECONDS", -1)
     ImageFolderDataModule(classes, image_size=8)
     assert f"reading {classes.name} (first run only): 11 of 12\n" in capsys.readouterr().err
 

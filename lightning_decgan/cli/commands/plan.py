@@ -12,6 +12,7 @@ from lightning_decgan.cli.agent.inviting import hide_key, invite, printed
 from lightning_decgan.cli.arguments import Parser, announce_torch, integer, number
 from lightning_decgan.launch.invitation import Invitation
 from lightning_decgan.utils.errors import UsageError, as_usage_error
+from lightning_decgan.utils.terminal import short
 
 if TYPE_CHECKING:
     from lightning_decgan.peers.transport.speed import Speed
@@ -30,7 +31,7 @@ def main(argv: Sequence[str]) -> int:
         100 Mbit/s, latency 1 ms, steps of 100 ms
         <BLANKLINE>
         gossip   messages of 709 kB carry the whole model in 2 bits a number: 56.7 Mbit/s each way
-        mean     1.32 s for the exact mean, at the end and for some validations
+        mean     1.32 s for the exact mean, at each validation, checkpoint and end of an epoch
         memory   44 MB to train with Adam; in main memory 16.5 MB more for gossip, and 22 MB for the mean
         <BLANKLINE>
         A step takes about
@@ -112,7 +113,7 @@ def report(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: fl
         max_mbit: the limit on gossip's traffic; infinite if there is none.
         gpus: the most GPUs in one machine.
     """
-    from lightning_decgan.gossip.compression.line import Line, choose, choose_streamed, short
+    from lightning_decgan.gossip.compression.line import Line, choose, choose_streamed
     from lightning_decgan.gossip.model.memory import MEAN_MODELS, ORIGIN_MODELS, TRAINING_MODELS, public_models
     from lightning_decgan.gossip.tensors.fragments import BLOCK
 
@@ -126,7 +127,7 @@ def report(size_bytes: float, speed: Speed, steps: Sequence[float], max_mbit: fl
     size = choose_streamed(line.room_bytes, blocks, blocks, 32) or choose(line.room_bytes, blocks, 32)
     yield f"gossip   {size.describe(blocks)}: {short(8e-6 * size.bytes / line.steps / step)} Mbit/s each way"
     mean_seconds = 2 * (size_bytes * (workers - 1) / workers / speed.bytes_a_second + speed.latency_seconds)
-    yield f"mean     {short(mean_seconds)} s for the exact mean, at the end and for some validations"
+    yield f"mean     {short(mean_seconds)} s for the exact mean, at each validation, checkpoint and end of an epoch"
 
     models = TRAINING_MODELS, ORIGIN_MODELS + (0 if size.is_exact else public_models(workers)), gpus * MEAN_MODELS
     training, gossip, mean = (f"{short(each * size_bytes / 1e6)} MB" for each in models)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from lightning_decgan.cli.arguments import Parser, integer, number, picture
 from lightning_decgan.topology import TOPOLOGIES, Topology, build_topology
@@ -41,7 +42,9 @@ def main(argv: Sequence[str]) -> int:
         0
     """
     parser = Parser("topology", "Show who talks to whom, how fast workers come to agree, and what it costs a step.")
-    parser.add_argument("topology", help=f"one of {', '.join(sorted(TOPOLOGIES))}")
+    text = f"one of {', '.join(sorted(TOPOLOGIES))}; or a class of your own, as in _target_=mine.Star"
+    parser.add_argument("topology", help=text)
+    parser.add_argument("options", nargs="*", metavar="KEY=VALUE", help="more arguments for that class")
     parser.add_argument("--workers", type=integer(1, 100_000), required=True, metavar="N", help="how many take part")
     parser.add_argument(
         "--rounds", type=integer(1, 1000), default=1, metavar="T", help="gossip rounds a step (default: 1)"
@@ -56,8 +59,10 @@ def main(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(argv)
     if (work := arguments.workers * arguments.rounds) > MOST_WORKERS_TIMES_ROUNDS:
         raise UsageError(f"--workers times --rounds must be at most {MOST_WORKERS_TIMES_ROUNDS:,}, found {work:,}")
+    is_own = "." in arguments.topology or arguments.options
     with as_usage_error(ValueError, TypeError):
-        topology = build_topology(arguments.topology, arguments.workers, seed=arguments.seed, rounds=arguments.rounds)
+        spec = _own_topology([arguments.topology, *arguments.options]) if is_own else arguments.topology
+        topology = build_topology(spec, arguments.workers, seed=arguments.seed, rounds=arguments.rounds)
     if arguments.plot is not None:
         from lightning_decgan.cli.drawing.plots import plot_topology  # matplotlib takes a second to import
 
@@ -66,6 +71,23 @@ def main(argv: Sequence[str]) -> int:
     if arguments.plot is not None:
         print(f"picture                    {arguments.plot}")
     return 0
+
+
+def _own_topology(words: Sequence[str]) -> Any:
+    """Make what `_target_=mine.Star KEY=VALUE` names. The words may also be written as for `decgan train`."""
+    from omegaconf import OmegaConf
+
+    from lightning_decgan.cli.own_topology import needs_workers
+    from lightning_decgan.compat.hydra_api import instantiate
+
+    first, *others = (word.lstrip("+").removeprefix("topology.") for word in words)
+    options = [first if "=" in first else f"_target_={first}", *others]
+    section = OmegaConf.from_dotlist(options)
+    if not all("=" in option for option in options) or "." not in str(section.get("_target_")):
+        raise UsageError(f"topology must be a name, or _target_=MODULE.CLASS and KEY=VALUE, found {' '.join(words)}")
+    if needs_workers(section):
+        section._partial_ = True
+    return instantiate(section)
 
 
 def report(topology: Topology, rounds: int, megabytes: float) -> Iterator[str]:

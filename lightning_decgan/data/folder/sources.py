@@ -29,8 +29,8 @@ import numpy as np
 
 from lightning_decgan.data.folder.cache import place_for
 from lightning_decgan.data.folder.left_out import LeftOut, printable
-from lightning_decgan.data.images import with_progress
 from lightning_decgan.utils.files import replaced
+from lightning_decgan.utils.terminal import with_progress
 
 MOST_FILES = 10_000_000
 MOST_FILE_BYTES = 2**31

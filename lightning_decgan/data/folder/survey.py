@@ -23,7 +23,7 @@ from lightning_decgan.data.folder.left_out import printable
 from lightning_decgan.data.folder.rendering import Look, colours, has_alpha, square, to_bytes
 from lightning_decgan.data.folder.sources import Source
 from lightning_decgan.data.folder.tables import TABLES
-from lightning_decgan.data.images import with_progress
+from lightning_decgan.utils.terminal import with_progress
 
 FACTS = np.dtype(
     [

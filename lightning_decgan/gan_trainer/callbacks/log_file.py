@@ -20,11 +20,10 @@ from omegaconf import OmegaConf
 from lightning_decgan.callbacks.batches import find_callback, training_batches
 from lightning_decgan.callbacks.fidelity import FidelityCallback
 from lightning_decgan.compat.lightning_api import PACKAGE, Callback, LightningModule, Trainer
-from lightning_decgan.data.images import LINE_SECONDS
 from lightning_decgan.launch.invitation import is_open_run
 from lightning_decgan.strategy import internals
 from lightning_decgan.utils.temporary import changed
-from lightning_decgan.utils.terminal import log_detail
+from lightning_decgan.utils.terminal import LINE_SECONDS, log_detail
 
 _HYDRA_FORMAT = "[%(asctime)s][%(name)s][%(levelname)s] - %(message)s"
 

@@ -287,9 +287,9 @@ def features_of_samples(
     """Features of generated images, (samples, num_features), on the CPU; never all images are in memory."""
     import torch
 
-    from lightning_decgan.data.images import with_progress
     from lightning_decgan.gan_trainer.drawn import BATCH_SIZE, drawn_batches
     from lightning_decgan.metrics import extract
+    from lightning_decgan.utils.terminal import with_progress
 
     batches = with_progress(
         drawn_batches(model, samples, seed, ema=ema, labels=labels),

@@ -171,9 +171,9 @@ def _per_worker(trained: TrainedModel, arguments: argparse.Namespace, path: Path
 
 def _files(trained: TrainedModel, arguments: argparse.Namespace, path: Path, how: dict[str, Any]) -> None:
     """Write single files or one array, with the class of each sample."""
-    from lightning_decgan.data.images import with_progress
     from lightning_decgan.gan_trainer.commands.sample_files import Classes, write_folder, write_npz
     from lightning_decgan.gan_trainer.drawn import BATCH_SIZE, drawn_batches
+    from lightning_decgan.utils.terminal import with_progress
 
     count = arguments.samples
     batches = drawn_batches(trained.model, count, **how)

@@ -9,7 +9,7 @@ from pathlib import Path
 from lightning_decgan.gan_trainer.options.parse import parse
 from lightning_decgan.gan_trainer.runs.folder import run_folder, typed_options
 
-_TYPED_EVERYWHERE = re.compile(r"\+*(data(\..+)?|experiment|num_classes|(model|optim|strategy)\b.*\._target_)")
+_TYPED_EVERYWHERE = re.compile(r"\+*(data(\..+)?|experiment|num_classes|(model|optim|strategy|topology)\b.*\._target_)")
 
 
 def words_for_others(words: Sequence[str]) -> list[str]:

@@ -151,6 +151,8 @@ def drop_other_strategies_options(config: DictConfig, typed: Mapping[str, str]) 
 
 def _unread(key: str) -> UsageError:
     """Return the refusal of a key at the top of a configuration."""
+    if key in _CHANGE_OTHERS and options_of(key):
+        return UsageError(f"nothing reads {key}: the first line of a file in {key}/ must be `# @package _global_`")
     hint = f": say {_SET_ELSEWHERE[key]}" if key in _SET_ELSEWHERE else nearest(key, top_level_keys() - {key})
     return UsageError(f"nothing reads {key}{hint}")
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from lightning_decgan.gossip.compression.levels import BITS
 from lightning_decgan.gossip.tensors.fragments import BLOCK
+from lightning_decgan.utils.terminal import short
 
 _FILL = 0.8  # the fraction of the time to use: a link is sometimes slower, and carries other messages too
 _STREAM_FILL = 0.96  # the same if the next message need not wait for a late one
@@ -166,13 +167,3 @@ def choose_streamed(
         size = size._replace(bits=min(size.bits, 2))
     finer = Size(int(room_bytes // Size(blocks=1, bits=2).bytes), bits=2)
     return finer if size.bits == 1 and finer.blocks >= _LEAST_KEPT * size.blocks else size
-
-
-def short(value: float) -> str:
-    """Format a number with three significant digits, or as a whole number from 1,000 on.
-
-    Example:
-        >>> short(0.1234), short(102.4), short(10_000)
-        ('0.123', '102', '10,000')
-    """
-    return f"{value:,.0f}" if value >= 999.5 else f"{value:.3g}"
