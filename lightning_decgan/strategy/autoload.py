@@ -10,6 +10,7 @@ Fabric through `takeover.py`, and it gives Hydra the time at which `decgan run` 
 same output folder. There `install` also prepares torch for scripts without Lightning (`torchrun/hooks.py`).
 
 In a script that `decgan compare` runs, it hands over to `watching.py` and `takeover.py` of `cli/comparing/`.
+Under `decgan plan`, it starts `cli/planning/counter.py`.
 """
 
 from __future__ import annotations
@@ -62,6 +63,8 @@ def install() -> None:
         import_module(_DDP_HOOKS).install()
     if "DECGAN_COMPARE" in os.environ and "torch.optim" in sys.modules:
         import_module("lightning_decgan.cli.comparing.watching").watch()
+    if "DECGAN_PLAN" in os.environ and "torch.optim" in sys.modules:
+        import_module("lightning_decgan.cli.planning.counter").count_weights()
 
 
 def _patch_for(name: str) -> Callable[[ModuleType], None] | None:

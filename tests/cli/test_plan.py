@@ -8,9 +8,11 @@ import sys
 from pathlib import Path
 from unittest.mock import Mock
 
+import psutil
 import pytest
 
 from lightning_decgan.cli.main import main
+from lightning_decgan.peers.transport.emulation import Network
 from tests.distributed.workers import free_port
 
 
@@ -118,3 +120,50 @@ def test_two_machines_measure_the_network_between_them(capsys):
             first.kill()
     speed = r"[\d.,]+ Mbit/s, latency [\d.]+ ms"
     assert re.match(f"{speed}, steps of 500 ms\n", found)
+
+
+SCRIPT = """
+import os, sys, torch
+torch.distributed.init_process_group("gloo")
+with open(sys.argv[1], "w") as file:
+    file.write(str(os.getpid()))
+open("model.pt", "w").close()
+base = torch.nn.Linear(100, 100).requires_grad_(False)
+critic, generator = torch.nn.Linear(100, 10), torch.nn.Linear(9, 1)
+often, rarely = torch.optim.SGD([*base.parameters(), *critic.parameters()]), torch.optim.SGD(generator.parameters())
+while True:
+    for optimizer in [often] * 5 + [rarely]:
+        optimizer.step()
+"""
+
+
+def test_a_script_is_stopped_once_its_trained_weights_are_counted_and_changes_no_file(decgan, tmp_path):
+    project, pid = tmp_path / "project", tmp_path / "open" / "pid"
+    project.mkdir()
+    (project / "train.py").write_text(SCRIPT)
+    (project / "model.pt").write_text("trained")
+    words = "--mbit", "20", "--writable", pid.parent, "--step-ms", "100", "200", "train.py", pid
+    ended = decgan("plan", *words, cwd=project)
+    assert "train.py trains 1,020 weights in its first 20 steps: 0.00408 MB." in ended.out, ended.err
+    assert "0.0163 MB to train with Adam" in ended.out
+    assert {file.name: file.read_text() for file in project.iterdir()} == {"train.py": SCRIPT, "model.pt": "trained"}
+    assert not psutil.pid_exists(int(pid.read_text()))
+
+
+@pytest.mark.parametrize(
+    ("source", "words", "reason"),
+    [
+        ("", "--unprotected train.py", "found no step of one; say --megabytes"),
+        ("1 / 0", "--unprotected train.py", "found that it fails as shown above"),
+        ("", "train.py --latency-ms 5", "--latency-ms belongs before train.py"),
+        ("", "--megabytes 5 train.py", "say either --megabytes or a script"),
+        ("", "other.py", "SCRIPT must be a Python file, found no other.py"),
+    ],
+)
+def test_a_script_that_cannot_be_counted_is_refused(refused, tmp_path, source, words, reason):
+    (tmp_path / "train.py").write_text(source)
+    assert reason in refused("plan", "--mbit", "20", *words.split())
+
+
+def test_a_long_step_is_written_without_an_exponent():
+    assert str(Network(mbit=20, step_ms=1362.4)).endswith("steps of 1,362 ms")

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import argparse
 import math
+import os
+import re
 import socket
+import sys
 import time
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lightning_decgan.cli.agent.inviting import hide_key, invite, printed
 from lightning_decgan.cli.arguments import Parser, announce_torch, integer, number
+from lightning_decgan.cli.planning.trial import STEPS, count_trained
+from lightning_decgan.cli.sandbox import sandbox
 from lightning_decgan.launch.invitation import Invitation
 from lightning_decgan.utils.errors import UsageError, as_usage_error
 from lightning_decgan.utils.terminal import short
@@ -20,6 +27,7 @@ if TYPE_CHECKING:
 _MEASURE_SECONDS = 3.0
 _BETWEEN_SECONDS = 0.1
 _PATIENCE_SECONDS = 30.0
+_OWN_FLAGS = "--mbit", "--latency-ms", "--step-ms", "--max-mbit", "--megabytes", "--join", "--writable", "--unprotected"
 _SHORT_WAIT = 0.1  # DDP hardly waits if its all-reduce takes at most this part of a step
 
 
@@ -60,12 +68,17 @@ def main(argv: Sequence[str]) -> int:
         help="of all machines, or of each; a machine with its GPUs counts as one worker (default: 1)",
     )  # fmt: skip
     parser.add_argument("--max-mbit", type=number(positive=True), metavar="MBIT", help="that gossip may use")
-    parser.add_argument(
-        "--megabytes", type=number(positive=True), default=11.2, metavar="MB", help="of the model (default: 11.2)"
-    )
+    text = "of the weights that are trained, in float32 (default: those of SCRIPT, or else 11.2)"
+    parser.add_argument("--megabytes", type=number(positive=True), metavar="MB", help=text)
+    text = "a Python file and its arguments; it runs for a few steps in a copy of its folder, to count what it trains"
+    parser.add_argument("script", nargs="?", metavar="SCRIPT ...", help=text)
+    sandbox.add_flags(parser)
     # The first machine waits until the user has typed its line on the other one.
-    parser.add_meeting(wait=30 if any(word.startswith("--j") for word in argv) else 600)
-    arguments = parser.parse_args(argv)
+    own_words, script = _split(argv)
+    parser.add_meeting(wait=30 if any(word.startswith("--j") for word in own_words) else 600)
+    arguments = parser.parse_args(own_words)
+    if arguments.script is not None:
+        raise UsageError(f"SCRIPT must be a Python file, found no {arguments.script}")
     steps, gpus, workers = arguments.step_ms, arguments.gpus, arguments.workers
     workers = max(len(steps), len(gpus), 2) if workers is None else workers
     if len(steps) not in (1, workers):
@@ -76,6 +89,7 @@ def main(argv: Sequence[str]) -> int:
         )
     if arguments.join:
         hide_key(arguments.join)
+    megabytes = _count_megabytes(script, arguments) if script else arguments.megabytes or 11.2
     announce_torch("plan")
     from lightning_decgan.peers.transport.speed import Speed
 
@@ -85,13 +99,44 @@ def main(argv: Sequence[str]) -> int:
         speed = _measure(arguments.join, arguments.wait)
     else:
         here, listener = invite(arguments.address, arguments.port)
-        same = f"--step-ms {_words(steps)} --workers {workers} --megabytes {arguments.megabytes:g}"
+        same = f"--step-ms {_words(steps)} --workers {workers} --megabytes {megabytes:g}"
         same += f" --gpus {_words(gpus)}" if max(gpus) > 1 else ""
         print("On the other machine:", f"  decgan plan --join {printed(here)} {same}", "", sep="\n", flush=True)
         speed = _measure(here, arguments.wait, listener)
     seconds = [ms / 1e3 for ms in steps] * (workers // len(steps))
-    print("\n".join(report(arguments.megabytes * 1e6, speed, seconds, arguments.max_mbit or math.inf, max(gpus))))
+    print("\n".join(report(megabytes * 1e6, speed, seconds, arguments.max_mbit or math.inf, max(gpus))))
     return 0
+
+
+def _split(argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
+    """Return this command's words, and the script with its own. argparse would take it for a number of --step-ms."""
+    for place, (before, word) in enumerate(zip(["", *argv], argv, strict=False)):
+        is_script = word.endswith(".py") or (os.path.isfile(word) and not re.fullmatch(r"[\d.]+", word))
+        if is_script and before != "--writable" and not word.startswith("-"):
+            return argv[:place], argv[place:]
+    return argv, []
+
+
+def _count_megabytes(words: Sequence[str], arguments: argparse.Namespace) -> float:
+    """Run the script that the words begin with, and return the size of the weights that it trains."""
+    script, *its_arguments = words
+    if not os.path.isfile(script):
+        raise UsageError(f"SCRIPT must be a Python file, found no {script}")
+    if arguments.megabytes is not None:
+        raise UsageError(f"say either --megabytes or a script, found both: {arguments.megabytes:g} and {script}")
+    source = Path(script).read_text(errors="replace")
+    for flag in (word.partition("=")[0] for word in its_arguments):
+        if flag in _OWN_FLAGS and flag not in source:
+            raise UsageError(f"{flag} belongs before {script}, which gets all that follows its name")
+    box = sandbox.Sandbox(Path(script), arguments.writable, arguments.unprotected)
+    for line in (*box.notes(), f"running {script} for its first steps ..."):
+        print(f"decgan plan: {line}", file=sys.stderr, flush=True)
+    weights, steps = count_trained(box, its_arguments)
+    megabytes = 4 * weights / 1e6
+    first_steps = "first step" if steps == 1 else f"first {min(steps, STEPS)} steps"
+    print(f"{script} trains {weights:,} weights in its {first_steps}: {short(megabytes)} MB.", flush=True)
+    print("Frozen weights are not sent, and not counted below. For those that it unfreezes later, say --megabytes.\n")
+    return megabytes
 
 
 def _words(numbers: Sequence[float]) -> str:

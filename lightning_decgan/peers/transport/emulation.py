@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from lightning_decgan.peers.transport.speed import Speed
 from lightning_decgan.utils.checks import check_choice, check_number
+from lightning_decgan.utils.terminal import short
 
 # A packet takes 1,538 bytes on the wire for 1,448 of data, and every second one is acknowledged with 90.
 _PAYLOAD_PART = 1448 / (1538 + 90 / 2)
@@ -55,7 +56,7 @@ class Network:
         check_choice("all_means", self.all_means, (True, False))
 
     def __str__(self) -> str:
-        steps = "" if self.step_ms is None else f", steps of {self.step_ms:.3g} ms"
+        steps = "" if self.step_ms is None else f", steps of {short(self.step_ms)} ms"
         return f"{self.mbit:g} Mbit/s, latency {self.latency_ms:g} ms{steps}"
 
     @property

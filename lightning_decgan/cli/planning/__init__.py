@@ -1,0 +1,1 @@
+"""Counts the weights that a script trains, for `decgan plan`."""
