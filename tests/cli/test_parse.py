@@ -4,12 +4,14 @@ import re
 import shlex
 
 import pytest
+import torch
 
+from lightning_decgan.cli.agent.resuming import without_checkpoint
 from lightning_decgan.gan_trainer.options.advice import Advice
 from lightning_decgan.gan_trainer.options.invited import words_for_others
 from lightning_decgan.gan_trainer.options.parse import parse
 from lightning_decgan.utils.errors import UsageError
-from tests.cli.options import compose
+from tests.cli.options import compose, told
 
 
 def words_for_hydra(line):
@@ -75,3 +77,32 @@ def test_the_command_for_other_machines_keeps_an_option_with_a_plus():
 def test_what_is_not_clear_is_refused(typed, answer):
     with pytest.raises(UsageError, match=re.escape(answer)):
         parse(shlex.split(typed))
+
+
+@pytest.mark.parametrize("first", ["# My experiment\n", "---\n", "\ufeff"])
+def test_a_package_line_that_hydra_would_ignore_is_named_as_the_cause(first, tmp_path):
+    (tmp_path / "experiment").mkdir()
+    file = tmp_path / "experiment" / "mine.yaml"
+    file.write_text(f"{first}# @package _global_\nlr: 1e-3\n", encoding="utf-8")
+    cause = "mine.yaml must begin with its line `# @package _global_`"
+    with pytest.raises(UsageError, match=cause):
+        told(["--config-dir", str(tmp_path), "-m", "experiment=digits,mine"])
+    assert cause in told(["--config-dir", str(tmp_path), "experiment=digits"])
+    file.write_text("\n# @package _global_\n# My experiment\n---\nlr: 1e-3\n")
+    assert told(["--config-dir", str(tmp_path), "experiment=mine"]) == ""
+
+
+@pytest.mark.parametrize("option", ["--resume {}", "--ckpt_path={}", "train.resume_from={}"])
+def test_other_machines_are_told_a_checkpoint_only_if_they_need_a_copy(option, tmp_path):
+    file = tmp_path / "last.ckpt"
+    words = ["--teacher", str(file), *option.format(file).split(), "--lr", "1"]
+    assert without_checkpoint(words) == (words, []), "a name such as last is no file"
+    torch.save({"pytorch-lightning_version": "2.6.0"}, file)
+    kept, (note,) = without_checkpoint(words)
+    assert kept == ["--teacher", str(file), "--lr", "1"]
+    assert f"leaves out {option.format(file)}," in note
+    torch.save({"epoch": 3}, file)
+    assert without_checkpoint(words) == (
+        words,
+        [f"Copy {file} to those machines first: the script reads it there too."],
+    )

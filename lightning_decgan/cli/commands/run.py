@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from lightning_decgan.cli.agent.command import check_flags, worker_command
 from lightning_decgan.cli.agent.inviting import hide_key, invite, own_address, printed, reserve
+from lightning_decgan.cli.agent.resuming import without_checkpoint
 from lightning_decgan.cli.agent.supervisor import RETURN_SECONDS, SIBLING_SECONDS, Supervisor, say
 from lightning_decgan.cli.arguments import Parser, integer, number, usable_cores
 from lightning_decgan.launch.description import Launch
@@ -44,7 +45,7 @@ def main(argv: Sequence[str]) -> int:
     arguments = _make_parser().parse_args(argv)
     if arguments.join:
         hide_key(arguments.join)
-    line = _line_for_others(arguments)
+    line, notes = _line_for_others(arguments)
     command = worker_command(arguments.script, arguments.arguments, arguments.module)
     check_flags(arguments)
     if arguments.join:
@@ -54,7 +55,7 @@ def main(argv: Sequence[str]) -> int:
     if advice := explain_short_key(run.key):
         print(f"decgan run: {advice}", file=sys.stderr, flush=True)
     workers = arguments.workers or _count_gpus() or 1
-    print(_greeting(arguments, run, workers, line), flush=True)
+    print(_greeting(arguments, run, workers, "\n".join([line, *notes])), flush=True)
     os.environ.setdefault("OMP_NUM_THREADS", str(max(usable_cores() // workers, 1)))
     variables = {} if "MASTER_ADDR" in os.environ else {"MASTER_ADDR": run.address, "MASTER_PORT": str(run.port)}
     place = _Place.find(arguments, run)
@@ -146,14 +147,14 @@ def _make_parser() -> Parser:
     return parser
 
 
-def _line_for_others(arguments: argparse.Namespace) -> str:
-    """Return what other machines type after their flags."""
-    words = arguments.arguments
+def _line_for_others(arguments: argparse.Namespace) -> tuple[str, list[str]]:
+    """Return what other machines type after their flags, and lines that explain it."""
     if arguments.script == "train" and not arguments.module:
         from lightning_decgan.gan_trainer.options.invited import words_for_others
 
-        words = words_for_others(words)
-    return shlex.join([*(["-m"] if arguments.module else []), arguments.script, *words])
+        return shlex.join(["train", *words_for_others(arguments.arguments)]), []
+    words, notes = without_checkpoint(arguments.arguments)
+    return shlex.join([*(["-m"] if arguments.module else []), arguments.script, *words]), notes
 
 
 def _greeting(arguments: argparse.Namespace, run: Invitation, workers: int, line: str) -> str:
