@@ -36,7 +36,7 @@ def build_topology(
         spec: a name in `TOPOLOGIES`, a `Topology`, a class or function that takes the number of workers, a networkx
             graph with the nodes 0 to N - 1, or an (N, N) mixing matrix.
         workers: N.
-        seed: of random topologies given by name or class.
+        seed: of random topologies given by name or class, also in a `functools.partial`.
         rounds: gossip rounds a step, for which a random ring given by name or class keeps its order.
 
     Raises:

@@ -249,3 +249,19 @@ def test_what_cannot_be_used_is_said_in_one_line_that_names_the_place(words, mes
     with pytest.raises(UsageError, match=message) as caught:
         make_run(settled([*words.split(), "callbacks=none", "logger=none"], run_dir=tmp_path))
     assert "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize("key", ["topology", "strategy.topology"])
+def test_a_topology_by_its_target_gets_the_workers_and_the_seed_of_the_run(key, tmp_path):
+    words = [f"{key}._target_=lightning_decgan.topology.RandomRing", f"{key}.rounds_per_draw=2", "workers=8", "seed=3"]
+    config = settled([*words, "callbacks=none", "logger=none"], run_dir=tmp_path)
+    topology = make_run(config)[0].strategy.topology
+    assert topology.describe() == RandomRing(8, seed=3, rounds_per_draw=2).describe()
+    assert topology.resized(5).describe() == RandomRing(5, seed=3, rounds_per_draw=2).describe()
+
+
+@pytest.mark.parametrize("option", ["lr_scale=fast", "lr_scale=0", "lr_scale=[1,1,1]", "strategy.rounds=0"])
+def test_a_bad_option_of_the_strategy_is_refused_before_a_step_is_timed(option, monkeypatch):
+    monkeypatch.setattr("lightning_decgan.gan_trainer.network.settle_network", pytest.fail)
+    with pytest.raises(UsageError, match=r"(lr_scale|rounds) must"):
+        settled([option, "network=home"])

@@ -10,11 +10,13 @@ import time
 import urllib.request
 from types import SimpleNamespace
 
-import matplotlib
+import matplotlib.text
 import pytest
 
 from lightning_decgan.cli.drawing.charts import draw_chart, over_seeds
 from lightning_decgan.gan_trainer.callbacks import own_curves
+from lightning_decgan.gan_trainer.commands import report
+from lightning_decgan.gan_trainer.drawing import paper_figure
 from lightning_decgan.gan_trainer.runs.facts import read_metrics
 from lightning_decgan.gan_trainer.runs.folder import OWN_CURVES
 from tests.cli.reports import SCORE, Page, change_summary, column, course
@@ -264,3 +266,56 @@ def test_what_was_logged_while_the_network_had_split_the_run_is_on_its_page(copy
     (copy / "csv").rename(copy / "csv-apart-1")
     assert decgan("report", copy, cwd=tmp_path).code == 0
     assert curve in Page(copy / "report.html").curves
+
+
+@pytest.fixture
+def sweep(run, tmp_path):
+    """Three jobs with different learning rates."""
+    for job in range(3):
+        folder = shutil.copytree(run, tmp_path / "sweep" / str(job), ignore=shutil.ignore_patterns("checkpoints"))
+        options = (folder / "config.yaml").read_text()
+        (folder / "config.yaml").write_text(re.sub(r"(?m)^lr: .*", f"lr: {job + 1}", options))
+    return tmp_path / "sweep"
+
+
+def test_a_figure_shows_the_chosen_score_in_the_width_of_a_column(sweep, decgan, tmp_path, monkeypatch):
+    figures = []
+    save = paper_figure.save_figure
+    monkeypatch.setattr(paper_figure, "save_figure", lambda figure, path: figures.append(figure) or save(figure, path))
+    words = "-o", "figure.pdf", "--score", "kernel_distance", "--against", "step", "--label", "lr=3", "Ours"
+    assert decgan("report", sweep, *words, cwd=tmp_path).out == "figure.pdf\n"
+    (figure,) = figures
+    validations = json.loads((sweep / "0" / "summary.json").read_text())["validations"]
+    points = [[each["step"], each["values"]["kernel_distance"]] for each in validations]
+    assert [line.get_xydata().tolist() for line in figure.axes[0].lines] == [points] * 3
+    assert [text.get_text() for text in figure.legends[0].texts] == ["Ours", "lr=1", "lr=2"]
+    assert figure.get_figwidth() == 3.25
+    assert min(text.get_fontsize() for text in figure.findobj(matplotlib.text.Text) if text.get_text()) >= 8
+    content = (tmp_path / "figure.pdf").read_bytes()
+    assert content.startswith(b"%PDF")
+    assert b"/Type3" not in content
+
+
+@pytest.mark.parametrize(
+    ("words", "reason"),
+    [
+        ("-o a.svg --score fid", r"--score must be one of .*kernel_distance.*, found fid"),
+        ("-o a.png --label lr=4 A", "--label must name options of a setting, found lr=4"),
+        ("-o a.png --label lr=1 A --label lr=2 A", "--label must give each setting another text"),
+        ("-o a.png --live", "--live needs an output that ends in .html"),
+        ("--score kernel_distance", "--score needs an output that ends in .pdf"),
+    ],
+)
+def test_a_figure_that_cannot_be_drawn_is_refused(sweep, refused, words, reason):
+    assert re.match(reason, refused("report", sweep, *words.split()))
+
+
+def test_a_large_sweep_lists_all_runs_and_draws_the_curves_of_the_best(sweep, decgan, tmp_path, monkeypatch):
+    monkeypatch.setattr(report, "MOST_DETAILED_RUNS", 1)
+    monkeypatch.setattr("lightning_decgan.utils.terminal.LINE_SECONDS", -1)
+    change_summary(sweep / "1", scores={"frechet_distance": 0.5})
+    assert "reading the runs: 2 of 3" in decgan("report", sweep, cwd=tmp_path).err
+    page = Page(sweep / "report.html")
+    assert [article["id"] for article in page.all("article")] == ["1"]
+    assert [link["href"] for link in page.all("a")] == ["#1"]
+    assert all(f"lr={job + 1} " in page.text.partition(" Runs ")[2] for job in range(3))

@@ -325,7 +325,8 @@ def test_the_papers_three_methods_train_and_share_a_page(decgan, tmp_path):
     for mark in ("10 strategy=ddp", "topology=ring,random_ring"):
         ended = decgan(*command(mark, *words), cwd=tmp_path)
         assert ended.code == 0, ended.err
-    assert decgan(*command("report"), cwd=tmp_path).code == 0
+    assert decgan(*command("report"), cwd=tmp_path).out == "figure.pdf\n"
+    assert decgan("report", "multirun", cwd=tmp_path).code == 0
     text = Page(tmp_path / "multirun" / "report.html").text
     assert "strategy=ddp 1 " in text
     assert all(f"strategy=gossip_exact topology={name} 1 " in text for name in ("ring", "random_ring"))

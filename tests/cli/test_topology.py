@@ -1,6 +1,7 @@
 """`decgan topology`: what it prints, draws and refuses."""
 
 import re
+import sys
 
 import matplotlib.image
 import networkx as nx
@@ -142,3 +143,30 @@ def test_a_picture_tells_the_weights_and_the_rounds(tmp_path):
     assert any("weight of every edge 1/16" in text for text in words(Complete(16)))
     assert {"0.3", "1/5"} <= set(words(MatrixTopology([[0.8, 0.2, 0.0], [0.2, 0.5, 0.3], [0.0, 0.3, 0.7]])))
     assert {"round 0", "round 1", "round 2"} <= set(words(build_topology("one_peer_exponential", 5)))
+
+
+@pytest.mark.parametrize(
+    "words", ["_target_=hubs.Hub hub=2", "topology._target_=hubs.Hub +topology.hub=2", "hubs.Hub hub=2"]
+)
+def test_a_class_of_the_current_folder_is_named_by_its_target(told, words, tmp_path, monkeypatch):
+    (tmp_path / "hubs.py").write_text(
+        "from lightning_decgan.topology import Topology\n"
+        "class Hub(Topology):\n"
+        "    def __init__(self, workers, hub):\n"
+        "        super().__init__(workers)\n"
+        "        self.hub = hub\n"
+        "    def neighbors(self, worker, round=0):\n"
+        "        return tuple(w for w in self.members if w != worker and self.hub in (w, worker))\n"
+    )
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    out, _ = told(f"{words} --workers 4 --megabytes 20000")
+    assert "worker 0  2\n  worker 1  2\n  worker 2  0 1 3\n" in out
+    assert "30,000 sent by a worker" in out
+
+
+@pytest.mark.parametrize(
+    ("words", "reason"), [("nowhere.Hub", "nowhere"), ("ring hub=2", "must be a name, or _target_")]
+)
+def test_a_target_that_cannot_be_made_is_refused(refused, words, reason):
+    assert reason in refused("topology", *words.split(), "--workers", "4")

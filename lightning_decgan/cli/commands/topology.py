@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from lightning_decgan.cli.arguments import Parser, integer, number, picture
+from lightning_decgan.cli.pages import number as number_text
 from lightning_decgan.topology import TOPOLOGIES, Topology, build_topology
 from lightning_decgan.utils.errors import UsageError, as_usage_error
 
@@ -124,10 +125,10 @@ def report(topology: Topology, rounds: int, megabytes: float) -> Iterator[str]:
     counts = _messages(topology, rounds)
     mean = sum(counts) / len(counts)
     spread = "" if min(counts) == max(counts) else f" on average, {min(counts)} to {max(counts)}"
-    yield f"messages a step            {mean:.4g} a worker{spread}"
-    yield f"megabytes a step           {mean * megabytes:.4g} sent by a worker, as many received"
+    yield f"messages a step            {number_text(mean)} a worker{spread}"
+    yield f"megabytes a step           {number_text(mean * megabytes)} sent by a worker, as many received"
     all_reduce = 2 * (topology.workers - 1) / topology.workers * megabytes
-    yield f"all-reduce for comparison  {all_reduce:.4g} sent by a worker"
+    yield f"all-reduce for comparison  {number_text(all_reduce)} sent by a worker"
 
 
 def _shorten(neighbors: Sequence[int]) -> str:

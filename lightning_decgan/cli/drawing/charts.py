@@ -108,8 +108,6 @@ def draw_chart(
     lines = [Line(name, colors[name], curve) for name, curve in found.items()]
     if not lines:
         return None
-    lowest = min(curve.low.min() for curve in found.values())
-    highest = max(curve.high.max() for curve in found.values())
     with style.context(["default", _STYLE]):  # a user's matplotlibrc may ask for LaTeX
         figure = Figure((4.4, 2.4), frameon=False)
         axes = figure.add_axes((0.14, 0.18, 0.81, 0.78), frame_on=False, xlabel=x_label)
@@ -119,15 +117,22 @@ def draw_chart(
         axes.vlines(marks, 0, 1, transform=axes.get_xaxis_transform(), color=_GREY, linestyle="--", linewidth=0.8)
         if level is not None:
             axes.axhline(level, color=_GREY, linestyle="--", linewidth=0.8)
-        _scale_x(axes, [curve.x for curve in found.values()], x_end)
-        axes.yaxis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10]))
-        if "distance" in title and 0 < 30 * lowest < highest:
-            axes.set_yscale("log")
-            axes.yaxis.set_major_locator(LogLocator(subs=(1, 3) if highest < 300 * lowest else (1,), numticks=8))
-            axes.minorticks_off()
-        axes.xaxis.set_major_formatter("{x:,.10g}")
-        axes.yaxis.set_major_formatter("{x:,g}")
+        scale_axes(axes, [*found.values()], may_be_logarithmic="distance" in title, x_end=x_end)
         return Chart(title, note, x_label, lines, inline_svg(figure))
+
+
+def scale_axes(axes: Axes, curves: Sequence[Curve], may_be_logarithmic: bool, x_end: float = 0) -> None:
+    """Choose the scales and the ticks. The y axis is logarithmic only if it may be, and spans a wide range."""
+    lowest = min(curve.low.min() for curve in curves)
+    highest = max(curve.high.max() for curve in curves)
+    _scale_x(axes, [curve.x for curve in curves], x_end)
+    axes.yaxis.set_major_locator(MaxNLocator(4, steps=[1, 2, 5, 10]))
+    if may_be_logarithmic and 0 < 30 * lowest < highest:
+        axes.set_yscale("log")
+        axes.yaxis.set_major_locator(LogLocator(subs=(1, 3) if highest < 300 * lowest else (1,), numticks=8))
+        axes.minorticks_off()
+    axes.xaxis.set_major_formatter("{x:,.10g}")
+    axes.yaxis.set_major_formatter("{x:,g}")
 
 
 def _scale_x(axes: Axes, places: Sequence[np.ndarray], end: float) -> None:
@@ -135,7 +140,9 @@ def _scale_x(axes: Axes, places: Sequence[np.ndarray], end: float) -> None:
     last = max(end, *(x[-1] for x in places))
     if not end and last > _WIDE * min(x[-1] for x in places):
         axes.set_xscale("log", nonpositive="mask")
-        axes.xaxis.set_major_locator(LogLocator(numticks=6))
+        axes.xaxis.set_major_locator(
+            LogLocator(subs=(1, 3) if last < 100 * min(x[-1] for x in places) else (1,), numticks=8)
+        )
         axes.minorticks_off()
     else:
         axes.set_xlim(0, 1.01 * last)

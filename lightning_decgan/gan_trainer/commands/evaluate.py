@@ -225,12 +225,12 @@ def _class_order(trained: TrainedModel, data: ImageDataModule, stored: list[int]
     """Return the order that gives a folder's classes the model's numbers, if they were renamed."""
     from lightning_decgan.data.base import names_of_classes
     from lightning_decgan.gan_trainer.runs.image_record import contents_of, match_classes
+    from lightning_decgan.gan_trainer.runs.migration import named_classes
 
     is_comparable = trained.model.class_table is None and len(trained.class_names) == len(names_of_classes(data)) > 0
     if not is_comparable or contents_of(data) is None:
         return stored
-    # Version 0.1.0 stored no names, and sorted them as they are written.
-    names = sorted(names_of_classes(data)) if trained.class_names[0] == "class 0" else trained.class_names
+    names = named_classes(trained.class_names, names_of_classes(data))
     order = [number for number in match_classes(names, trained.images, data) if number is not None]
     if len(order) < len(trained.class_names):
         return stored

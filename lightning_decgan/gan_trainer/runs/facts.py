@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +33,7 @@ from lightning_decgan.gan_trainer.runs.folder import (
     sample_grids,
     typed_options,
 )
-from lightning_decgan.gan_trainer.runs.migration import read_options, with_members
+from lightning_decgan.gan_trainer.runs.migration import read_options, validations_from_logs, with_members
 from lightning_decgan.topology import TOPOLOGIES, Topology, build_topology
 from lightning_decgan.utils.errors import UsageError
 
@@ -75,14 +75,41 @@ class Run:
         self.summary: dict[str, Any] = defaultdict(lambda: None, with_members(read_summary(folder)))
         files = folder / CONFIG, folder / "summary.json"
         self.heard = max(file.stat().st_mtime for file in files if file.is_file())
-        self.metrics, pictures = _history(folder, self.options.get("ckpt_path"))
-        grids = sorted(pictures.items())
-        chosen = np.linspace(len(grids) - 1, 0, min(len(grids), most_grids)).round()[::-1]  # the last one always
-        self.grids = [read_grid(*grids[int(place)]) for place in chosen]
-        real, legend = folder / "samples" / "real.png", folder / "samples" / "legend.txt"
-        self.real = read_grid(0, real) if real.is_file() else None
-        self.legend = legend.read_text("utf-8", errors="replace").splitlines() if legend.is_file() else []
-        self.last_step: int = max([self.summary["steps"] or 0, *map(max, self.metrics.values()), *pictures])
+        self._most_grids = most_grids
+
+    @cached_property
+    def _history(self) -> tuple[Metrics, dict[int, Path]]:
+        return _read_history(self.folder, self.options.get("ckpt_path"))
+
+    @property
+    def metrics(self) -> Metrics:
+        """All that it has logged."""
+        return self._history[0]
+
+    @property
+    def last_step(self) -> int:
+        """The last step of which any file tells."""
+        metrics, pictures = self._history
+        return int(max([self.summary["steps"] or 0, *map(max, metrics.values()), *pictures]))
+
+    @cached_property
+    def grids(self) -> list[Grid]:
+        """Pictures of its samples. The last one is always among them."""
+        grids = sorted(self._history[1].items())
+        chosen = np.linspace(len(grids) - 1, 0, min(len(grids), self._most_grids)).round()[::-1]
+        return [read_grid(*grids[int(place)]) for place in chosen]
+
+    @property
+    def real(self) -> Grid | None:
+        """A picture of its training images."""
+        file = self.folder / "samples" / "real.png"
+        return read_grid(0, file) if file.is_file() else None
+
+    @property
+    def legend(self) -> list[str]:
+        """The lines that explain its pictures."""
+        file = self.folder / "samples" / "legend.txt"
+        return file.read_text("utf-8", errors="replace").splitlines() if file.is_file() else []
 
     @property
     def title(self) -> str:
@@ -118,12 +145,10 @@ class Run:
 
     @property
     def validations(self) -> list[Validation]:
-        """Its scores and what they have cost. Releases up to 0.10.0 stored no costs, so their logs stand in."""
-        if self.summary["validations"] is not None:
-            return list(self.summary["validations"])
-        scores = self.metrics.get(f"fidelity/{self.summary['features']}/frechet_distance", {})
-        unknown = dict.fromkeys(("seconds", "bytes_sent", "distance"))
-        return [unknown | {"step": step, "values": {"frechet_distance": score}} for step, score in scores.items()]
+        """Its scores and what they have cost."""
+        if self.summary["validations"] is None:
+            return validations_from_logs(self.summary, self.metrics)
+        return list(self.summary["validations"])
 
     @property
     def training_seconds(self) -> float | None:
@@ -234,7 +259,9 @@ def _whole_lines(path: Path) -> list[str]:
     return path.read_text().split("\n")[:-1]
 
 
-def _history(folder: Path, checkpoint: str | None, later: tuple[Path, ...] = ()) -> tuple[Metrics, dict[int, Path]]:
+def _read_history(
+    folder: Path, checkpoint: str | None, later: tuple[Path, ...] = ()
+) -> tuple[Metrics, dict[int, Path]]:
     """The curves and sample grids of a run, and before them those that led to the `checkpoint` it began with."""
     metrics, grids = read_metrics(folder), sample_grids(folder)
     begin = min([*grids, *map(min, metrics.values())], default=0)
@@ -243,7 +270,7 @@ def _history(folder: Path, checkpoint: str | None, later: tuple[Path, ...] = ())
         its_checkpoint = None
         with suppress(UsageError):  # this run needs no more of a damaged one than its curves
             its_checkpoint = _options(earlier).get("ckpt_path")
-        its_metrics, its_grids = _history(earlier, its_checkpoint, (*later, earlier))
+        its_metrics, its_grids = _read_history(earlier, its_checkpoint, (*later, earlier))
         grids |= {step: path for step, path in its_grids.items() if step < begin}
         for name, series in its_metrics.items():
             metrics.setdefault(name, {}).update({step: value for step, value in series.items() if step < begin})

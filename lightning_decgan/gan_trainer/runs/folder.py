@@ -114,11 +114,13 @@ def typed_options(folder: Path, later: tuple[Path, ...] = ()) -> dict[str, str] 
     """What was on a run's command line, and on those of the runs that it resumes; None if it has not noted that."""
     try:
         own = dict(json.loads((folder / TYPED).read_text()))
+        if "resume" not in own:  # reading the options takes far longer
+            return own
         options: Any = OmegaConf.to_container(load_config(folder / CONFIG))
     except (OSError, ValueError, TypeError, UsageError):
         return None
     earlier = run_folder(Path(str(options.get("ckpt_path"))))
-    goes_on = "resume" in own and holds_run(earlier) and earlier not in later
+    goes_on = holds_run(earlier) and earlier not in later
     return ((typed_options(earlier, (*later, earlier)) or {}) if goes_on else {}) | own
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
@@ -74,6 +74,16 @@ def stored_classes(checkpoint: Mapping[str, Any], today: Sequence[str]) -> list[
     Version 0.1.0 stored no names. It sorted them as they are written, while today's order composes accents first.
     """
     return checkpoint.get("decgan_classes") or (sorted(today) if _folder_reader(checkpoint) == 1 else [])
+
+
+def named_classes(names: Sequence[str], today: Sequence[str]) -> Sequence[str]:
+    """Return a model's names of classes, or those of its folder if it has only numbers, as models of 0.1.0 do."""
+    return sorted(today) if names[0] == "class 0" else names
+
+
+def releases_with_number(version: str) -> list[str]:
+    """Return the releases that have written this version into their checkpoints. 0.1.0 itself wrote none."""
+    return ["0.2.0", "0.3.0"] if version == "0.1.0" else [version]
 
 
 def _sections(node: Any, plain: Any) -> Iterator[tuple[str, Any]]:
@@ -156,10 +166,9 @@ def read_options(file: Path) -> DictConfig:
     nothing. Later versions resolved the section `data` of a run with scores.
     """
     config = load_config(file)
-    is_resolved = "${" not in OmegaConf.to_yaml(config) and "topology" in config and "generator" not in config
-    if is_resolved:
-        return OmegaConf.create(_linked(cast(dict, OmegaConf.to_container(config))))
     plain: Any = OmegaConf.to_container(config)
+    if "${" not in repr(plain) and "topology" in config and "generator" not in config:
+        return OmegaConf.create(_linked(plain))
     for key in ("alpha", "batch_size", "channels", "image_size", "partition"):
         if key in plain and isinstance(plain.get("data"), dict) and plain["data"].get(key, ...) == plain[key]:
             config.data[key] = f"${{{key}}}"
@@ -177,6 +186,15 @@ def with_members(summary: dict[str, Any]) -> dict[str, Any]:
         return summary
     lost = summary.get("lost_workers") or []
     return summary | {"members": [worker for worker in range(summary["workers"] + len(lost)) if worker not in lost]}
+
+
+def validations_from_logs(
+    summary: Mapping[str, Any], metrics: Mapping[str, Mapping[int, float]]
+) -> list[Mapping[str, Any]]:
+    """Return the entry `validations`, which summaries up to 0.10.0 lack. What the scores have cost is not known."""
+    scores = metrics.get(f"fidelity/{summary['features']}/frechet_distance", {})
+    unknown = dict.fromkeys(("seconds", "bytes_sent", "distance"))
+    return [unknown | {"step": step, "values": {"frechet_distance": score}} for step, score in scores.items()]
 
 
 def _linked(old: dict[str, Any]) -> dict[str, Any]:

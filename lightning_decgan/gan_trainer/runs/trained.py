@@ -39,6 +39,7 @@ from lightning_decgan.gan_trainer.runs.embedded import (
 )
 from lightning_decgan.gan_trainer.runs.folder import SMALL_GENERATOR, find_checkpoint
 from lightning_decgan.gan_trainer.runs.image_record import ImageRecord
+from lightning_decgan.gan_trainer.runs.migration import releases_with_number
 from lightning_decgan.strategy.checkpoints import format as shards
 from lightning_decgan.utils.errors import UsageError, one_line
 from lightning_decgan.utils.files import import_from_here
@@ -215,9 +216,8 @@ def version_advice(checkpoint: Mapping[str, Any]) -> str:
     saved_by = checkpoint.get(VERSION_KEY, __version__)
     if saved_by == __version__:
         return ""
-    if saved_by == "0.1.0":  # 0.2.0 and 0.3.0 both wrote this number, and 0.1.0 itself wrote none
-        return "; install lightning_decgan 0.2.0 or 0.3.0, whichever saved it"
-    return f"; install lightning_decgan {saved_by}, which saved it"
+    releases = releases_with_number(str(saved_by))
+    return f"; install lightning_decgan {' or '.join(releases)}, {'whichever' if releases[1:] else 'which'} saved it"
 
 
 def load_generator(run: str | Path = SMALL_GENERATOR, *, trust_targets: bool = False) -> nn.Module:
