@@ -16,8 +16,13 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.loggers import CSVLogger
+from torchmetrics import MeanAbsoluteError
 
 class Model(BoringModel):
+    def __init__(self):
+        super().__init__()
+        self.error = MeanAbsoluteError()
+
     def on_train_start(self):
         warnings.warn(f"a warning of rank {torch.distributed.get_rank()}")
         logging.getLogger("mine").warning("a warning in the %s", "log")
@@ -28,6 +33,9 @@ class Model(BoringModel):
 
     def validation_step(self, batch, index):
         self.log("val_loss", self.step(batch), sync_dist=True)
+        self.log("rank", float(self.global_rank))
+        self.error.update(self(batch), batch[:, :2])
+        self.log("error", self.error)
 
     def on_validation_end(self):
         self.logger.experiment.add_text("note", "any logger's call")
@@ -92,7 +100,9 @@ def test_a_script_runs_three_ways_and_its_files_stay_as_they_are(decgan, project
     assert float(last["ddp"]["seconds"]) > 20 * (0.05 + 2 * 0.025) > float(last["gossip"]["seconds"]) > 20 * 0.05
     assert int(last["single"]["bytes_sent"]) == 0 < min(int(last[name]["bytes_sent"]) for name in ("ddp", "gossip"))
     assert all(float(row["train_loss"]) > 0 for row in rows)
-    assert json.loads((project / "out" / "gossip" / "summary.json").read_text())["workers"] == 2
+    assert [float(row["rank"]) for row in last.values()] == [0, 0.5, 0.5], "a value is the mean over the workers"
+    summary = json.loads((project / "out" / "gossip" / "summary.json").read_text())
+    assert (summary["workers"], summary["modes"]) == (2, {"val_loss": ["min"], "error": ["min"]})
 
 
 def test_a_script_without_a_trainer_is_refused_in_its_first_steps(refused, project):

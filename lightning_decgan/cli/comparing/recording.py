@@ -6,7 +6,7 @@ import json
 import math
 import statistics
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, override
 
@@ -39,6 +39,16 @@ def silent_logger(folder: str) -> Any:
         save_dir = log_dir = root_dir = folder
 
     return SilentLogger()
+
+
+def _average_values(validations: Sequence[dict[str, Any]], of_workers: Sequence[Sequence[Mapping[str, Any]]]) -> None:
+    """Replace each value by its mean over the workers that have recorded it at the same step."""
+    by_step = [{each["step"]: each["values"] for each in its} for its in of_workers]
+    for validation in validations:
+        records = [its.get(validation["step"], {}) for its in by_step]
+        for name in validation["values"]:
+            if values := [record[name] for record in records if name in record]:
+                validation["values"][name] = sum(values) / len(values)
 
 
 class Recorder(RunSummary):
@@ -97,6 +107,18 @@ class Recorder(RunSummary):
             values.clear()
         others = {name: value for name, value in super().logged_values(trainer).items() if name not in self._of_steps}
         return others | means  # the command takes the first as the score
+
+    @override
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Average the records over the workers, because without `sync_dist` each has scored only its own shard.
+
+        They travel in files, so that the method's time and bytes stay as they are.
+        """
+        files = [self.path.with_name(f"worker-{rank}.json") for rank in range(trainer.world_size)]
+        files[trainer.global_rank].write_text(json.dumps(self.validations))
+        super().on_train_end(trainer, pl_module)  # all workers meet there
+        if trainer.is_global_zero:
+            _average_values(self.validations, [json.loads(file.read_text()) for file in files if file.is_file()])
 
     @override
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -11,6 +11,7 @@ from functools import cache
 from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.hooks import RemovableHandle
 
 from lightning_decgan.cli.comparing.job import Job
 
@@ -19,8 +20,12 @@ _MOST_STEPS_WITHOUT_TRAINER = 5
 
 
 @cache
-def watch() -> None:
-    """Pass this process's warnings on to the command, and refuse a script that trains without a Trainer."""
+def watch() -> RemovableHandle:
+    """Pass this process's warnings on to the command, and refuse a script that trains without a Trainer.
+
+    Returns:
+        The hook that counts the steps of all optimizers.
+    """
     job = Job.read()
     _pass_on_warnings(job)
     steps = itertools.count(1)
@@ -32,12 +37,13 @@ def watch() -> None:
                 " these steps"
             )
 
-    register_optimizer_step_post_hook(count_step)
+    return register_optimizer_step_post_hook(count_step)
 
 
 def note_trainer() -> None:
     """Note that the script has made a Trainer, so that it may take any steps until it calls `fit`."""
     os.environ[_HAS_TRAINER] = "1"
+    watch().remove()
 
 
 def _pass_on_warnings(job: Job) -> None:
