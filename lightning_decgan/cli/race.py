@@ -10,6 +10,8 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from lightning_decgan.utils.terminal import short
+
 Validation = Mapping[str, Any]
 """An entry of `validations` in a run's `summary.json`."""
 
@@ -130,7 +132,7 @@ class Race(NamedTuple):
             of_rival = f"after {_duration(rival_seconds)}" if rival_seconds < math.inf else "did not"
             times = f"{first.name} reached {score} after {_duration(seconds)}, and {rival.name} {of_rival}"
             return f"No winner: {times}{where}. {doubt}"
-        margin = f"{rival_seconds / seconds:.3g} times as soon as {rival.name}"
+        margin = f"{short(rival_seconds / seconds)} times as soon as {rival.name}"
         if rival_seconds == math.inf:
             margin = f"and {rival.name} did not"
         verdict = f"{first.name} reached {score} soonest: after {_duration(seconds)}, {margin}{where}."

@@ -23,6 +23,7 @@ from lightning_decgan.cli.race import Contender, Goal, describe_network, races
 from lightning_decgan.cli.results_file import RESULTS, write_results
 from lightning_decgan.cli.sandbox.sandbox import Sandbox, add_flags
 from lightning_decgan.utils.errors import UsageError
+from lightning_decgan.utils.terminal import short
 
 _MOST_GOALS = 9  # on the page; results.csv has all values
 _SEED = "{seed}"
@@ -65,7 +66,7 @@ class _Comparison:
         self.goals = choose_goals(self._wish, first)
         step_ms = self._network["step_ms"] = self._network["step_ms"] or first["step_ms"]
         score, better = self.goals[0].name, "higher" if self.goals[0].is_maximized else "lower"
-        _say(f"a step takes {step_ms:.3g} ms (--step-ms sets another time)")
+        _say(f"a step takes {short(step_ms)} ms (--step-ms sets another time)")
         _say(f"the score is {score}, and {better} is better (--score, --mode)")
         summaries = [first, *(self._run(ALONE, seed) for seed in self._seeds[1:])]
         for summary in summaries:

@@ -89,7 +89,7 @@ class Sandbox:
             lines = ["the script can change your files through absolute paths"]
         else:
             open_paths = ", ".join(map(str, [*self._shared, "/dev/shm"]))  # noqa: S108
-            lines = [f"the script can change none of your files, except those in {open_paths}"]
+            lines = [f"the script can change none of your files on this machine, except those in {open_paths}"]
             if landlock.version() < landlock.TRUNCATES_SINCE:
                 lines.append("before Linux 6.2, it can also shorten any file with the system call truncate")
         if large := self._copy.too_large:
