@@ -63,14 +63,14 @@ def fitting(parts: Iterable[str], columns: int = COLUMNS) -> list[str]:
     return kept
 
 
-def short(value: float) -> str:
-    """Format a number with three significant digits, or as a whole number from 1,000 on.
+def short(value: float, digits: int = 3) -> str:
+    """Format a number with `digits` significant digits, or as a whole number if it has more before its point.
 
     Example:
         >>> short(0.1234), short(102.4), short(10_000)
         ('0.123', '102', '10,000')
     """
-    return f"{value:,.0f}" if value >= 999.5 else f"{value:.3g}"
+    return f"{value:,.0f}" if value >= 10**digits - 0.5 else f"{value:.{digits}g}"
 
 
 def with_progress(items: Iterable[Any], total: int | None, text: str) -> Iterator[Any]:

@@ -154,7 +154,6 @@ def test_a_script_is_stopped_once_its_trained_weights_are_counted_and_changes_no
     ("source", "words", "reason"),
     [
         ("", "--unprotected train.py", "found no step of one; say --megabytes"),
-        ("1 / 0", "--unprotected train.py", "found that it fails as shown above"),
         ("", "train.py --latency-ms 5", "--latency-ms belongs before train.py"),
         ("", "--megabytes 5 train.py", "say either --megabytes or a script"),
         ("", "other.py", "SCRIPT must be a Python file, found no other.py"),
@@ -163,6 +162,13 @@ def test_a_script_is_stopped_once_its_trained_weights_are_counted_and_changes_no
 def test_a_script_that_cannot_be_counted_is_refused(refused, tmp_path, source, words, reason):
     (tmp_path / "train.py").write_text(source)
     assert reason in refused("plan", "--mbit", "20", *words.split())
+
+
+def test_a_script_that_fails_has_its_error_shown(decgan, tmp_path):
+    (tmp_path / "train.py").write_text("1 / 0")
+    ended = decgan("plan", "--mbit", "20", "train.py", cwd=tmp_path)
+    assert (ended.code, ended.out) == (2, "")
+    assert "ZeroDivisionError: division by zero\ndecgan plan: error: SCRIPT must run on this machine" in ended.err
 
 
 def test_a_long_step_is_written_without_an_exponent():

@@ -62,7 +62,7 @@ def draw_figure(
     _check_choices(contenders, score, labels or {})
     if cost is None:
         cost = "seconds" if all(any(each.curves(score, "seconds")) for each in _scored(contenders, score)) else "step"
-    drawn = [each for each in contenders if len(_curve(each, score, cost).x)]
+    drawn = [each for each in contenders if _curve(each, score, cost).x.any()]
     if not drawn:
         raise UsageError(f"--against must be a value that the runs have stored with {score}, found {cost}")
     notes = [f"{each.name} is left out: it has no {score} against {cost}" for each in contenders if each not in drawn]

@@ -6,6 +6,7 @@ from lightning_decgan.gossip.events import EventLog
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.utils.terminal import short
 
 _TOLERATED = 0.4  # the fraction by which waiting may lengthen the steps
 _LEAST_SECONDS = 0.05  # a busy processor may cause a wait of this length
@@ -30,8 +31,8 @@ class StallWarning:
         if report.wait_seconds < tolerated_seconds or self._seconds_on_line(report.bytes_sent) < tolerated_seconds:
             return
         detail = (
-            f"training has waited {report.wait_seconds:.2f} s for an exchange of {report.bytes_sent / 1e6:.3g} MB,"
-            f" while a step takes {gossiper.step_seconds:.2g} s. To avoid such waits, set {' and '.join(cures)}"
+            f"training has waited {report.wait_seconds:.2f} s for an exchange of {short(report.bytes_sent / 1e6)} MB,"
+            f" while a step takes {short(gossiper.step_seconds, 2)} s. To avoid such waits, set {' and '.join(cures)}"
         )
         self._events.add_once("stalled", gossiper.totals.steps, None, detail)
 
