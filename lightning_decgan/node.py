@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from lightning_decgan.engine import plain_loop
 from lightning_decgan.engine.driver import LoopDriver
 from lightning_decgan.engine.same_start import SameStart
-from lightning_decgan.gossip.seeding.seeds import draw_own_random_numbers
+from lightning_decgan.gossip.seeding.own_numbers import OwnNumbers
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.workers.sites import Sites
 from lightning_decgan.launch.journal import Note
@@ -23,9 +23,10 @@ class Node:
 
     Creating a node connects this process to the other workers, and gives the module the first worker's weights. If the
     run has already begun, the node loads the weights, optimizers and schedulers of a running worker. Afterwards
-    `torch.distributed` works, and each worker draws different random numbers. With `pace="own"` a slower worker skips
-    steps that faster ones have done, provided that the loop counts its steps with `progress`; otherwise all workers
-    wait for the slower one.
+    `torch.distributed` works. Workers with equal seeds draw alike, as for a split of the data, until a `DataLoader`
+    shuffles or the first step ends; from then on each draws its own random numbers. With `pace="own"` a slower worker
+    skips steps that faster ones have done, provided that the loop counts its steps with `progress`; otherwise all
+    workers wait for the slower one.
 
     Args:
         module: the model to train; for a GAN, a `ModuleList` of both networks.
@@ -73,7 +74,7 @@ class Node:
         self.engine = self._driver.engine
         self._has_joined = peers.world.is_outside
         self._driver.begin()
-        draw_own_random_numbers(peers.mesh.worker, self.engine.steps)
+        self._numbers = OwnNumbers(lambda: (peers.mesh.worker, self.engine.steps))
 
     @property
     def progress(self) -> int:
@@ -96,6 +97,7 @@ class Node:
         Args:
             samples: the size of the batch. It matters only if workers have different batch sizes.
         """
+        self._numbers.begin()
         self._driver.end_step(samples)
         self._driver.begin_step()
 
@@ -147,7 +149,7 @@ class Node:
         else:
             self.engine.gossiper.exchange.begin_outer_step()
         self._driver.begin_step()
-        draw_own_random_numbers(self.engine.peers.mesh.worker, self.engine.steps)
+        self._numbers.follow_resume()
 
     def close(self) -> None:
         """End the training, and give the module the mean of all workers. All workers must call this."""
@@ -157,7 +159,11 @@ class Node:
             self.average()
             self.engine.drift.see_end(self.engine.steps)
         finally:
-            self.engine.release()
+            self._release()
+
+    def _release(self) -> None:
+        self._numbers.end()
+        self.engine.release()
 
     def __enter__(self) -> Self:
         return self
@@ -167,4 +173,4 @@ class Node:
             self.close()
         else:
             self.engine.peers.mesh.error_name = name_of_failure(error)
-            self.engine.release()
+            self._release()

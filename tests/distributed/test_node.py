@@ -49,17 +49,9 @@ def call(settings):
     return train(150, **settings)[:2]
 
 
-def draw(seed):
-    torch.manual_seed(seed)
-    layer = nn.Linear(1, 1)
-    with Node(layer, [torch.optim.SGD(layer.parameters())]):
-        return torch.randperm(20).tolist()
-
-
 @pytest.fixture(scope="module")
 def found():
     cases = {"equal": (call, {}), "own": (call, {"pace": "own", "seconds": (0.01, 0.04)})}
-    cases |= {"seeded": (draw, 0)}
     return run_cases(2, cases | {"resumed": (resume, {}), "resumed int8": (resume, {"compression": "int8"})})
 
 
@@ -80,11 +72,6 @@ def test_a_slow_worker_skips_steps_and_its_schedule_follows(found):
 def test_a_resumed_loop_goes_on_bit_for_bit(found, case):
     for whole, resumed, seen in found[case]:
         assert (resumed, seen[0][0]) == (whole, 5)
-
-
-def test_workers_with_one_seed_shuffle_differently(found):
-    first, second = found["seeded"]
-    assert first != second
 
 
 def test_one_optimizer_in_the_place_of_a_list_is_refused():

@@ -35,6 +35,7 @@ from torch.distributed import distributed_c10d as c10d
 from lightning_decgan.gossip.metrics.site_metrics import SiteMetrics
 from lightning_decgan.gossip.model import consistency
 from lightning_decgan.gossip.progress import clock
+from lightning_decgan.gossip.seeding import own_numbers
 from lightning_decgan.launch import invitation
 from lightning_decgan.peers import backend
 from lightning_decgan.peers.rendezvous import elastic, meeting
@@ -266,6 +267,7 @@ class Lab:
         separate(os.environ, "_data", os.environ._data.copy)
         separate(meeting, "_of_this_process")
         separate(backend, "_store")
+        separate(own_numbers, "_waiting")
         separate(SiteMetrics, "current")
         separate(ddp_worker, "current")
         separate(worker_processes, "_launches")

@@ -1,1 +1,6 @@
-"""Which random numbers a worker draws (`seeds.py`), and how the generators are read and seeded (`generators.py`)."""
+"""Which random numbers a worker draws.
+
+seeds.py         in a Trainer and under Fabric
+own_numbers.py   in a `Node`
+generators.py    reads and seeds the generators
+"""
