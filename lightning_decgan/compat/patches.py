@@ -57,7 +57,7 @@ PATCHES = {
     "torch.multiprocessing.reductions:init_reductions": "sends parameters to a child by value",
     "torch.nn.utils.parametrize:_inject_new_class": "lets a parametrized layer be sent to a child",
     # ---- on the user's objects, by strategy/data/ and strategy/loop/adapter.py ----
-    "torch.utils.data:DataLoader.__iter__": "resumes within an epoch",
+    "torch.utils.data:DataLoader.__iter__": "resumes within an epoch, and tells a Node that its training begins",
     "torch.utils.data:DataLoader.__len__": "notices that the program reads the length of an epoch",
     "torch.utils.data:DistributedSampler.__iter__": "yields a share that fits the worker's pace",
     "torch.utils.data:DistributedSampler.set_epoch": "lets the workers take turns with a lost one's shard",
@@ -82,6 +82,7 @@ PATCHES = {
     "torch.nn.parallel:DistributedDataParallel": "gossips instead of averaging gradients",
     "torch.nn:Module.train": "gives a script that validates the mean of all workers",
     "torch.nn:Module.state_dict": "gives a script that saves the mean of all workers",
+    "torch.nn:Module.named_parameters": "does the same for a script that saves a list of weights",
     "torch.nn:Module.__getstate__": "does the same for a script that copies or pickles a network",
     "torch.jit._script:call_prepare_scriptable_func": "does the same for torch.jit.script",
     "torch.distributed:init_process_group": "connects to the run",
@@ -94,7 +95,7 @@ PATCHES = {
     "torch.distributed.distributed_c10d:ProcessGroup": "is a subclass that counts bytes, while DDP's group is made",
     "lightning.pytorch:Trainer.__init__": "gives a script the strategy and the workers that are compared",
     "lightning.pytorch:Trainer.fit": "ends the script when it has trained",
-    "torch:save": "writes nothing in the process that tries an optimizer (gossip/optimizers/isolation.py)",
+    "torch:save": "writes nothing in the process that tries an optimizer, and saves the mean in a script for torchrun",
     # ---- only during a sweep, by compat/hydra_api.py ----
     "hydra._internal.core_plugins.basic_sweeper:BasicSweeper.get_job_batch": "passes `~key` on as it was typed",
     # ---- only during a search with Optuna, by gan_trainer/search.py ----

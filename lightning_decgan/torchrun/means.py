@@ -108,6 +108,10 @@ class ScriptMeans:
             position = self._position
             self._counted = position._replace(passes=position.passes + is_new_pass)
 
+    def before_gossip(self) -> None:
+        """Note that the engine is about to end a step, perhaps one that only other members of the group have run."""
+        self._is_between_steps = False
+
     def count_step(self) -> None:
         """Note that all optimizers have stepped, and that the step's gossip has begun."""
         position = self._position
@@ -116,6 +120,10 @@ class ScriptMeans:
     def after_step(self) -> None:
         """Note that the script goes on after a step."""
         self._is_between_steps = True
+
+    def is_script_between_steps(self) -> bool:
+        """Whether the caller is the script's own code, after a step and before the next training pass."""
+        return self._is_between_steps and self._is_in_script and self._has_turn is not self._thread
 
     @property
     def _position(self) -> _Position:

@@ -272,7 +272,8 @@ class _Training:
         self.engine.recorder.advice_on_means = _FEWER_MEANS
         self.means = ScriptMeans(self.engine)
         takes_means = settings.flags.get("evaluate", "consensus") == "consensus" and peers.world.size > 1
-        self._uses = Uses(modules, self.means.apply if takes_means else lambda: None)
+        on_use = self.means.apply if takes_means else lambda: None
+        self._uses = Uses(modules, on_use, self.means.is_script_between_steps)
         self._boundary = StepBoundary()
         self._depth = 0  # the number of steps in progress: one optimizer may wrap another
         self._weights, self._unseen_changes = fingerprints(self._named), 0
@@ -322,6 +323,7 @@ class _Training:
 
     def _end_step(self) -> None:
         engine = self.engine
+        self.means.before_gossip()
         with pending_passes.keeping_weights(engine.gossiper.vector.tensors):
             self._driver.end_step()
             self.means.count_step()

@@ -76,6 +76,8 @@ def test_ranks_that_validate_get_the_same_score_and_so_stop_together(lab, layout
 SAVES = {
     "state_dict": lambda climb: climb.layer.state_dict()["weight"],
     "the wrapper's state_dict": lambda climb: climb.network.state_dict()["module.weight"],
+    "a copy of named_parameters": lambda climb: dict(climb.layer.named_parameters())["weight"].clone(),
+    "an attribute": lambda climb: climb.layer.weight.detach(),
     "a copy": lambda climb: copy.deepcopy(climb.layer).weight,
 }
 
