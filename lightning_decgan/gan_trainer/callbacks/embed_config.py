@@ -67,7 +67,8 @@ class EmbedConfig(Callback):
         if record := ImageRecord.of(getattr(trainer, "datamodule", None)):
             checkpoint[IMAGES_KEY] = asdict(record)
         strategy = getattr(trainer, "strategy", None)
-        if getattr(strategy, "is_open", False) or getattr(strategy, "may_have_sites", False):  # a site may come later
+        may_be_sent = getattr(strategy, "is_open", False) or getattr(strategy, "num_nodes", 1) > 1
+        if may_be_sent or getattr(strategy, "may_have_sites", False):
             others = {KEY: self._text_for_others, SPLIT_KEY: None, CLASSES_KEY: None, IMAGES_KEY: None}
             checkpoint.setdefault(FOR_OTHER_SITES, {}).update(others)
 
