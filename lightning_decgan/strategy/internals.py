@@ -357,7 +357,8 @@ def last_logged(trainer: Trainer) -> tuple[dict[str, Any], dict[str, Any]]:
 
     Lightning's public properties may reduce these values among the workers.
     """
-    return trainer._logger_connector._progress_bar_metrics, trainer._logger_connector._callback_metrics
+    connector = trainer._logger_connector
+    return connector._progress_bar_metrics, dict(dict.items(connector._callback_metrics))
 
 
 def logs_learning_rates(trainer: Any) -> bool:

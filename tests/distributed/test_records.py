@@ -77,7 +77,7 @@ def test_a_slower_worker_has_ddps_record_but_for_the_batches_that_it_skips(ddp, 
     assert min(skipped[seed % 2] for seed in SEEDS) > 20 * len(SEEDS) / 2
 
 
-# Not with a stream: that begins again when the workers change, to be split by their new ranks.
+# Not with a stream: that is split anew when the workers change, so its epoch has another length.
 @pytest.mark.parametrize("seed", [seed for seed in SEEDS[2::3] if not choose(seed, is_long=True)[0]["is_stream"]])
 def test_a_worker_that_joins_has_the_end_of_ddps_record(tmp_path, seed):
     (tmp_path / "ddp").mkdir()

@@ -17,9 +17,9 @@ from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.trainer.connectors import accelerator_connector
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_decgan import DecentralizedGossipStrategy
+from lightning_decgan import DecentralizedGossipStrategy, Node
 from lightning_decgan.compat import ddp_options
 from lightning_decgan.fabric import DecentralizedGossipStrategy as FabricStrategy
 from lightning_decgan.strategy import autoload
@@ -81,6 +81,102 @@ def test_the_rows_of_steps_that_are_logged_with_sync_dist_are_reduced_over_the_w
     rows = csv.DictReader(Path("0/logs/metrics.csv").read_text().splitlines())
     found = [[float(row[name]) for name in ("step", "own", "mean", "max", "sum")] for row in rows if row["mean"]]
     assert found == [[step, step, step + 5, step + 10, 2 * step + 10] for step in range(12)]
+
+
+@both_launchers
+@pytest.mark.parametrize("readers", [{0, 1}, {1}], ids=str)
+@simulated
+def test_a_callback_on_any_rank_reads_a_steps_reduced_values(lab, launcher, readers):
+    """Under `decgan run`, the second worker has no samples for the last batch of an epoch."""
+
+    def script(rank, nodes):
+        seen = []
+
+        def read(trainer, *_):
+            values = trainer.callback_metrics
+            read = values["mean"], values.get("max"), dict(trainer.logged_metrics)["sum"], values["own"]
+            seen.append([float(value) for value in read])
+
+        trainer = fit(
+            Logs(),
+            nodes,
+            samples=13,
+            max_epochs=2,
+            callbacks=[LambdaCallback(on_train_batch_end=read)] * (rank in readers),
+        )
+        return seen[:6], type(trainer.callback_metrics)
+
+    for rank, (seen, kind) in enumerate(on_two_machines(lab, launcher, script, latency_seconds=0.03)):
+        expected = [[step + 5, step + 10, 2 * step + 10, step + 10 * rank] for step in range(6)]
+        assert (seen, kind) == (expected * (rank in readers), dict)
+
+
+@simulated
+def test_a_machine_that_joins_can_read_the_runs_last_values_although_their_names_are_not_sent(lab):
+    class LogsOnce(Rises):
+        def training_step(self, batch, batch_idx):
+            if self.global_step == 0:
+                self.log("first", 5.0)
+            self.read = self.trainer.callback_metrics["first"].item()
+            return super().training_step(batch, batch_idx)
+
+    def script():
+        fit(module := LogsOnce(), 1, samples=1000, max_steps=60)
+        return module.read
+
+    first = lab.run(script)
+    lab.wait(2)
+    assert commands.results_of(lab, [first, lab.run(script, join=first.machine)]) == [5, 5]
+
+
+@pytest.mark.parametrize("begins", ["with a loader", "with a step"])
+@simulated
+def test_nodes_with_one_seed_split_their_data_alike_and_train_with_their_own_random_numbers(lab, begins):
+    def script(rank, nodes):
+        torch.manual_seed(0)
+        splits, orders = [], []
+        for _ in range(2):
+            layer = nn.Linear(1, 1)
+            with Node(layer, [torch.optim.SGD(layer.parameters())]) as node:
+                splits.append(torch.randperm(20).tolist())
+                if begins == "with a step":
+                    node.step()
+                orders.append([int(sample) for sample in DataLoader(range(20), shuffle=True)])
+        return splits, orders
+
+    (splits, orders), (other_splits, other_orders) = on_two_machines(lab, "torchrun", script)
+    assert splits == other_splits
+    assert len({*map(tuple, splits + orders + other_orders)}) == 6
+
+
+class Corpus(IterableDataset):
+    def __init__(self, split, is_shuffled):
+        self.split, self.is_shuffled = split, is_shuffled
+
+    def __iter__(self):
+        rank, size = torch.distributed.get_rank(), torch.distributed.get_world_size()
+        return iter(range(rank, 9000, size) if self.split == "in turn" else range(rank * 9000 // size, 9000))
+
+
+@pytest.mark.parametrize(("split", "is_shuffled"), [("in turn", False), ("in blocks", False), ("in turn", True)])
+@simulated
+def test_a_stream_goes_on_when_a_machine_joins_and_leaves_unless_it_is_declared_shuffled(lab, split, is_shuffled):
+    seen = []
+
+    def script():
+        hook = LambdaCallback(on_train_batch_start=lambda _, __, batch, ___: seen.extend(batch.tolist()))
+        trainer = make_trainer(DecentralizedGossipStrategy(), 1, max_steps=90, callbacks=hook)
+        trainer.fit(Rises(), DataLoader(Corpus(split, is_shuffled), 2))
+
+    first = lab.run(script)
+    lab.wait(2)
+    second = lab.run(script, join=first.machine)
+    lab.until(lambda: len(seen) > 150)
+    second.kill()
+    commands.results_of(lab, [first])
+    assert (len(seen) > len({*seen})) == is_shuffled
+    if split == "in turn" and not is_shuffled:  # the lost worker's last batches are left out
+        assert len({*range(max(seen))} - {*seen}) <= 8
 
 
 class SkipsAfterNaN(Rises):

@@ -19,7 +19,13 @@ from lightning_decgan.gossip.model.consistency import declared_texts
 from lightning_decgan.gossip.model.inventory import shadow_weights
 from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.progress.clock import BatchRecord, move_schedules, read_schedules, set_rates
-from lightning_decgan.gossip.sharing.policy import SharingPolicy, without_rest_of_storage
+from lightning_decgan.gossip.sharing.policy import (
+    Limit,
+    SharingPolicy,
+    is_single_number,
+    token_for,
+    without_rest_of_storage,
+)
 from lightning_decgan.peers.protocols.objects import pack, unpack
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.checkpoints import site_filter, site_paths
@@ -29,6 +35,7 @@ from lightning_decgan.strategy.introspection import snapshots
 from lightning_decgan.strategy.introspection.attributes import Attributes
 from lightning_decgan.strategy.introspection.state_transfer import COPY_BYTES, StateLacking, StateTransfer
 from lightning_decgan.strategy.introspection.unregistered import UnregisteredNetworks
+from lightning_decgan.strategy.outputs import logged_values
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.strategy.traits import monitored_names
 
@@ -222,12 +229,14 @@ class TrainerAdapter:
         return lambda record: self.take_over_program(unpack(packed))
 
     def _logged_values(self, sharing: SharingPolicy) -> dict[str, Any]:
-        """Return the last logged values that may be sent. Between sites these are the monitored ones."""
-        trainer = self._trainer
-        if not sharing.is_private():
-            return dict(trainer.callback_metrics)
-        monitors = monitored_names(trainer) & trainer.callback_metrics.keys()
-        return {name: without_rest_of_storage(trainer.callback_metrics[name]) for name in monitors}
+        """Return the last logged values that may be sent, each by the token for its name if that must stay."""
+        logged, limit = logged_values.as_stored(self._trainer.callback_metrics), sharing.limit()
+        if limit is Limit.NONE:
+            return {"by name": logged, "by token": {}}
+        numbers = {name: without_rest_of_storage(value) for name, value in logged.items() if is_single_number(value)}
+        monitors = monitored_names(self._trainer) & numbers.keys()
+        by_token = {token_for(name): value for name, value in numbers.items() if limit is Limit.LIKE_DDP}
+        return {"by name": {name: numbers[name] for name in monitors}, "by token": by_token}
 
     def take_over_program(
         self, program: dict[str, Any], missed_epochs: Iterable[int] = (), is_first_copy: bool = False
@@ -237,7 +246,8 @@ class TrainerAdapter:
         self._follow_optimizers(program)
         self.state_transfer.take_over(program["state"], is_first_copy)
         metrics, states = move_data_to_device([program["metrics"], program["callbacks"]], self._run.module.device)
-        self._trainer.callback_metrics.update(metrics)
+        self._trainer.callback_metrics.update(metrics["by name"])
+        logged_values.install(self._trainer, logged_values.CALLBACK_METRICS).by_token = metrics["by token"]
         self._load_savers(program["savers"])
         for callback, state in zip(self._stop_and_save_callbacks(), states, strict=False):
             if completed := site_filter.callback_state_from_other(callback, state, self._run):

@@ -1,8 +1,9 @@
 """Manages one worker's training loaders.
 
 If a `DistributedSampler` splits the data, the worker can be given a share of the samples (`epochs.py`). Loaders that
-the user's code splits by rank are recreated when the ranks change, and a worker that gets through only a part of such a
-loader continues from there in the next epoch. A worker that must train after its data has ended reuses samples.
+the user's code splits by rank are recreated when the ranks change, and go on where they were
+(`data/stream_position.py`). A worker that gets through only a part of such a loader continues from there in the next
+epoch. A worker that must train after its data has ended reuses samples.
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ from torch.utils.data import IterableDataset
 from lightning_decgan.compat.lightning_api import MisconfigurationException, extract_batch_size
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.seeding.generators import drawing_from
+from lightning_decgan.launch.activity import Activity
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.strategy import internals
 from lightning_decgan.strategy.data import sharding
 from lightning_decgan.strategy.data.samplers import batch_size_of, give_share, sampler_of
 from lightning_decgan.strategy.data.sharding import Share
+from lightning_decgan.strategy.data.stream_position import StreamPosition
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.utils.checksum import checksum
 
@@ -66,6 +69,8 @@ class Loaders:
         self._share: Share = []  # the share of the first sampler
         self._taken = 0  # batches fetched since the last share was given
         self._fetched = 0  # batches fetched from the current loaders
+        self._position, self._keeps_position = StreamPosition(), False
+        self._workers_of_site = 1  # when the loaders were made
 
     def close(self) -> None:
         """Restore the samplers' original behaviour."""
@@ -79,7 +84,7 @@ class Loaders:
             if self._fetcher is not None:  # the first loaders were made earlier, for the ranks of that time
                 self._made_for = self._rank_and_size()
             self._inspect_loaders()
-            self.are_new = True
+            self.are_new, self._position = True, StreamPosition()
 
     def note_compared(self) -> None:
         """Record that the plan of the epoch holds for the present loaders."""
@@ -89,6 +94,15 @@ class Loaders:
         """Recreate loaders that the user's code splits by rank, if the ranks have changed."""
         if not self.samplers and self._made_for != self._rank_and_size():
             self._make_anew()
+
+    def describe(self) -> int:
+        """Return how far the workers have come in data that the user's code splits, for a worker that joins."""
+        return self._position.of_all
+
+    def take_over(self, position: int) -> None:
+        """Go on from another worker's `describe`, unless that worker may have other data."""
+        if not self._run.sites.are_several:
+            self._position.take_over(position)
 
     # ---- shares ----
 
@@ -120,10 +134,28 @@ class Loaders:
         fetcher, data_order = internals.fetcher(self._trainer), self._run.data_order
         if not self._fetched:  # Lightning counts all batches of a resumed epoch as one pass
             internals.uncount_fetched(self._trainer, data_order.repeats_after)
+        if self._position.is_behind:
+            self._catch_up()
         fetched = next(fetcher, None)
         if fetched is None and not data_order.goes_on:
             self.is_overstated |= fetcher.fetched < (fetcher.length or 0)
         return self._count(fetched)
+
+    def _catch_up(self) -> None:
+        """Read past the samples that the workers have trained on with their former ranks."""
+        fetcher = internals.fetcher(self._trainer)
+
+        def draw() -> tuple[Any, int] | None:
+            self._run.check_signal()
+            batch, *_ = next(fetcher, None) or [None]
+            return None if batch is None else (batch, self.batch_size or _count_samples(batch))
+
+        self._say(
+            "the workers have changed, so the loader is made anew, and reads past the samples that were trained on. If"
+            " your data set has another order each time, save that time by giving it the attribute is_shuffled = True"
+        )
+        with Activity("reading past the data that was trained on"):
+            self._position.catch_up(draw, self._workers_of_site)
 
     def fetch_from_start(self) -> Any:
         """Begin the data again, and return what `fetch` does. A share begins at another sample on each worker."""
@@ -131,6 +163,7 @@ class Loaders:
             return None
         trainer, worker = self._trainer, self._run.worker
         self._run.data_order.begin_again()
+        self._position = StreamPosition()
         if self._has_shares:
             for sampler in self.samplers:
                 size = len(sampler.dataset)
@@ -154,6 +187,8 @@ class Loaders:
             batch, *_ = fetched
             self.samples = self.batch_size or _count_samples(batch)
             self._compare_first_batches(batch)
+            if self._keeps_position:
+                self._position.count(batch, int(self.samples), self._workers_of_site)
         return fetched
 
     def end_epoch(self, trained: int, planned: float) -> None:
@@ -166,7 +201,10 @@ class Loaders:
             planned: the length of the epoch.
         """
         has_rest = not self.samplers and not internals.fetcher(self._trainer).done and trained < self.length
-        self._run.data_order.end_epoch(goes_on=has_rest and (self._engine.policy.may_skip or planned < self.length))
+        goes_on = has_rest and (self._engine.policy.may_skip or planned < self.length)
+        self._run.data_order.end_epoch(goes_on)
+        if not goes_on:
+            self._position = StreamPosition()
 
     def check_late_start(self) -> None:
         """Refuse to join if the others' `setup` may have divided all data among them already."""
@@ -190,6 +228,10 @@ class Loaders:
         self.has_stream = any(isinstance(getattr(each, "dataset", None), IterableDataset) for each in loaders)
         samplers = [*map(sampler_of, loaders)]
         self.samplers = samplers if None not in samplers else []
+        are_shuffled = all(getattr(getattr(each, "dataset", each), "is_shuffled", False) is True for each in loaders)
+        self._keeps_position = not self.samplers and not are_shuffled
+        if self._keeps_position:
+            _, self._workers_of_site = self._run.sites.place
         self.drops_last = bool(self.samplers) and loaders[0].batch_sampler.drop_last
         self.is_limited = bool(self.samplers) and self.length < len(loaders[0])
         self._engine.roster.expect(self.batch_size * trainer.accumulate_grad_batches)
@@ -206,8 +248,7 @@ class Loaders:
             internals.remake_training_loaders(self._trainer)
         self._inspect_loaders()
         self._trainer.fit_loop.max_batches, self._trainer.val_check_batch = length, interval
-        if math.isinf(length):
-            self._say("the workers have changed, so the stream begins again, to be split by the new ranks: shuffle it")
+        self._position.note_new_iterator()
 
     def _compare_first_batches(self, batch: Any) -> None:
         """Warn if another worker began with the same batch: then the data is not split, or is split by an old rank."""

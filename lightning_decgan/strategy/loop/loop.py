@@ -99,6 +99,7 @@ class Loop:
             skipping=self._skipping,
             rates=self._rates,
             newcomers=self._newcomers,
+            logs=logs,
         )
         self._validations = Validations(run, engine, evaluations, logs)
         self.own_model = OwnModel(run, checkpoints)
@@ -234,6 +235,7 @@ class Loop:
             original(added_hooks.OneBatch(internals.fetcher(self._trainer), fetched, is_last, until_taken.close))
 
     def _follow_others(self, batch: int) -> NoReturn:
+        self._logs.pass_batch(batch)
         self._share_edits()
         self._batches.follow_others(batch)
 
@@ -307,6 +309,7 @@ class Loop:
             batch = self._progress.current.ready
             moment = self._trainer.current_epoch, (LAST if self._progress.is_last_batch else batch), 1
             self._world.enter(moment, batch)
+            self._logs.pass_batch(batch)
         if internals.is_validation_due(self._trainer):
             self._evaluations.prepare_validation()
             self._skipping.note_hooks()

@@ -95,6 +95,7 @@ class Newcomers:
             "loaded_in": internals.loaded_in(self._trainer),
             "next_check": self._time_limits.next_check,
             "epochs": self._epochs.describe(),
+            "loaders": self._loaders.describe(),
             "asked_in": self._step_counts and self._step_counts.asked_in,
             "traits": [*self._run.traits],
             "program": self._adapter.describe_program(JOIN_STATE_BYTES),
@@ -151,6 +152,7 @@ class Newcomers:
         self._adapter.take_over_program(join_state["program"])
         self._adapter.move_to(record)
         self._epochs.take_over(join_state["epochs"], record.batch)
+        self._loaders.take_over(join_state["loaders"])
         self._skipping.begin_as_newcomer()
         self._is_first_step = True
         if copied := {name for name in self._adapter.state_transfer.copied if not name.endswith("training")}:

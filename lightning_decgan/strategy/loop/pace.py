@@ -26,6 +26,7 @@ from lightning_decgan.strategy.loop.epochs import Epochs
 from lightning_decgan.strategy.loop.newcomers import Newcomers
 from lightning_decgan.strategy.loop.rates import RunsRates
 from lightning_decgan.strategy.loop.skipping import Skipping
+from lightning_decgan.strategy.outputs.metric_sync import Logs
 
 
 class Pace:
@@ -42,10 +43,11 @@ class Pace:
         skipping: Skipping,
         rates: RunsRates,
         newcomers: Newcomers,
+        logs: Logs,
     ) -> None:
         self._run, self._engine, self._adapter = run, engine, adapter
         self._epochs, self._batches, self._skipping = epochs, batches, skipping
-        self._rates, self._newcomers = rates, newcomers
+        self._rates, self._newcomers, self._logs = rates, newcomers, logs
         self._trainer = run.trainer
         self._mesh, self._world, self._group = engine.peers.mesh, engine.peers.world, engine.group
 
@@ -134,6 +136,7 @@ class Pace:
         if not self._group.ask("a look for data", lambda: was_furthest and bool(self._workers_to_follow())):
             engine.wait_for_stragglers(or_until=self._has_other_epochs)
             return False
+        self._logs.pass_batch(position[1] + 1)  # the others may read a logged value before they send their record
         engine.wait(lambda: has_news() or not self._workers_to_follow(), self._workers_to_follow, "to train on")
         return self._group.decide(
             "a look for news", lambda: engine.clock.furthest.position > position or self._epochs.is_called

@@ -4,7 +4,8 @@ Lightning reduces each value, and the number of samples behind it, separately. O
 metrics would cost four latencies, and a value that only one worker has logged would be paired with an unrelated
 collective. Here, reading the first value reduces all of them together, matched by name.
 
-A step's value is reduced at once only if a callback or a scheduler monitors it. `step_values.py` serves the loggers.
+A step's value is reduced at once only if a callback or a scheduler monitors it. Otherwise `step_values.py` reduces it
+for the loggers, and `recent_values.py` when the program reads it.
 """
 
 from __future__ import annotations
@@ -18,10 +19,12 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from lightning_decgan.engine.collective_calls import combine_values, reduce
+from lightning_decgan.engine.recent_values import Logged, RecentValues
 from lightning_decgan.engine.step_values import StepValues
 from lightning_decgan.gossip.sharing.policy import token_for
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.fit_state import Run
+from lightning_decgan.strategy.fit_state import Run, Stage
+from lightning_decgan.strategy.outputs import logged_values
 from lightning_decgan.strategy.traits import monitored_names
 from lightning_decgan.utils.temporary import changed
 
@@ -38,9 +41,11 @@ class Logs:
         self._reduced: set[str] = set()  # the names whose last values have been reduced at once
         self._step_values: StepValues | None = None
         self._logged: str | None = None  # the name of the value that is being logged
+        self._recent: RecentValues | None = None
+        self._unreduced: dict[str, tuple[Tensor, Logged]] = {}  # the last value of a training step, by its name
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_step_values": None}
+        return vars(self) | {"_step_values": None, "_recent": None, "_unreduced": {}}
 
     def log(self, original: Callable[..., None], fx: str, name: str, value: Any, **settings: Any) -> None:
         """Call Lightning's `log` with our own reduce function, unless the user has named a process group."""
@@ -66,6 +71,8 @@ class Logs:
                 reduce(self._run.peers, value, reduce_op)
                 self._run.update_members()
                 self._reduced.add(self._logged)
+            elif self._is_in_step_of_all:
+                self._reduce_when_read(self._logged, value, reduce_op)
             return value
         # This is the second call for a mean. The first has returned the finished mean, so Lightning must divide by one.
         if caller.result is not None:
@@ -77,6 +84,40 @@ class Logs:
         result = self.reduce(until=metric)
         caller.result = result if metric.meta.is_mean_reduction else None
         return result
+
+    @property
+    def _is_in_step_of_all(self) -> bool:
+        """Whether this worker is in a training step that the others run too."""
+        run = self._run
+        if run.stage is not Stage.TRAINING or run.settings.pace == "own" or not run.trainer.training:
+            return False
+        return not run.peers.collectives.is_alone and len(run.peers.world.workers) > 1
+
+    @property
+    def _recent_values(self) -> RecentValues:
+        if self._recent is None or self._recent.peers is not self._run.peers:
+            self._recent = RecentValues(self._run.peers)
+        return self._recent
+
+    def _reduce_when_read(self, name: str, value: Tensor, operation: Any) -> None:
+        trainer = self._run.trainer
+        position = trainer.current_epoch, trainer.fit_loop.epoch_loop.batch_progress.current.ready
+        self._unreduced[name] = value, self._recent_values.add(name, value, operation, position)
+        for attribute in (logged_values.CALLBACK_METRICS, logged_values.LOGGED_METRICS):
+            logged_values.install(trainer, attribute).reduce = self._read
+
+    def _read(self, stored: Any) -> Any:
+        """Return what the program gets for an entry of `callback_metrics`, which is a view of the logged tensor."""
+        if not isinstance(stored, Tensor) or self._run.peers.collectives.is_alone:
+            return stored
+        for value, logged in self._unreduced.values():
+            if stored.layout == torch.strided and value.data_ptr() == stored.data_ptr():
+                return self._recent_values.reduce(logged).to(stored).view_as(stored)
+        return stored
+
+    def pass_batch(self, batch: int) -> None:
+        """Note that this worker logs nothing more up to this batch of the epoch. Others may wait for its values."""
+        self._recent_values.pass_batch((self._run.trainer.current_epoch, batch))
 
     def _is_monitored(self, name: str) -> bool:
         """Whether to reduce this step value because a callback or a scheduler monitors it, and all must agree."""
@@ -118,11 +159,14 @@ class Logs:
             original(values, step=step)
 
     def write_rows(self, is_last_call: bool = False) -> None:
-        """Write the rows that have waited for other workers' values. After the last call, none waits."""
+        """Write the rows that have waited for other workers' values. After the last call, no value waits."""
         if self._step_values is not None:
             self._step_values.write_complete(is_last_call)
         if is_last_call:
             self._step_values = None
+            has_ended_well = self._run.stage is Stage.TRAINING and not self._run.trainer.interrupted
+            logged_values.make_plain(self._run.trainer, reduces=has_ended_well)
+            self._unreduced = {}
 
     def reduce(self, until: Any = None) -> Any:
         """Reduce the pending epoch values until the metric `until` is done, and return its result.
