@@ -56,8 +56,8 @@ class OwnRandomNumbers(Callback):
         worker = trainer.global_rank
         self._before = get_random_state()
         if isinstance(strategy, DecentralizedGossipStrategy):
-            if strategy.steps is not None:
-                strategy.steps.draws.are_own = True
+            if strategy.fit is not None:
+                strategy.fit.draws.are_own = True
             if strategy.is_open:  # ranks change there
                 worker = strategy.worker
         draw_own_random_numbers(worker)

@@ -2,6 +2,7 @@
 
     gossip_strategy.py   the phases of a run. Read this first
     base_strategy.py     its base class: this worker's rank, its device, and collectives
+    fit.py               the parts that exist only during one `fit`
     fit_state.py         the state that all parts share: the module, the other workers, the stage of a `fit`
     replaced_methods.py  hands methods of Lightning's loops to the strategy
     added_hooks.py       adds the hooks and proxies that Lightning lacks

@@ -103,18 +103,18 @@ class FirstHooks(Callback):
 
     def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Let the user's hooks see and change the script's seeds, also in a resumed run."""
-        trainer.strategy.run.data_order.set_aside_for_hooks()
+        trainer.strategy.fit.data_order.set_aside_for_hooks()
 
     def on_train_epoch_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Look for the seeds that the user's hooks set, and not at what new loaders have just drawn."""
-        trainer.strategy.steps.draws.watch_hooks()
+        trainer.strategy.fit.draws.watch_hooks()
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         """Report the batch as trained, before a ModelCheckpoint makes all workers meet.
 
         A `LearningRateMonitor` sees the rates without the strategy's factors, so those that were used go beside them.
         """
-        trainer.strategy.steps.has_trained()
+        trainer.strategy.fit.loop.has_trained()
         if logs_learning_rates(trainer):
             trainer.strategy.log_learning_rates()
 
@@ -124,7 +124,7 @@ class FirstHooks(Callback):
         This must happen before the user's hooks, which may set a seed themselves.
         """
         if not trainer.sanity_checking:
-            trainer.strategy.steps.draws.seed("validation", trainer.current_epoch, batches_done(trainer))
+            trainer.strategy.fit.draws.seed("validation", trainer.current_epoch, batches_done(trainer))
 
     def on_validation_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
         """Record the count of collectives at the first batch, to see later whether validation steps call any.
@@ -153,19 +153,19 @@ class FirstHooks(Callback):
 
         If faster workers were given more samples than slower ones, the batch count does not show which are left.
         """
-        if (rest := trainer.strategy.steps.rest_of_epoch()) is not None:
+        if (rest := trainer.strategy.fit.loop.rest_of_epoch()) is not None:
             checkpoint[REST_KEY] = rest
         trainer.strategy.scored_sites.save(checkpoint)
 
     def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
         """Give the model the average of all workers, because users save their model in this hook."""
-        trainer.strategy.steps.before_last_hooks()
+        trainer.strategy.fit.loop.before_last_hooks()
 
     def on_exception(self, trainer: Any, pl_module: LightningModule, exception: BaseException) -> None:
         """Save this machine's model if it is leaving the run."""
         with after_failure("logging the last values"):
             trainer.strategy.logs.write_rows(is_last_call=True)
-        trainer.strategy.steps.own_model.save_on_leaving(exception)
+        trainer.strategy.fit.loop.own_model.save_on_leaving(exception)
 
 
 def no_group_for_preparing() -> AbstractContextManager[None]:

@@ -62,7 +62,7 @@ class WorkerStrategy(DDPStrategy):
     @override
     def connect(self, model: LightningModule) -> None:
         super().connect(model)
-        self.run.module = model
+        self.run.take_module(model)
 
     # ---- this worker ----
 

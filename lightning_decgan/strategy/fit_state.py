@@ -6,11 +6,13 @@ import enum
 import os
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.compat.lightning_api import SIGTERMException, TrainerFn, set_rank_zero
+from lightning_decgan.engine.connection import connect
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.seeding.generators import drawing_from
 from lightning_decgan.gossip.seeding.seeds import RandomNumbers
@@ -22,6 +24,7 @@ from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.peers.rendezvous.launcher import Launcher
 from lightning_decgan.peers.rendezvous.meeting import Peers
+from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.strategy.data import own_data
 from lightning_decgan.strategy.data.resume import DataOrder
 from lightning_decgan.strategy.data.samplers import sampler_of
@@ -41,12 +44,17 @@ class Stage(enum.Enum):
     OVER = enum.auto()
 
 
+def _batches_begun(progress: Any) -> int:
+    """Return how many batches of the current epoch have begun, by Lightning's batch progress."""
+    if progress.is_last_batch:  # a loader without a length is asked for its first batch before the counter is reset
+        return 0
+    return progress.current.ready
+
+
 class Run:
     """One worker's shared state across the runs of a Trainer. Pickling it leaves out connections and threads.
 
-    The strategy itself sets the attributes, in the phases of `gossip_strategy.py`, and its parts read them. Only three
-    parts write too: the training loop ends the `stage` and gives a joining worker the run's `traits`, `checkpoints/`
-    sets `read_own_checkpoint`, and `signals/requeue.py` sets `before_batch`, `may_requeue` and `is_training`.
+    The strategy's parts read the attributes, and the methods under "a Trainer's call" change them, in that order.
 
     Attributes:
         settings: the gossip settings.
@@ -54,7 +62,7 @@ class Run:
         connection: the connections to the other workers; None until this worker has connected.
         topology: the topology for all workers that the launcher starts, once the Trainer knows their number.
         engine: the `Engine` of the current or last `fit`.
-        draws: decides on the random numbers of the current or last `fit`.
+        draws: decides on the random numbers of the current `fit`.
         stage: the stage of the current `fit`; None outside of a `fit`.
         is_training: true from `on_train_start` until the `fit` is torn down.
         workers_in_setup: the world size if the user's `setup` has read it and the rank; otherwise 0.
@@ -99,6 +107,66 @@ class Run:
         left_out = {"connection": None, "engine": None, "draws": None, "stage": None, "before_batch": bool}
         anew = {"data_order": DataOrder(seen=int), "until_return": ExitStack(), "_situation": ()}
         return vars(self) | left_out | anew
+
+    # ---- a Trainer's call ----
+
+    def plan_topology(self, workers: int) -> None:
+        """Build the topology for the workers that the launcher will start."""
+        self.topology = self.settings.make_topology(workers)
+
+    def take_module(self, module: Any) -> None:
+        """Record the LightningModule of this call."""
+        self.module = module
+
+    def prepare_fit(self) -> None:
+        """Forget the training loaders of the last `fit`."""
+        self.data_order = DataOrder(partial(_batches_begun, self.trainer.fit_loop.epoch_loop.batch_progress))
+        self.reported_length = None
+
+    def connect(self, workers: int, find_place: Callable[[], Place], check_workers: Callable[[], None]) -> None:
+        """Connect to the other workers, with the arguments of `engine.connection.connect`."""
+        self.connection = connect(self.settings, workers, find_place, check_workers=check_workers)
+
+    def begin_setup_hooks(self) -> None:
+        """Record that the user's `setup` hooks run."""
+        self.is_in_setup = True
+
+    def end_setup_hooks(self) -> None:
+        """Record that they have returned, and whether they may have split the data by rank."""
+        world = self.peers.world
+        self.is_in_setup = False
+        self.workers_in_setup = len(world.workers) if world.asked == {"rank", "size"} else 0
+
+    def begin_fit(self, engine: Engine, draws: RandomNumbers) -> None:
+        """Enter the first stage of a `fit`, whose engine has just been built."""
+        self.engine, self.draws, self.stage = engine, draws, Stage.SETUP
+
+    def agree_on_traits(self) -> None:
+        """Wait for all workers, and combine their programs' traits. All workers must call this."""
+        self.traits = combined(self.gather_values(own_traits(self.trainer), "barrier"))
+
+    def begin_stage(self, stage: Stage) -> None:
+        """Enter a later stage of the `fit`."""
+        self.stage = stage
+
+    def begin_batches(self) -> None:
+        """Record that the hooks at the start of the training have run."""
+        self.is_training = True
+
+    def take_over_traits(self, traits: Traits) -> None:
+        """Adopt the traits of the run that this worker joins. Its own script may have another callback in the steps."""
+        self.traits = traits._replace(needs_every_step=self.traits.needs_every_step)
+
+    def end_fit(self) -> None:
+        """Leave the `fit`. Its engine stays, for the figures that users read afterwards."""
+        self.draws = self.stage = None
+        self.accesses = AccessTracker()
+
+    def end_batches(self) -> None:
+        """Record that the call is torn down."""
+        self.is_training = False
+
+    # ---- what the parts ask ----
 
     @property
     def trainer(self) -> Any:
@@ -249,10 +317,6 @@ class Run:
         value_by_worker = self.connection.collectives.gather_values(what, value)
         self.update_members()
         return [*value_by_worker.values()]
-
-    def agree_on_traits(self) -> None:
-        """Wait for all workers, and combine their programs' traits. All workers must call this."""
-        self.traits = combined(self.gather_values(own_traits(self.trainer), "barrier"))
 
     def check_signal(self) -> None:
         """Raise if this worker has received SIGTERM. No broadcast is needed, as the launcher forwards it to all."""

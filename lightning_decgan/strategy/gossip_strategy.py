@@ -1,14 +1,14 @@
 """`DecentralizedGossipStrategy`, which turns Lightning's hooks into calls of an `Engine`.
 
-There is one method per phase, in the order of a run. Ranks, devices and collectives are in the base class
-(`base_strategy.py`), the training loop is in `loop/`, and checkpoints are in `checkpoints/`.
+The methods are in the order of a run. `_start_fit` tells the start of a `fit` from top to bottom, and `Loop.advance` in
+`loop/loop.py` a batch. Ranks, devices and collectives are in `base_strategy.py`, and checkpoints in `checkpoints/`.
 """
 
 from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
@@ -33,7 +33,6 @@ from lightning_decgan.compat.lightning_api import (
     call_loading,
     reset_seed,
 )
-from lightning_decgan.engine.connection import connect
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip import OuterNesterov
 from lightning_decgan.gossip.compression import Compression
@@ -56,8 +55,8 @@ from lightning_decgan.strategy.data import resume
 from lightning_decgan.strategy.data.samplers import allow_default_device
 from lightning_decgan.strategy.evaluation.scored_sites import ScoredSites
 from lightning_decgan.strategy.evaluation.setup import EVALUATIONS, Evaluations
+from lightning_decgan.strategy.fit import Fit
 from lightning_decgan.strategy.fit_state import Run, Stage
-from lightning_decgan.strategy.introspection.access_tracking import AccessTracker
 from lightning_decgan.strategy.introspection.attributes import Attributes, Reading, differences
 from lightning_decgan.strategy.like_ddp import Unwrapped
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
@@ -67,6 +66,7 @@ from lightning_decgan.strategy.outputs.metric_sync import Logs
 from lightning_decgan.strategy.outputs.paths_and_loggers import Files
 from lightning_decgan.strategy.signals.handlers import wrap_signal_handlers
 from lightning_decgan.strategy.startup import finished_fits, start
+from lightning_decgan.strategy.startup.points import Point, Start
 from lightning_decgan.strategy.worker_processes import ScriptLauncher, SpawnLauncher
 from lightning_decgan.utils.checks import check_choice
 from lightning_decgan.utils.temporary import changed
@@ -74,13 +74,6 @@ from lightning_decgan.utils.terminal import after_failure
 
 if TYPE_CHECKING:
     from lightning_decgan.compat.lightning_api import Trainer
-
-
-def _batches_begun(progress: Any) -> int:
-    """Return how many batches of the current epoch have begun, by Lightning's batch progress."""
-    if progress.is_last_batch:  # a loader without a length is asked for its first batch before the counter is reset
-        return 0
-    return progress.current.ready
 
 
 class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
@@ -288,8 +281,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.checkpoints = Checkpoints(run, self.files, self.evaluations)
         self.scored_sites = ScoredSites(run, self.evaluations, self.checkpoints.catalog)
         run.on_members = self.files.update_members
-        self.steps: Loop | None = None  # the training loop of the current `fit`
-        self._adapter: TrainerAdapter | None = None
+        self.fit: Fit | None = None  # the parts of the current `fit`
+        self._start = Start()
         self._before_resume: Reading | None = None  # the attributes before a checkpoint is loaded into them
         self._planned_workers = 0  # until a Trainer has this strategy
         plugins = accelerator, parallel_devices, cluster_environment, checkpoint_io, precision_plugin
@@ -301,7 +294,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         return f"<{type(self).__name__} for Trainers of {PACKAGE}>"
 
     def __getstate__(self) -> dict[str, Any]:
-        return super().__getstate__() | {"steps": None, "_adapter": None}
+        return super().__getstate__() | {"fit": None, "_start": Start()}
 
     @property
     def evaluate(self) -> str:
@@ -317,9 +310,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def model(self) -> Module | None:
         model = super().model
-        if self.steps is None or self.engine is None:
+        if self.fit is None:
             return model
-        return Unwrapped(model, self.determine_ddp_device_ids(), self.engine.gradients.sync)  # type: ignore[return-value]
+        return Unwrapped(model, self.determine_ddp_device_ids(), self.fit.engine.gradients.sync)  # type: ignore[return-value]
 
     @model.setter
     def model(self, model: Module | None) -> None:
@@ -353,39 +346,139 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     @override
     def _follow_settings(self) -> None:
         if self._planned_workers:
-            self.run.topology = self.settings.make_topology(self._planned_workers)
+            self.run.plan_topology(self._planned_workers)
 
     @property
     @override
     def _has_begun(self) -> bool:
-        return self.steps is not None
+        return self.fit is not None
 
-    # ---- start ----
+    # ---- the start ----
+
+    def _start_fit(self) -> Iterator[Point]:
+        """Start a `fit`. At each `yield` Lightning does its own work, until it comes to the point that is named."""
+        run, trainer = self.run, self.trainer
+
+        # Connect. The user's code may ask for the loaders, and seed the generators, at any time from here on.
+        replaced_methods.install(trainer)
+        if not self.settings.mode.has_rounds:
+            added_hooks.watch_length(trainer)
+        run.prepare_fit()
+        self.evaluations.begin_fit()
+        best_model.restore_paths(trainer)
+        self._connect()
+        draws = RandomNumbers(self.peers, self.root_device)
+
+        yield from self._pass_data_hooks()  # Lightning runs `prepare_data` and `setup`.
+
+        yield Point.SETUP  # Lightning runs `configure_model`, and loads a checkpoint's weights and callbacks.
+        with Activity("setting up the model"):
+            resumed_attributes = self._take_resumed_attributes()
+            self._check_before_fit()
+            self._set_up_model()
+            self._set_up_optimizers()
+            fit = self.fit = self._build_fit(draws, resumed_attributes)
+            trainer.callbacks.insert(0, added_hooks.FirstHooks())
+
+        yield Point.BEFORE_LOOP  # Lightning runs `on_fit_start`, where a Tuner searches, and loads the optimizers.
+        wrap_signal_handlers(run)
+        run.begin_stage(Stage.TRAINING)
+        internals.complete_saved_batch(trainer)
+        run.agree_on_traits()
+
+        yield Point.TRAIN_START  # Lightning runs the sanity check, makes the loaders, and runs `on_train_start`.
+        fit.note_start_hooks()
+        if finished_fits.take_result(run, fit.adapter):
+            run.begin_stage(Stage.OVER)
+            raise _TunerExitException  # Lightning's way to return from `fit` without training
+        self._begin_writing()
+        shard = self.checkpoints.loader.take_shard()
+
+        # The group decides who gossips with whom, so it is formed before the gossip is resumed.
+        if self.settings.needs_groups:
+            run.until_return.enter_context(sync_batchnorm.synchronized(self.module, fit.engine))
+        fit.engine.form_group()
+        fit.engine.replicas.scaler = getattr(self.precision_plugin, "scaler", None)
+        fit.resume_gossip(shard, trainer)
+
+        # Begin the run, or join it. That comes after the resume, because the run's state replaces the checkpoint's.
+        fit.adapter.begin_training()  # A join loads the state that this begins to watch.
+        if self.is_outside:
+            draws.note_late_join()
+            real_features.note_late_start(internals.all_layers(trainer))
+        if self.settings.may_declare_pace and not run.traits.needs_every_step:
+            fit.engine.policy = fit.engine.policy._replace(may_skip=True)
+        fit.engine.begin(is_resumed=shard is not None)
+        fit.loop.begin_training()  # A join has set the epoch that this enters.
+        self.scored_sites.begin_training()
+
+        # The random numbers come last, so that nothing draws between them and the hooks of the first epoch.
+        fit.resume_random_numbers(shard)
+        fit.loop.edits.open()
+
+    def _start_search(self, fit: Fit) -> None:
+        """Start a Tuner's search, which trains within `on_fit_start`, without groups and with all workers in step."""
+        fit.note_start_hooks()
+        self._begin_writing()
+        shard = self.checkpoints.loader.take_shard()
+        fit.resume_gossip(shard, self.trainer)
+        fit.resume_random_numbers(shard)
+        fit.loop.edits.open()
+
+    def _start_evaluation(self) -> Iterator[Point]:
+        """Start `validate`, `test` or `predict`, in the manner of `_start_fit`."""
+        replaced_methods.install(self.trainer)
+        self._connect()
+
+        yield from self._pass_data_hooks()
+
+        yield Point.SETUP
+        with Activity("setting up the model"):
+            self._set_up_model()
+            self.setup_precision_plugin()
+
+        yield Point.BEFORE_LOOP
+        wrap_signal_handlers(self.run)
+        self.run.agree_on_traits()
+        if self.is_open and self.trainer.predicting:
+            self.evaluations.choose_predictions(self.is_for_one_device)
+
+    # ---- the calls by which Lightning comes to those points ----
 
     @override
     def setup_environment(self) -> None:
-        trainer = self.trainer
-        replaced_methods.install(trainer)
+        self._start = Start(self._start_fit() if self.is_fitting else self._start_evaluation())
+
+    @override
+    def setup(self, trainer: Trainer) -> None:
+        if not self._start.go_on(Point.SETUP):
+            raise RuntimeError("only the Trainer may call the strategy's setup(), once in each of its runs")
+
+    @override
+    def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
+        if self._peers is None or name == "Trainer.save_checkpoint":  # saving has waited for everybody already
+            return
+        if name == "train_dataloader()":
+            self.run.data_order.forget_loaders()
+        if not self._start.go_on(name):  # each part of the start that begins at a barrier waits for all itself
+            self.gather_values(None, "barrier")
+        self._peers.world.asked.clear()
+
+    @override
+    def on_train_start(self) -> None:
+        if not self._start.go_on(Point.TRAIN_START):
+            assert self.fit is not None
+            self._start_search(self.fit)
+
+    # ---- the steps of a start ----
+
+    def _connect(self) -> None:
         sending.follow_plugin(self.checkpoint_io)
         # Tensors that are created in inference mode cannot be changed in place later. That matters only on the CPU:
         # when Lightning moves a model back from a GPU, it replaces them with ordinary copies.
         if self.root_device.type == "cpu":
-            internals.avoid_inference_mode(trainer)
-        if self.is_fitting:  # user code may ask for the loaders at any time from here on
-            progress = trainer.fit_loop.epoch_loop.batch_progress
-            self.run.data_order = resume.DataOrder(partial(_batches_begun, progress))
-            self.evaluations.begin_fit()
-            best_model.restore_paths(trainer)
-            self.run.reported_length = None
-            if not self.settings.mode.has_rounds:
-                added_hooks.watch_length(trainer)
-        super().setup_environment()
-        if self.is_fitting:
-            self.run.draws = RandomNumbers(self.peers, self.root_device)
-        self._until_setup.enter_context(added_hooks.no_group_for_preparing())
-        prepares = self._until_setup.enter_context(self.run.launcher.preparing(self.peers))
-        if prepares is not None:
-            self._until_setup.enter_context(changed(self.cluster_environment, prepares=prepares))
+            internals.avoid_inference_mode(self.trainer)
+        super().setup_environment()  # calls `setup_distributed`
 
     @override
     def setup_distributed(self) -> None:
@@ -400,7 +493,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         if isinstance(launcher, ScriptLauncher) and not self.is_open:
             start.check_number(workers)
         place = partial(start.find_place, environment, self.num_nodes, self.run_name)
-        self.run.connection = connect(self.settings, workers, place, check_workers=launcher.check_workers)
+        self.run.connect(workers, place, launcher.check_workers)
         launcher.all_have_met()
         self.evaluate = self.settings.flags.get("evaluate", self.evaluate)
         mesh, world, collectives, _ = self.peers
@@ -411,6 +504,47 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         world.on_rank_read = lambda: self.run.accesses.note_rank()  # each `fit` has another tracker
         self.peers.begin_session()
         self.set_world_ranks()
+
+    def _pass_data_hooks(self) -> Iterator[Point]:
+        """Let one worker of each machine run `prepare_data`, and then all run the `setup` hooks."""
+        self._until_setup.enter_context(added_hooks.no_group_for_preparing())
+        prepares = self._until_setup.enter_context(self.run.launcher.preparing(self.peers))
+        if prepares is not None:
+            self._until_setup.enter_context(changed(self.cluster_environment, prepares=prepares))
+
+        yield Point.BEFORE_SETUP_HOOKS
+        self._until_setup.close()
+        with changed(self.peers.mesh, world_timeout=math.inf):  # a download may take hours
+            self.gather_values(None, "barrier")
+        self.run.begin_setup_hooks()
+
+        yield Point.AFTER_SETUP_HOOKS
+        self.run.end_setup_hooks()
+        self.gather_values(None, "barrier")
+
+    def _read_attributes(self) -> Reading:
+        return Attributes(self.trainer, self.run.sharing).read(is_thorough=True)
+
+    def _take_resumed_attributes(self) -> Collection[str]:
+        """Return the attributes that loading a checkpoint has changed, if workers can join."""
+        before, self._before_resume = self._before_resume, None
+        return [] if before is None else differences(before, self._read_attributes())
+
+    def _check_before_fit(self) -> None:
+        start.check_trainer(self.trainer, self.is_open)
+        # After a resume, a worker with non-finite weights leaves the run by itself.
+        if self.checkpoints.loader.restored is None:
+            start.check_finite(self.module)  # not earlier, as a hook may only just have loaded the weights
+        start.warn_of_shared_statistics(self.module)
+
+    def _set_up_model(self) -> None:
+        """Take the steps of `Strategy.setup`, of which Lightning 2.1 lacks some, without those for DDP's wrapper."""
+        assert self.accelerator is not None
+        assert self.model is not None
+        self.accelerator.setup(self.trainer)
+        self.model = self.precision_plugin.convert_module(self.model)
+        self.model_to_device()
+        self._setup_model(self.model)
 
     @override
     def configure_ddp(self) -> None:
@@ -437,177 +571,58 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
                 consistency.start_from_first(collectives, average, sharing)
         return model
 
-    @override
-    def setup(self, trainer: Trainer) -> None:
-        with Activity("setting up the model"):
-            self._set_up(trainer)
-
-    def _read_attributes(self) -> Reading:
-        return Attributes(self.trainer, self.run.sharing).read(is_thorough=True)
-
-    def _set_up(self, trainer: Trainer) -> None:
-        before_resume, self._before_resume = self._before_resume, None
-        resumed = [] if before_resume is None else differences(before_resume, self._read_attributes())
-        if self.is_fitting:
-            start.check_trainer(trainer, self.is_open)
-            # After a resume, a worker with non-finite weights leaves the run by itself.
-            if self.checkpoints.loader.restored is None:
-                start.check_finite(self.module)  # not earlier, as a hook may only just have loaded the weights
-            start.warn_of_shared_statistics(self.module)
-        # These are Lightning's own steps, without what DDP adds for its wrapper. In Lightning 2.1, `Strategy.setup`
-        # lacks some of them.
-        assert self.accelerator is not None
-        assert self.model is not None
-        self.accelerator.setup(trainer)
-        self.model = self.precision_plugin.convert_module(self.model)
-        self.model_to_device()
-        self._setup_model(self.model)
-        if self.is_fitting:
-            self.setup_optimizers(trainer)
+    def _set_up_optimizers(self) -> None:
+        self.setup_optimizers(self.trainer)
         self.setup_precision_plugin()
-        if not self.is_fitting:
-            return
         _optimizers_to_device(self.optimizers, self.root_device)
         start.check_optimizers(self.optimizers)
         if self.world_size > 1 or self.is_open:
             start.warn_of_frozen_parameters(self.optimizers)
-        if self.is_open and any(isinstance(logger, TensorBoardLogger) for logger in trainer.loggers):
+
+    def _build_fit(self, draws: RandomNumbers, resumed_attributes: Collection[str]) -> Fit:
+        run = self.run
+        if self.is_open and any(isinstance(logger, TensorBoardLogger) for logger in self.trainer.loggers):
             with suppress(ImportError):  # the logger may use tensorboardX instead
                 # Import this early, or a worker that takes over the logging would stall for it between two batches.
                 from torch.utils import tensorboard  # noqa: F401
-        if self.checkpoints.loader.restored is not None:
-            self.run.data_order.load_state_dict(self.checkpoints.loader.restored["data_order"])
-        run = self.run
-        adapter = TrainerAdapter(run, self.files, self.evaluate, resumed)
+        if (shard := self.checkpoints.loader.restored) is not None:
+            run.data_order.load_state_dict(shard["data_order"])
+        adapter = TrainerAdapter(run, self.files, self.evaluate, resumed_attributes)
         engine = Engine(adapter, self.peers, self.settings, interrupt=run.check_signal)
-        run.engine = engine
-        run.stage = Stage.SETUP
-        self._adapter = adapter
-        self.steps = Loop(run, engine, adapter, self.logs, self.evaluations, self.checkpoints)
-        self.trainer.callbacks.insert(0, added_hooks.FirstHooks())
+        run.begin_fit(engine, draws)
+        loop = Loop(run, engine, adapter, draws, self.logs, self.evaluations, self.checkpoints)
+        return Fit(engine, adapter, loop, draws, run.data_order)
 
-    @override
-    def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
-        """Wait for all workers. Lightning has no hooks for some phases of its start, but names its barriers there."""
-        if self._peers is None or name == "Trainer.save_checkpoint":  # saving has waited for everybody already
-            return
-        mesh = self._peers.mesh
-        world = self._peers.world
-        if name == "pre_setup":
-            self._until_setup.close()
-            self.run.is_in_setup = True
-        elif name == "post_setup":
-            self.run.is_in_setup = False
-            self.run.workers_in_setup = len(world.workers) if world.asked == {"rank", "size"} else 0
-        elif name == "train_dataloader()":
-            self.run.data_order.forget_loaders()
-        elif name == "run-stage":
-            wrap_signal_handlers(self.run)
-            if self.steps:
-                self.run.stage = Stage.TRAINING
-                internals.complete_saved_batch(self.trainer)
-        timeout = mesh.world_timeout
-        if name == "pre_setup":  # a download may take hours
-            timeout = math.inf
-        with changed(mesh, world_timeout=timeout):
-            if name == "run-stage":
-                self.run.agree_on_traits()
-            else:
-                self.gather_values(None, "barrier")
-        if name == "run-stage" and self.is_open and self.trainer.predicting:
-            self.evaluations.choose_predictions(self.is_for_one_device)
-        world.asked.clear()
-
-    @override
-    def on_train_start(self) -> None:
-        """Bring this worker into the run. Lightning calls this after the `on_train_start` of the user's code."""
-        run, engine, steps = self.run, self.engine, self.steps
-        assert engine is not None
-        assert steps is not None
-        # What the user's hooks have changed and seeded is recorded first, as a resume or a join changes it again.
-        steps.edits.close()
-        steps.draws.begin()
-        assert self._adapter is not None
-        if run.stage is Stage.TRAINING and finished_fits.take_result(run, self._adapter):
-            run.stage = Stage.OVER
-            raise _TunerExitException  # Lightning's way to return from `fit` without training
+    def _begin_writing(self) -> None:
+        """Agree on where the run's files go. From then on, checkpoints are written in the background."""
         if not self.is_outside:
             self.files.agree()
-        run.is_training = True
-        restored = self.checkpoints.loader.restored
-        self.checkpoints.loader.restored = None  # Free the shard, which is larger than the model.
-
-        is_fit = run.stage is Stage.TRAINING  # and not a search of the Tuner
-        if is_fit:  # The group decides who gossips with whom, so it is formed before the gossip is resumed.
-            if self.settings.needs_groups:
-                run.until_return.enter_context(sync_batchnorm.synchronized(self.module, engine))
-            engine.form_group()
-            engine.replicas.scaler = getattr(self.precision_plugin, "scaler", None)
-        self._resume_gossip(engine, restored)
-        if is_fit:  # A join comes after the resume, because the run's state replaces that of the checkpoint.
-            self._begin_or_join(engine, steps, is_resumed=restored is not None)
-
-        # The random numbers come last, so that nothing draws between them and the hooks of the first epoch.
-        if restored is not None:
-            self._resume_random_numbers(steps.draws, restored["data_order"])
-        elif engine.steps and self.settings.mode.has_rounds:
-            steps.draws.seed("resumed", engine.steps)  # or the run would repeat the noise of its first steps
-        steps.edits.open()
-
-    def _resume_gossip(self, engine: Engine, restored: dict[str, Any] | None) -> None:
-        """Restore the gossip from this worker's shard, or without one at least the number of steps."""
-        trainer = self.trainer
-        if restored is not None:
-            engine.exchanges.resume(restored["gossip"], restored["average"])
-        if trainer.ckpt_path and not engine.steps:  # A different number of workers has saved the checkpoint.
-            if self.module.automatic_optimization:
-                engine.move_to(trainer.global_step)
-            else:
-                engine.move_to(trainer.fit_loop.total_batch_idx + 1)
-
-    def _begin_or_join(self, engine: Engine, steps: Loop, is_resumed: bool) -> None:
-        """Begin the run with the other workers, or join it if it has begun."""
-        assert self._adapter is not None
-        self._adapter.begin_training()  # A join loads the state that this begins to watch.
-        if self.is_outside:
-            steps.draws.note_late_join()
-            real_features.note_late_start(internals.all_layers(self.trainer))
-        if self.settings.may_declare_pace and not self.run.traits.needs_every_step:
-            engine.policy = engine.policy._replace(may_skip=True)
-        engine.begin(is_resumed=is_resumed)
-        steps.begin_training()  # A join has set the epoch that this enters.
-        self.scored_sites.begin_training()
-
-    def _resume_random_numbers(self, draws: RandomNumbers, saved: dict[str, Any]) -> None:
-        """Continue with the random numbers of this worker's shard. All workers must call this."""
-        self.run.data_order.restore_after_hooks()
-        draws.resume(saved["now"].get("draws", {"are_own": saved.get("are_own", True)}))  # 0.7.0 reseeded every worker
-        self.run.data_order.continue_from_current_states()
+        self.run.begin_batches()
 
     @property
     def _has_own_random_numbers(self) -> bool:
         """Whether the workers draw different numbers in the current batch. `DecentralizedGANModule` asks for this."""
-        return self.trainer.training and self.steps is not None and self.steps.draws.are_own
+        return self.trainer.training and self.fit is not None and self.fit.draws.are_own
 
     # ---- a batch ----
 
     @override
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        if self.engine and self.steps:
-            self.engine.consensus.forget()  # free the copies of the model, as the batch needs the memory
-            self.steps.before_training_step()
+        if self.fit:
+            self.fit.engine.consensus.forget()  # free the copies of the model, as the batch needs the memory
+            self.fit.loop.before_training_step()
         output = super().training_step(*args, **kwargs)
         # With manual optimization, all optimizers have stepped by this point.
         if not self.module.automatic_optimization:
             self._gossip()
-            if self.steps:
-                self.steps.after_manual_step()
+            if self.fit:
+                self.fit.loop.after_manual_step()
         return output
 
     @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
-        if self.steps:
-            self.steps.before_optimizer_step()
+        if self.fit:
+            self.fit.loop.before_optimizer_step()
         output = super().optimizer_step(optimizer, closure, model, **kwargs)
         # Gossip even if a gradient scaler has skipped the step, because the neighbours wait for this exchange.
         if self.module.automatic_optimization:
@@ -621,14 +636,14 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         return self.engine.gradients.sync.no_sync(self.module)
 
     def _gossip(self) -> None:
-        if self.engine is not None and self.steps is not None:
-            self.engine.gossiper.tamper = self.tamper
-            self.engine.gossip()
+        if self.fit:
+            self.fit.engine.gossiper.tamper = self.tamper
+            self.fit.engine.gossip()
 
     @override
     def process_dataloader(self, dataloader: object) -> object:
         allow_default_device(dataloader)
-        if self.steps is not None and not self.trainer.training:
+        if self.fit is not None and not self.trainer.training:
             if self.is_outside:
                 self.evaluations.validates_as = (0, 1)  # the only one of one worker
             else:
@@ -673,7 +688,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             warn_of_old_torch()
         read = partial(call_loading, super().load_checkpoint)
         checkpoint = self.checkpoints.loader.load(checkpoint_path, read, weights_only)
-        if self.is_fitting and self.steps is None:  # a resume, and not a Tuner that undoes its search
+        if self.is_fitting and self.fit is None:  # a resume, and not a Tuner that undoes its search
             self.scored_sites.load(checkpoint)
             self._before_resume = self._read_attributes() if self.is_open else None
         if self.engine is not None:  # the model gets other weights, as it does after a learning rate search
@@ -694,42 +709,38 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def on_train_end(self) -> None:
-        assert self.steps is not None
+        assert self.fit is not None
         with Activity("ending the training"):
-            self.steps.after_last_hooks()
+            self.fit.loop.after_last_hooks()
 
     @override
     def teardown(self) -> None:
         run = self.run
-        engine = self.engine
-        steps = self.steps
         guarded = after_failure if run.module is not None and self.trainer.interrupted else nullcontext
-        if engine is not None and steps is not None:
+        self._start = Start()  # it may have been left before its end
+        if (fit := self.fit) is not None:
             trainer = self.trainer
             # If a resumed run had nothing left to train, Lightning has skipped the final hooks.
             if run.stage is Stage.TRAINING and trainer.fit_loop.max_batches and not trainer.interrupted:
-                steps.before_last_hooks()
-            if run.stage is Stage.OVER and run.is_training and self._adapter and not trainer.interrupted:
+                fit.loop.before_last_hooks()
+            if run.stage is Stage.OVER and run.is_training and not trainer.interrupted:
                 with Activity("ending the training"):
-                    finished_fits.keep_result(run, self._adapter)
+                    finished_fits.keep_result(run, fit.adapter)
             trainer.callbacks = [
                 callback for callback in trainer.callbacks if not isinstance(callback, added_hooks.FirstHooks)
             ]
             self.evaluations.end_fit()
-            self.steps = None
-            self._adapter = None
-            run.stage = None
-            run.accesses = AccessTracker()
-            steps.close()
+            self.fit = None
+            run.end_fit()
+            fit.loop.close()
             with guarded("ending the gossip"):
-                engine.release()
+                fit.engine.release()
         with guarded("logging the last values"):
             self.logs.write_rows(is_last_call=True)
         self.evaluations.end()
         self.evaluations.end_predictions()
-        run.is_training = False  # the hooks that follow may save more checkpoints
-        self.checkpoints.loader.restored = None
-        self.checkpoints.loader.rest_of_epoch = None
+        run.end_batches()  # the hooks that follow may save more checkpoints
+        self.checkpoints.loader.forget()
         with guarded("writing a checkpoint"):
             self.checkpoints.finish()
         if self._peers is not None:

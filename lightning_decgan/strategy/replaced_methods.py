@@ -15,19 +15,19 @@ import torch
 from lightning_decgan.compat.patches import patch
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
+from lightning_decgan.strategy.fit import Fit
 from lightning_decgan.strategy.fit_state import Run
 from lightning_decgan.strategy.internals import stop_and_save_callbacks
-from lightning_decgan.strategy.loop.loop import Loop
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 
 
 class Parts(Protocol):
-    """The parts of the strategy. `steps` exists only during a `fit`."""
+    """The parts of the strategy. `fit` exists only during a call of that name."""
 
     run: Run
     checkpoints: Checkpoints
     logs: Logs
-    steps: Loop | None
+    fit: Fit | None
 
 
 Route = Callable[[Parts, Any], Callable[..., Any] | None]
@@ -37,27 +37,27 @@ Route = Callable[[Parts, Any], Callable[..., Any] | None]
 
 
 def _advance(strategy: Parts, _: Any) -> Callable[..., None] | None:
-    return strategy.steps.advance if strategy.steps else None
+    return strategy.fit.loop.advance if strategy.fit else None
 
 
 def _after_batch(strategy: Parts, _: Any) -> Callable[..., None] | None:
-    return strategy.steps.after_batch if strategy.steps else None
+    return strategy.fit.loop.after_batch if strategy.fit else None
 
 
 def _begin_epoch(strategy: Parts, _: Any) -> Callable[..., None] | None:
-    return strategy.steps.begin_epoch if strategy.steps else None
+    return strategy.fit.loop.begin_epoch if strategy.fit else None
 
 
 def _end_epoch(strategy: Parts, _: Any) -> Callable[..., None] | None:
-    return strategy.steps.end_epoch if strategy.steps else None
+    return strategy.fit.loop.end_epoch if strategy.fit else None
 
 
 def _clip_gradients(strategy: Parts, _: Any) -> Callable[..., None] | None:
-    return strategy.steps.clip_gradients if strategy.steps else None
+    return strategy.fit.loop.clip_gradients if strategy.fit else None
 
 
 def _run_batch_end_hook(strategy: Parts, callback: Any) -> Callable[..., None] | None:
-    return partial(strategy.steps.run_batch_end_hook, callback) if strategy.steps else None
+    return partial(strategy.fit.loop.run_batch_end_hook, callback) if strategy.fit else None
 
 
 def _save(strategy: Parts, _: Any) -> Callable[..., None]:

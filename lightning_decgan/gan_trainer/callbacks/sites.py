@@ -218,7 +218,7 @@ class OwnResults(Callback):
     def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Tells the strategy where to save this worker's model when it leaves or the training ends."""
         if getattr(trainer.strategy, "is_open", False):
-            trainer.strategy.steps.own_model.path = str(self.path)
+            trainer.strategy.fit.loop.own_model.path = str(self.path)
 
     def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
         """Draws samples as a worker that is alone would."""

@@ -43,6 +43,15 @@ class Loader:
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"restored": None}
 
+    def take_shard(self) -> dict[str, Any] | None:
+        """Return `restored`, and keep it no longer, as it is larger than the model."""
+        shard, self.restored = self.restored, None
+        return shard
+
+    def forget(self) -> None:
+        """Drop what is left of the loaded checkpoint, when a call of the Trainer ends."""
+        self.restored = self.rest_of_epoch = None
+
     def resume(self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
         """Call Lightning's `resume_start`, so that a worker with no `"last"` checkpoint loads another worker's.
 

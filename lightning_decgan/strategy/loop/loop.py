@@ -19,6 +19,7 @@ from lightning_decgan.engine.core import Engine
 from lightning_decgan.engine.edit_notices import Notices
 from lightning_decgan.engine.step_counts import StepCounts
 from lightning_decgan.gossip.averaging.edits import Edits
+from lightning_decgan.gossip.seeding.seeds import RandomNumbers
 from lightning_decgan.launch.activity import Activity
 from lightning_decgan.peers.protocols.world import LAST, Participants
 from lightning_decgan.peers.stop import Stop
@@ -48,7 +49,6 @@ class Loop:
     """Runs the batches and epochs of one `fit`.
 
     Attributes:
-        draws: decides which random numbers the batches and hooks get.
         edits: detects the changes that hooks make to the model.
         own_model: saves this machine's model when it leaves, or when the training ends.
     """
@@ -58,6 +58,7 @@ class Loop:
         run: Run,
         engine: Engine,
         adapter: TrainerAdapter,
+        draws: RandomNumbers,
         logs: Logs,
         evaluations: Evaluations,
         checkpoints: Checkpoints,
@@ -103,8 +104,7 @@ class Loop:
         )
         self._validations = Validations(run, engine, evaluations, logs)
         self.own_model = OwnModel(run, checkpoints)
-        assert run.draws is not None
-        self.draws = run.draws
+        self._draws = draws
         self.edits = Edits(run.module)
         self._notices = Notices(engine, self.edits, self._has_epoch_hooks)
         self.edits.open()
@@ -133,7 +133,7 @@ class Loop:
     def _seeds_each_batch(self) -> bool:
         """Whether each batch does, for that reason or because the workers' data may end at different batches."""
         may_drift = not self._epochs.plan.is_even and not internals.takes_batches_itself(self._trainer)
-        return self._seeds_hooks or (may_drift and not self.draws.are_own)  # different numbers need not stay in step
+        return self._seeds_hooks or (may_drift and not self._draws.are_own)  # different numbers need not stay in step
 
     def begin_training(self) -> None:
         """Start the timers and enter the first epoch. Call this after `Engine.begin` has started or joined the run."""
@@ -149,7 +149,7 @@ class Loop:
         self._time_limits.begin_timing()
         self._evaluations.begin_training()
         if not getattr(run.module, "_draws_own_latents", False):
-            self.draws.cure = "add the callback lightning_decgan.callbacks.OwnRandomNumbers()"
+            self._draws.cure = "add the callback lightning_decgan.callbacks.OwnRandomNumbers()"
         self._enter_epoch()
 
     def rest_of_epoch(self) -> dict[str, Any] | None:
@@ -192,15 +192,15 @@ class Loop:
             engine.begin_batch((epoch, batch))
             run.update_members()
             run.check_split()
-            self.draws.before_step(engine.group)
+            self._draws.before_step(engine.group)
             *fetched, is_last = self._batches.fetch(batch)
             if fetched[0] is None:
                 if not self._batches.is_trained_by_others(batch):
                     raise StopIteration
                 self._follow_others(batch)
             if self._seeds_each_batch:
-                self.draws.save()
-                self.draws.seed("batch", epoch, batch)
+                self._draws.save()
+                self._draws.seed("batch", epoch, batch)
             if not self._progress.total.ready:  # latent diffusion models set their scale in the first batch's hook
                 self.edits.open()
 
@@ -211,7 +211,7 @@ class Loop:
             self.follow_stop()
             return
         finally:
-            self.draws.restore(keeps_new_seed=True)
+            self._draws.restore(keeps_new_seed=True)
             run.accesses.watches_ranks = False
 
         # End it. The stop comes first, so that a worker that skips to this batch knows of it.
@@ -316,7 +316,7 @@ class Loop:
             may_differ = is_training and self._may_miss_batches  # the workers' paces, and so their shares
             with self.own_model.validating(), self._validations.agreed() if may_differ else nullcontext():
                 original(fetcher)
-            self.draws.restore(keeps_new_seed=False)  # in case that this worker has left the validation out
+            self._draws.restore(keeps_new_seed=False)  # in case that this worker has left the validation out
         else:
             original(fetcher)
         self._logs.write_rows()
@@ -327,7 +327,7 @@ class Loop:
     def begin_epoch(self, original: Callable[[], None]) -> None:
         """Run the hooks at the start of an epoch, and take over the seeds that they set."""
         original()
-        self.draws.after_hooks(self._trainer.current_epoch)
+        self._draws.after_hooks(self._trainer.current_epoch)
 
     def end_epoch(self, original: Callable[[], None]) -> None:
         """Run the hooks at the end of an epoch."""
@@ -336,7 +336,7 @@ class Loop:
             self._enter_epoch()
             return
         self._loaders.end_epoch(self._epochs.batches_trained, self._epochs.plan.length)
-        self.draws.before_hooks("end of epoch", self._trainer.current_epoch, reseeds=self._seeds_hooks)
+        self._draws.before_hooks("end of epoch", self._trainer.current_epoch, reseeds=self._seeds_hooks)
         if self._run.stage is not Stage.TRAINING:
             original()
             return
@@ -368,7 +368,7 @@ class Loop:
         self._run.update_members()
         self._newcomers.welcome()
         with self.edits.reseeding():
-            self.draws.before_hooks("start of epoch", self._trainer.current_epoch, reseeds=self._seeds_hooks)
+            self._draws.before_hooks("start of epoch", self._trainer.current_epoch, reseeds=self._seeds_hooks)
 
     def before_last_hooks(self) -> None:
         """End the gossip and give the model the average, before the `on_train_end` hooks run."""
@@ -385,7 +385,7 @@ class Loop:
             self._evaluations.apply_mean()
             if self._may_miss_batches:
                 self._checkpoints.bring_to_first()
-        run.stage = Stage.OVER
+        run.begin_stage(Stage.OVER)
         engine.drift.see_end(engine.steps)
 
     def after_last_hooks(self) -> None:

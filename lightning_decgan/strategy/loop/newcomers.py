@@ -160,8 +160,7 @@ class Newcomers:
             self._engine.events.add_once("copied", self._engine.steps, None, detail)
         self.have_come = True
         self._rates.note_join()
-        needs_every_step = self._run.traits.needs_every_step  # this machine's script may have another callback
-        self._run.traits = Traits(*join_state["traits"])._replace(needs_every_step=needs_every_step)
+        self._run.take_over_traits(Traits(*join_state["traits"]))
         if self._step_counts is not None:
             self._step_counts.take_over(join_state["asked_in"])
         self._time_limits.begin_timing(join_state["next_check"])

@@ -114,8 +114,8 @@ class Requeue:
             with self._handling():
                 self._handler(self._number, None)
         elif self._is_first_of_job():
-            steps = run.trainer.strategy.steps
-            weights = steps.own_model.holding_trained_weights() if steps else nullcontext()
+            fit = run.trainer.strategy.fit
+            weights = fit.loop.own_model.holding_trained_weights() if fit else nullcontext()
             with self._handling(), run.peers.world.solo(), weights:
                 self._has_saved_alone = True
                 self._handler(self._number, None)
