@@ -231,7 +231,7 @@ class Optimizers:
     def used_rates(self) -> dict[str, float]:
         """Return the learning rate of each group's last step, under names such as `lr-Adam` and `lr-Adam-1/pg2`.
 
-        It has all factors in it: the one for the number of workers, the sites' damping, and the factor for this worker's
+        It has all factors in it: that for the number of workers, the sites' damping, and that for this worker's
         pace. Reading a rate that is on a GPU waits for the device.
         """
         rates, counts = {}, Counter[str]()
