@@ -48,7 +48,7 @@ from lightning_decgan.gan import DCGANDiscriminator, DCGANGenerator
 
 WORKERS, BATCH_SIZE, SETTLING_STEPS, TIMED_STEPS, LAST_STEPS = 2, 2, 30, 150, 5
 DDP, GOSSIP, THIS_VERSION = "ddp", "decentralized_gossip", "this version"
-PLAIN = "without slow momentum"  # by default, the model with one optimizer has it
+SLOW = "with slow momentum"  # the GAN has too little momentum for it
 _clock = threading.local()  # the strategy does not watch this object, so the measurement adds nothing to its work
 
 
@@ -111,7 +111,7 @@ def fit(strategy: str) -> dict[str, list[float]]:
         module, data = make((SETTLING_STEPS + TIMED_STEPS + LAST_STEPS) * BATCH_SIZE * WORKERS)
         _clock.steps = []
         with tempfile.TemporaryDirectory() as own_disk, chdir(own_disk):
-            chosen = DecentralizedGossipStrategy(slow_momentum=False) if strategy == PLAIN else strategy
+            chosen = DecentralizedGossipStrategy(slow_momentum=True) if strategy == SLOW else strategy
             make_trainer(chosen, max_epochs=1).fit(module, DataLoader(data, BATCH_SIZE))
         pairs = [*pairwise(_clock.steps[SETTLING_STEPS:-LAST_STEPS])]
         between = statistics.fmean(began - ended for (_, ended), (began, _) in pairs)
@@ -140,7 +140,7 @@ def table(results: Sequence[Result]) -> str:
         of_ddp = statistics.fmean(run[model][0] for run in forms[DDP, THIS_VERSION])
         for (strategy, version), runs in forms.items():
             between, whole = zip(*(run[model] for run in runs), strict=True)
-            name = {DDP: "DDP", GOSSIP: f"gossip, {version}", PLAIN: f"gossip, {PLAIN}"}[strategy]
+            name = {DDP: "DDP", GOSSIP: f"gossip, {version}", SLOW: f"gossip, {SLOW}"}[strategy]
             ratio = statistics.fmean(between) / of_ddp
             rows.append([model, name, mean_and_range(between, 2), f"{ratio:.1f}", mean_and_range(whole, 1)])
     return markdown_table(["model", "strategy", "between steps (ms)", "times DDP's", "whole step (ms)"], rows)
@@ -153,7 +153,7 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=3)
     options = parser.parse_args()
     checkouts = {THIS_VERSION: ROOT} | ({options.beside.name: options.beside.resolve()} if options.beside else {})
-    forms = [(DDP, THIS_VERSION), (PLAIN, THIS_VERSION), *((GOSSIP, version) for version in checkouts)]
+    forms = [(DDP, THIS_VERSION), (SLOW, THIS_VERSION), *((GOSSIP, version) for version in checkouts)]
     turns = range(options.turns)
     cases = [{"strategy": strategy, "version": name, "turn": turn} for turn in turns for strategy, name in forms]
     write_report(table(measure_all(cases, lambda case: measure(case, checkouts), options)), options)

@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn import functional
 
+from lightning_decgan import DecentralizedGossipStrategy
 from lightning_decgan.data import FashionMNISTDataModule
 
 _WARMUP_STEPS = 50
@@ -78,7 +79,8 @@ def main() -> None:
         parser.add_argument(f"--{name}", type=kind, required=True)
     options = parser.parse_args()
     seed_everything(options.seed)
-    trainer = Trainer(strategy="ddp", max_steps=options.steps, enable_checkpointing=False)
+    strategy = DecentralizedGossipStrategy(slow_momentum=True)
+    trainer = Trainer(strategy=strategy, max_steps=options.steps, enable_checkpointing=False)
     data = FashionMNISTDataModule(batch_size=16, image_size=28, validation_fraction=0.05)
     trainer.fit(Classifier(options.rate, options.steps), datamodule=data)
 

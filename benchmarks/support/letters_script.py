@@ -44,7 +44,7 @@ def main() -> None:
     options = parser.parse_args()
     seed_everything(options.seed)
     model = LanguageModel(options.width, options.rate, options.steps)
-    strategy = DecentralizedGossipStrategy(slow_momentum=False) if options.no_slow_momentum else "ddp"
+    strategy = DecentralizedGossipStrategy(lr_scale="auto", slow_momentum=not options.no_slow_momentum)
     trainer = Trainer(strategy=strategy, max_steps=options.steps, enable_checkpointing=False)
     trainer.fit(model, DataLoader(task.draw(_SAMPLES), task.BATCH_SIZE), DataLoader(task.held_back(), 250))
 

@@ -77,7 +77,7 @@ def gossip(worker: Worker) -> Iterator[Update]:
         node.step()
         return node.progress
 
-    with Node(worker.model, [worker.optimizer], min_workers=worker.count, pace="own") as node:
+    with Node(worker.model, [worker.optimizer], min_workers=worker.count, pace="own", lr_scale="auto") as node:
         yield update
 
 

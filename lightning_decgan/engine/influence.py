@@ -25,7 +25,7 @@ class Influence:
         return 1.0 if self.settings.mode.has_rounds else self.roster.weight.mass
 
     def factors(self) -> tuple[float, float]:
-        """Return the factor on this worker's steps, and the number of groups N for the factor √N."""
+        """Return the factor on this worker's steps, and the number of groups N for the factor on learning rates."""
         if not self.settings.mode.has_rounds:
             return self.roster.weight.factor, self.roster.effective_workers
         sizes = self.roster.sizes(self.peers.world.workers)

@@ -165,8 +165,6 @@ class Settings:
         # Without overlap, training follows the paper's equations, which have neither a factor nor a correction.
         if self.lr_scale is None and not self.overlap:
             self.lr_scale = 1.0
-        if self.slow_momentum is None and self.outer is not None:
-            self.slow_momentum = False
         if self.site_correction is None and not self.overlap:
             self.site_correction = False
         if self.mode.is_open and self.may_compress:  # a worker that joins later may have a slow network

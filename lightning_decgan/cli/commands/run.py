@@ -122,7 +122,7 @@ def _make_parser() -> Parser:
     parser.add_argument(
         "--slow-momentum",
         action=argparse.BooleanOptionalAction,
-        help="whether that factor applies after the averaging (default: where the training cannot be adversarial)",
+        help="declare that the training is not adversarial: the full factor then applies after the averaging",
     )
     parser.add_argument(
         "--group-devices",
