@@ -411,7 +411,7 @@ class DecentralizedGossipStrategy(AssignableSettings, Strategy):
             draw_own_random_numbers(engine.peers.mesh.worker, engine.steps)
             return
         draws = self._draws = RandomNumbers(engine.peers, engine.gossiper.vector.device)
-        draws.cure = "call torch.manual_seed(seed + fabric.global_rank) after fabric.setup"
+        draws.mention_same_noise("call torch.manual_seed(seed + fabric.global_rank) after fabric.setup")
         draws.begin()
         if is_late:
             draws.note_late_join()

@@ -21,9 +21,6 @@ class Notices:
 
     If the workers run in lockstep, the first worker can promise a notice for the next epoch, and the others wait for
     it. Otherwise a worker waits if its own hooks have changed the model, as the notice will replace that.
-
-    Attributes:
-        is_due: whether the next batch is the first of an epoch.
     """
 
     def __init__(self, engine: Engine, edits: Edits, has_epoch_hooks: Callable[[], bool]) -> None:
@@ -35,7 +32,11 @@ class Notices:
         # The worker that has promised a notice for the next epoch, if any.
         self._promised_by = None if self._world.is_outside else self._world.workers[0]
         self._is_joining = self._world.is_outside  # then the notice of its first epoch may have been sent without it
-        self.is_due = True
+        self._is_due = True  # whether the next batch is the first of an epoch
+
+    def end_epoch(self) -> None:
+        """Make a notice due before the next batch."""
+        self._is_due = True
 
     @property
     def is_due_each_epoch(self) -> bool:
@@ -47,7 +48,7 @@ class Notices:
         mesh = self._mesh
         inbox = mesh.inbox["edits"]
         this_epoch = [mesh.session, epoch]
-        is_due, self.is_due = self.is_due, False
+        is_due, self._is_due = self._is_due, False
         is_joining, self._is_joining = self._is_joining, False
         if is_due and self._world.is_first and len(mesh.view.rows) > 1:
             notice = self._edits.make_notice(self._sharing)

@@ -644,10 +644,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
     def process_dataloader(self, dataloader: object) -> object:
         allow_default_device(dataloader)
         if self.fit is not None and not self.trainer.training:
-            if self.is_outside:
-                self.evaluations.validates_as = (0, 1)  # the only one of one worker
-            else:
-                self.evaluations.validates_as = self.run.sites.place
+            self.evaluations.see_loader()
         if self.is_fitting and self.trainer.training:
             self.run.see_training_loader(dataloader)
         if isinstance(dataloader, DataLoader) and self.is_fitting and self.trainer.training:

@@ -72,7 +72,6 @@ class RandomNumbers:
 
     Attributes:
         are_own: whether the script has declared that each worker draws its own numbers, and has not seeded since.
-        cure: tells the user how to make workers differ, if they draw the same noise; empty if that needs no notice.
         saved_state: the random state that `save` has saved; None once it is restored.
     """
 
@@ -86,7 +85,7 @@ class RandomNumbers:
         self._are_hooks_running = self._is_comparison_due = True
         self._published: dict[str, Any] = {}
         self.are_own = False
-        self.cure = ""
+        self._cure = ""
         self.saved_state: RandomState | None = None
         self._steps = 0
         self._numpy_state = 0  # before the first step
@@ -175,6 +174,10 @@ class RandomNumbers:
 
     # ---- comparing the workers ----
 
+    def mention_same_noise(self, cure: str) -> None:
+        """Tell the user once if the workers draw the same noise. `cure` says how to make them differ."""
+        self._cure = cure
+
     def note_late_join(self) -> None:
         """Record that this worker joins a training that has begun without it."""
         self._has_joined_late = True
@@ -203,7 +206,7 @@ class RandomNumbers:
                     self._mix(name, mesh.worker if seed.is_from_hook else leader)
             alike[name].update(worker for worker, theirs in rivals.items() if theirs.checksum == seed.checksum)
         self._publish()
-        if self.cure:
+        if self._cure:
             self._notice_same_noise(alike)
 
     def _publish(self) -> None:
@@ -227,9 +230,9 @@ class RandomNumbers:
                     " these are latents or data, more workers add less than they could. Unless chance decides what a"
                     " step does, %s",
                     library,
-                    self.cure,
+                    self._cure,
                 )
-                self.cure = ""
+                self._cure = ""
                 return
 
     # ---- checkpoints ----

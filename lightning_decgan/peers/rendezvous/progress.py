@@ -44,6 +44,10 @@ class Progress:
         self.details: Details | None = None
         self._last_time, self._last_step = time.perf_counter(), 0  # when a line was last due
 
+    def show(self, details: Details | None) -> None:
+        """Let a front end add the details of its training, or with None stop doing so."""
+        self.details = details
+
     def follow(self, own: Row, view: View) -> None:
         """Log a progress line if one is due. Call this between two batches."""
         if time.perf_counter() - self._last_time < _LINE_SECONDS or own.step == self._last_step:

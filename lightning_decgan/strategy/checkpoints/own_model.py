@@ -33,15 +33,18 @@ class OwnModel:
     Attributes:
         path: where to save it, if each worker has a folder of its own. By default one worker of the machine saves it
             beside the script's checkpoints, and none if the script saves no checkpoints.
-        has_trained: whether this worker has trained a batch.
     """
 
     def __init__(self, run: Run, checkpoints: Checkpoints) -> None:
         self._run, self._checkpoints = run, checkpoints
         self._launcher, self._is_needed = run.launcher, run.settings.mode.is_open
         self.path: str | None = None
-        self.has_trained = False
+        self._has_trained = False
         self._before_validation: dict[Tensor, Tensor] = {}
+
+    def note_step(self) -> None:
+        """Record that this worker trains, so that its model is worth saving."""
+        self._has_trained = True
 
     @contextmanager
     def validating(self) -> Iterator[None]:
@@ -101,7 +104,7 @@ class OwnModel:
         is_signal = isinstance(error, SystemExit) and self._run.trainer.received_sigterm
         is_leaving = is_signal or isinstance(error, KeyboardInterrupt | RunEnded | WorkerLost)
         is_leaving |= bool(savers) and not world.is_first  # Lightning saves only on rank 0
-        if not self._is_needed or engine is None or not (is_leaving and self.has_trained):
+        if not self._is_needed or engine is None or not (is_leaving and self._has_trained):
             return
         if not engine.group.has_sound_weights():
             _log.warning("this machine does not save its model, which an unfinished collective may have spoilt")

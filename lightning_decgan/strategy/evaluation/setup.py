@@ -35,7 +35,6 @@ class Evaluations:
         means: casts this worker's vote on whether to average all workers' models.
         has_mean: whether the workers average their models for the current validation.
         has_collectives: whether the user's code calls collectives in validation steps; None until that is known.
-        validates_as: the rank and the world size for which the validation loaders were made.
         validators: the workers among which the data of the current validation was divided.
         scripts_state: the random state from before `fit`. The script continues from it when that call returns.
     """
@@ -46,7 +45,7 @@ class Evaluations:
         self.means = Means(run)
         self.has_mean = True
         self.has_collectives: bool | None = None
-        self.validates_as: tuple[int, int] | None = None
+        self._validates_as: tuple[int, int] | None = None  # the `_place` for which the validation loaders were made
         self.validators: tuple[int, ...] = ()
         self.scripts_state: dict[str, Any] = {}
         self._last_state: dict[str, Any] = {}
@@ -89,7 +88,16 @@ class Evaluations:
         """Save the script's random state and forget the last `fit`'s validations, at the start of a `fit`."""
         self.scripts_state = get_random_state()
         self._last_state = {}
-        self.validates_as = self.has_collectives = None
+        self._validates_as = self.has_collectives = None
+
+    def see_loader(self) -> None:
+        """Record for which workers a validation loader of this `fit` is being made."""
+        self._validates_as = self._place
+
+    @property
+    def _place(self) -> tuple[int, int]:
+        """This worker's rank among those that validate on its data, and their number. A joining worker is alone."""
+        return (0, 1) if self._run.peers.world.is_outside else self._run.sites.place
 
     def end_fit(self) -> None:
         """Keep the training's random state, for a checkpoint that the script saves after `fit`."""
@@ -210,8 +218,7 @@ class Evaluations:
     def _follow_ranks(self) -> bool:
         """Create the validation loaders for the current workers; return whether outdated ones were replaced."""
         trainer, world = self._run.trainer, self._run.peers.world
-        rank_and_size = (0, 1) if world.is_outside else self._run.sites.place
-        is_outdated = self.validates_as not in (None, rank_and_size)
+        is_outdated = self._validates_as not in (None, self._place)
         if not is_outdated and self._run.settings.mode.has_rounds:
             return False
         loop = internals.validation_loop(trainer)

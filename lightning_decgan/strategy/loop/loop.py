@@ -108,13 +108,13 @@ class Loop:
         self.edits = Edits(run.module)
         self._notices = Notices(engine, self.edits, self._has_epoch_hooks)
         self.edits.open()
-        run.launcher.progress.details = TrainerDetails(self._trainer)
+        run.launcher.progress.show(TrainerDetails(self._trainer))
 
     def close(self) -> None:
         """Stop watching the other workers and reporting progress, at the end of `fit`."""
         for part in (self._stop, self._batches, self._newcomers, self._loaders):
             part.close()
-        self._run.launcher.progress.details = None
+        self._run.launcher.progress.show(None)
 
     @property
     def _is_at_epoch_start(self) -> bool:
@@ -149,7 +149,7 @@ class Loop:
         self._time_limits.begin_timing()
         self._evaluations.begin_training()
         if not getattr(run.module, "_draws_own_latents", False):
-            self._draws.cure = "add the callback lightning_decgan.callbacks.OwnRandomNumbers()"
+            self._draws.mention_same_noise("add the callback lightning_decgan.callbacks.OwnRandomNumbers()")
         self._enter_epoch()
 
     def rest_of_epoch(self) -> dict[str, Any] | None:
@@ -264,7 +264,7 @@ class Loop:
         if self._run.stage is Stage.TRAINING:
             self._batches.announce_step()
             self._share_edits()
-            self.own_model.has_trained = True
+            self.own_model.note_step()
             self._global_step_before = self._trainer.global_step
             self._batches.begin_step()
 
@@ -355,7 +355,7 @@ class Loop:
         has_all_steps = 0 <= self._trainer.max_steps <= self._trainer.global_step
         if self._step_counts is not None and not has_all_steps and (skipped := self._step_counts.end_epoch()):
             internals.set_global_step(self._trainer, self._trainer.global_step - skipped)
-        self._notices.is_due = True
+        self._notices.end_epoch()
         self.follow_stop()
         self._enter_epoch()
 
