@@ -321,6 +321,11 @@ class DecentralizedGANModule(LightningModule, Objective):
         seed = int(torch.randint(2**32, (), device="cpu"))
         return seeded((seed + worker) % 2**32, self._sampling_device)
 
+    def _follow_absent_sites(self) -> None:
+        """Replay the share of the sites that have left. With a `class_table`, its keeper names the absent classes."""
+        if self.class_table is None and not self._takes_input:
+            self.class_replay.follow(self, getattr(self.trainer.strategy, "absent_shares", {}))
+
     @override
     def before_clipping(self, optimizer: Optimizer) -> None:
         """Correct the gradients for this worker's data, if the workers have different data."""
@@ -464,6 +469,7 @@ class DecentralizedGANModule(LightningModule, Objective):
             self._has_checked_range = True
         if self.mirror:
             real = mirror_half(real)
+        self._follow_absent_sites()
         real, labels = self.class_replay.mix(self, real, labels)
 
         optimizers: list[Optimizer] = self.optimizers()  # type: ignore[assignment]

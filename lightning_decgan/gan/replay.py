@@ -16,8 +16,8 @@ _MOST_SHARE = 0.5  # of a batch, so that the remaining images keep being learnt
 class Replay:
     """Replaces some images of each batch by those that a frozen copy of the generator draws of the absent classes.
 
-    A GAN without a `class_table` cannot be asked for those. Its copy draws from all that it has learned, with the
-    labels of the replaced images, so only a part of them looks like the absent ones.
+    A GAN without a `class_table` cannot be asked for those, so it is told of absent sites instead. Its copy draws from
+    all that it has learned, so only a part of these images looks like the absent ones.
 
     Attributes:
         shares: the absent classes, each with its share of all samples.
@@ -43,6 +43,7 @@ class Replay:
         count = int(len(images) * min(sum(self.shares.values()), _MOST_SHARE) + torch.rand((), device="cpu"))
         classes, chances = [*self.shares], torch.tensor([*self.shares.values()], device="cpu")
         drawn = [classes[index] for index in chances.multinomial(count, replacement=True).tolist()] if count else []
+        is_in_range = images.abs().max() <= 1  # samples other than pictures may have any values
         images, start = images.clone(), 0
         labels = None if labels is None else labels.clone()
         for generator in dict.fromkeys(self._generators[label] for label in drawn):
@@ -51,7 +52,10 @@ class Replay:
             start = rows.stop
             if labels is not None and gan.class_table is not None:
                 labels[rows] = labels.new_tensor(own)
+            elif labels is not None and labels.ndim == 1 and gan.num_classes:  # this site may lack some classes
+                labels[rows] = torch.randint_like(labels[rows], gan.num_classes)
             conditions = None if labels is None else labels[rows]
             arguments = gan._arguments_for(generator, gan.sample_latent(len(own)), conditions)
-            images[rows] = generator(*arguments).clamp(-1, 1)
+            drawn_images = generator(*arguments)
+            images[rows] = torch.where(is_in_range, drawn_images.clamp(-1, 1), drawn_images)
         return images, labels

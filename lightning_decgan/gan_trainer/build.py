@@ -79,7 +79,7 @@ def make_run(
     import_from_here()  # the user's own classes
     datamodule = make(config, "data")
     model = make(config, "model")
-    for_sites = _for_sites(config, model, datamodule, is_open_run() or bool(changes and changes.has_sites))
+    for_sites = _for_sites(config, model, datamodule)
     _check_model(config, model, datamodule)
     if changes is not None:
         changes.check_networks(model)
@@ -139,11 +139,10 @@ def _make_callback(config: DictConfig, name: str, model: Any) -> Any:
     return make(config, key)
 
 
-def _for_sites(config: DictConfig, model: Any, datamodule: Any, may_have_sites: bool) -> list[Any]:
-    """Return the callback that keeps the table of sites. With `class_slots`, the GAN gets that table."""
+def _for_sites(config: DictConfig, model: Any, datamodule: Any) -> list[Any]:
+    """With `class_slots`, give the GAN a table of the sites' classes, and return the callback that keeps it."""
     if config.get("class_slots") is None:
-        can_replay = hasattr(model, "class_replay") and isinstance(datamodule, ImageDataModule)
-        return [SharedClasses(uses_labels=False, has_slots=False)] if may_have_sites and can_replay else []
+        return []
     with as_usage_error(ValueError, prefix="model and data do not fit: "):
         check_classes(config.num_classes, datamodule)
     if model.num_classes != config.class_slots:

@@ -24,7 +24,7 @@ from lightning_decgan.gan_trainer.options.advice import Advice, resume_command
 from lightning_decgan.gan_trainer.options.presets import TRANSLATE
 from lightning_decgan.gan_trainer.options.recipe import AUGMENTED_PASSES, images_a_step
 from lightning_decgan.gan_trainer.options.stored_run import stored_options, trained_steps
-from lightning_decgan.gan_trainer.runs.embedded import CLASSES_KEY, SITES_KEY, SPLIT_KEY, TABLE_KEY
+from lightning_decgan.gan_trainer.runs.embedded import CLASSES_KEY, SPLIT_KEY, TABLE_KEY
 from lightning_decgan.gan_trainer.runs.image_record import ImageRecord, contents_of, match_classes
 from lightning_decgan.gan_trainer.runs.migration import has_other_split, stored_classes, upgrade
 from lightning_decgan.gan_trainer.runs.trained import version_advice
@@ -61,7 +61,6 @@ class Changes:
         with open_dict(config):
             self.lines = upgrade(config, self._content)
         self.has_other_images, self.earlier_split = False, ""
-        self.has_sites = SITES_KEY in self._content
 
     def check_length(self) -> None:
         """Refuse a run that would end before it begins."""

@@ -156,6 +156,11 @@ class FirstHooks(Callback):
         if (rest := trainer.strategy.fit.loop.rest_of_epoch()) is not None:
             checkpoint[REST_KEY] = rest
         trainer.strategy.scored_sites.save(checkpoint)
+        trainer.strategy.absent_sites.save(checkpoint)
+
+    def on_load_checkpoint(self, trainer: Any, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Tell a joining worker of the sites that have left before it came."""
+        trainer.strategy.absent_sites.load(checkpoint)
 
     def on_train_end(self, trainer: Any, pl_module: LightningModule) -> None:
         """Give the model the average of all workers, because users save their model in this hook."""

@@ -18,7 +18,7 @@ from lightning_decgan.gossip.seeding.generators import drawing_from
 from lightning_decgan.gossip.seeding.seeds import RandomNumbers
 from lightning_decgan.gossip.settings import Settings
 from lightning_decgan.gossip.sharing.policy import SharingPolicy
-from lightning_decgan.gossip.workers.sites import Sites
+from lightning_decgan.gossip.workers.sites import Sites, data_of
 from lightning_decgan.peers import WorkerLost
 from lightning_decgan.peers.rendezvous.elastic import current_launcher
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
@@ -309,6 +309,11 @@ class Run:
                     sites.publish(data._replace(batches=batches))
         if sites.are_several:
             own_data.set_length(loader, self.reported_length, sites.place)
+
+    def report_length(self, batches: int) -> None:
+        """Replace the epoch length that this worker has published, and that joining workers adopt."""
+        self.reported_length = batches
+        self.sites.publish(data_of(self.peers.mesh.members.own)._replace(batches=batches))
 
     def gather_values(self, value: Any, what: str = "gather_values") -> list[Any]:
         """Gather a JSON-serializable value from every worker, in rank order. All workers must call this."""

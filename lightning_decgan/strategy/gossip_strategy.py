@@ -49,10 +49,12 @@ from lightning_decgan.peers.protocols.objects import warn_of_old_torch
 from lightning_decgan.strategy import added_hooks, internals, replaced_methods, sync_batchnorm
 from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints import best_model, loading, sending
+from lightning_decgan.strategy.checkpoints.epoch_lengths import EpochLengths
 from lightning_decgan.strategy.checkpoints.format import WholeFiles
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.data import resume
 from lightning_decgan.strategy.data.samplers import allow_default_device
+from lightning_decgan.strategy.evaluation.absent_sites import AbsentSites
 from lightning_decgan.strategy.evaluation.scored_sites import ScoredSites
 from lightning_decgan.strategy.evaluation.setup import EVALUATIONS, Evaluations
 from lightning_decgan.strategy.fit import Fit
@@ -279,7 +281,9 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         self.logs = Logs(run)
         self.evaluations = Evaluations(run, evaluate)
         self.checkpoints = Checkpoints(run, self.files, self.evaluations)
-        self.scored_sites = ScoredSites(run, self.evaluations, self.checkpoints.catalog)
+        self.scored_sites = ScoredSites(run, self.evaluations, self.checkpoints.catalog.protect)
+        self.absent_sites = AbsentSites(run)
+        self.epoch_lengths = EpochLengths(run)
         run.on_members = self.files.update_members
         self.fit: Fit | None = None  # the parts of the current `fit`
         self._start = Start()
@@ -361,10 +365,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
         # Connect. The user's code may ask for the loaders, and seed the generators, at any time from here on.
         replaced_methods.install(trainer)
-        if not self.settings.mode.has_rounds:
-            added_hooks.watch_length(trainer)
+        added_hooks.watch_length(trainer)
         run.prepare_fit()
         self.evaluations.begin_fit()
+        self.epoch_lengths.begin_fit()
+        self.absent_sites.forget()
         best_model.restore_paths(trainer)
         self._connect()
         draws = RandomNumbers(self.peers, self.root_device)
@@ -400,6 +405,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         fit.engine.form_group()
         fit.engine.replicas.scaler = getattr(self.precision_plugin, "scaler", None)
         fit.resume_gossip(shard, trainer)
+        self.epoch_lengths.fit_schedules()
 
         # Begin the run, or join it. That comes after the resume, because the run's state replaces the checkpoint's.
         fit.adapter.begin_training()  # A join loads the state that this begins to watch.
@@ -604,6 +610,11 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         """Whether the workers draw different numbers in the current batch. `DecentralizedGANModule` asks for this."""
         return self.trainer.training and self.fit is not None and self.fit.draws.are_own
 
+    @property
+    def absent_shares(self) -> dict[int, float]:
+        """The share of the data that each absent site has had. `DecentralizedGANModule` asks for this."""
+        return self.absent_sites.shares()
+
     # ---- a batch ----
 
     @override
@@ -647,6 +658,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
             self.evaluations.see_loader()
         if self.is_fitting and self.trainer.training:
             self.run.see_training_loader(dataloader)
+            self.epoch_lengths.follow(dataloader)
         if isinstance(dataloader, DataLoader) and self.is_fitting and self.trainer.training:
             self.settings.is_partitioned |= getattr(dataloader.sampler, "is_partition", False)
             self.run.data_order.follow(dataloader, on_length=self.run.accesses.note_length)
@@ -676,6 +688,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any | None = None) -> None:
+        self.epoch_lengths.save(checkpoint)
+        self.absent_sites.save(checkpoint)
         self.checkpoints.write(checkpoint, filepath, storage_options)
 
     @override
@@ -687,6 +701,8 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
         checkpoint = self.checkpoints.loader.load(checkpoint_path, read, weights_only)
         if self.is_fitting and self.fit is None:  # a resume, and not a Tuner that undoes its search
             self.scored_sites.load(checkpoint)
+            self.absent_sites.load(checkpoint)
+            self.epoch_lengths.load(checkpoint)
             self._before_resume = self._read_attributes() if self.is_open else None
         if self.engine is not None:  # the model gets other weights, as it does after a learning rate search
             self.engine.consensus.forget()
@@ -727,6 +743,7 @@ class DecentralizedGossipStrategy(Monitoring, WorkerStrategy):
                 callback for callback in trainer.callbacks if not isinstance(callback, added_hooks.FirstHooks)
             ]
             self.evaluations.end_fit()
+            self.epoch_lengths.end_fit()
             self.fit = None
             run.end_fit()
             fit.loop.close()

@@ -17,7 +17,7 @@ from lightning_decgan.strategy.base_strategy import WorkerStrategy
 from lightning_decgan.strategy.checkpoints.saving import Checkpoints
 from lightning_decgan.strategy.fit import Fit
 from lightning_decgan.strategy.fit_state import Run
-from lightning_decgan.strategy.internals import stop_and_save_callbacks
+from lightning_decgan.strategy.internals import batches_done, stop_and_save_callbacks
 from lightning_decgan.strategy.outputs.metric_sync import Logs
 
 
@@ -82,7 +82,9 @@ def _make_loaders(strategy: Parts, _: Any) -> Callable[..., Any]:
 
 def _profile(strategy: Parts, _: Any) -> Callable[..., Any] | None:
     run = strategy.run
-    return None if run.settings.mode.has_rounds else partial(run.accesses.profile, run.trainer)
+    # In rounds only a checkpoint needs to know who reads an epoch's length, and an epoch's first step shows that.
+    is_first_step = batches_done(run.trainer) <= run.trainer.accumulate_grad_batches
+    return None if run.settings.mode.has_rounds and not is_first_step else partial(run.accesses.profile, run.trainer)
 
 
 def install(trainer: Any) -> None:

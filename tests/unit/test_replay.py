@@ -35,16 +35,26 @@ def test_each_class_comes_from_the_generator_of_when_it_went_missing():
     assert gan.class_replay.mix(gan, *batch)[0] is batch[0]
 
 
-@pytest.mark.parametrize("labels", [None, torch.arange(100) % 3], ids=["no classes", "no slots"])
-def test_a_gan_without_a_table_replays_the_absent_share_with_the_labels_of_the_batch(labels):
+@pytest.mark.parametrize("labels", [None, torch.zeros(100, dtype=torch.long)], ids=["no classes", "no slots"])
+def test_a_gan_without_a_table_replays_the_absent_share_with_labels_of_all_classes(labels):
+    torch.manual_seed(0)
     gan = DecentralizedGANModule(Grey(), Grey(), ema_decay=None)
     gan.class_replay.follow(gan, {7: 0.25})
     gan.generator.level.data.fill_(1.0)
     real = torch.zeros(100, 1, 2, 2)
     images, new_labels = gan.class_replay.mix(gan, real, labels)
     assert sorted(images[:, 0, 0, 0].tolist()) == [0.0] * 75 + [0.25] * 25
-    assert new_labels is None if labels is None else torch.equal(new_labels, labels)
+    assert (
+        new_labels is None if labels is None else {*new_labels[:25].tolist()} == {0, 1, 2} and not new_labels[25:].any()
+    )
     assert not real.any()
+
+
+def test_samples_that_are_no_pictures_keep_their_range():
+    gan = DecentralizedGANModule(Grey(), Grey(), ema_decay=None)
+    gan.generator.level.data.fill_(4.0)
+    gan.class_replay.follow(gan, {0: 0.5})
+    assert [gan.class_replay.mix(gan, torch.full((4, 1, 2, 2), real), None)[0].max() for real in (0.0, -3.0)] == [1, 4]
 
 
 def test_a_class_is_absent_only_if_no_present_site_has_it():

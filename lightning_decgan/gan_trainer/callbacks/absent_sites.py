@@ -47,12 +47,15 @@ class AbsentSites(Checkpoint):
             self._follow(trainer.strategy)
 
     def on_validation_end(self, trainer: Any, *_: Any) -> None:
-        """Save the spare checkpoint. All present sites have taken part in the validation."""
+        """Save the spare checkpoint, if its sites have taken part in the validation."""
         strategy = trainer.strategy
         if not getattr(strategy, "is_open", False) or trainer.sanity_checking:
             return
         self._follow(strategy)
-        if self._others and _is_first_of_site(strategy) and not strategy.is_outside:
+        # A site whose process is slow to end is still a member, but has not validated.
+        validated = {*strategy.peers.world.workers}
+        lacks_site = any(validated.isdisjoint(self._others[site]) for site in self._in_spare & self._others.keys())
+        if self._others and not lacks_site and _is_first_of_site(strategy) and not strategy.is_outside:
             self._spare = _save(strategy, self._folder / "with-other-sites.ckpt")
             self._spare_step, self._in_spare = strategy.engine.steps, {*self._others}
             self._copy_if_best(trainer, self._spare)

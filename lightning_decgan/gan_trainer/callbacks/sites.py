@@ -8,7 +8,6 @@ import socket
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from lightning_decgan.callbacks.batches import find_callback
@@ -17,7 +16,7 @@ from lightning_decgan.compat.lightning_api import Callback, LightningModule, Tra
 from lightning_decgan.data.base import names_of_classes
 from lightning_decgan.data.class_table import Claim, ClassTable, NoRoom
 from lightning_decgan.data.folder.left_out import listed
-from lightning_decgan.gan_trainer.runs.embedded import SITE_KEY, SITES_KEY, TABLE_KEY
+from lightning_decgan.gan_trainer.runs.embedded import SITE_KEY, TABLE_KEY
 from lightning_decgan.launch.exits import refuse
 from lightning_decgan.peers.protocols.transfer import check_not_over
 from lightning_decgan.peers.transport.dispatcher import Message
@@ -28,7 +27,6 @@ log = logging.getLogger(__name__)
 
 _TOPIC, _ASK_SECONDS = "classes", 2.0
 _SILENT_SECONDS = 3.0  # a site counts as absent before it is evicted, because a GPU forgets much until then
-_MOST_SITES = 1 << 16  # the size of a table that the networks do not see
 
 
 class SharedClasses(Callback):
@@ -40,52 +38,47 @@ class SharedClasses(Callback):
 
     Args:
         uses_labels: False makes the whole site one class, also if its images have labels.
-        has_slots: whether the networks take the table's classes. If not, this callback holds the table, in which each
-            site is one class. It then only tells which sites are absent, and their shares.
     """
 
-    shared_attributes = (TABLE_KEY, SITES_KEY)
-    own_attributes = ("_without_slots",)
+    shared_attributes = (TABLE_KEY,)
 
-    def __init__(self, uses_labels: bool, has_slots: bool = True) -> None:
+    def __init__(self, uses_labels: bool) -> None:
         super().__init__()
-        self._uses_labels, self._key = uses_labels, TABLE_KEY if has_slots else SITES_KEY
-        self._without_slots = None if has_slots else SimpleNamespace(class_table=ClassTable(_MOST_SITES), own_slots=())
+        self._uses_labels = uses_labels
         self._claim: Claim | None = None  # from the start of training on
         self._earlier_keys: list[str] = []  # of this site, in the checkpoint that is resumed
         self._said: set[str] = set()
 
-    def on_fit_start(self, trainer: Trainer, pl_module: Any) -> None:
+    def on_fit_start(self, trainer: Trainer, gan: Any) -> None:
         """Gives a new run its first classes: Lightning's sanity check draws samples before sites are compared."""
-        holder = self._holder(pl_module)
-        if not holder.class_table.sites:
+        if not gan.class_table.sites:
             claim = self._own_claim(trainer)
             # Only as many as fit: whether there is room is told when the run's own table is known.
-            holder.class_table.add(claim._replace(classes=claim.classes[: holder.class_table.size]))
-        holder.own_slots = holder.class_table.sites[0].slots
+            gan.class_table.add(claim._replace(classes=claim.classes[: gan.class_table.size]))
+        gan.own_slots = gan.class_table.sites[0].slots
 
-    def on_train_start(self, trainer: Trainer, pl_module: Any) -> None:
+    def on_train_start(self, trainer: Trainer, gan: Any) -> None:
         """Agrees with the others on the slots of this site's classes."""
         strategy: Any = trainer.strategy
-        holder, claim = self._holder(pl_module), self._own_claim(trainer)
+        claim = self._own_claim(trainer)
         if not getattr(strategy, "is_open", False):
             self._claim = claim
-            self._take(holder, holder.class_table)
+            self._take(gan, gan.class_table)
             return
         self._claim = claim._replace(
             keys=[*claim.keys, *_keys_of_site(strategy)], weight=claim.weight * strategy.settings.site_weight
         )
         if strategy.is_outside:
-            self._take(holder, self._ask_first(strategy.peers.mesh))
+            self._take(gan, self._ask_first(strategy.peers.mesh))
         else:  # each of the machines that begin together has only its own classes so far
-            first_table, *_ = strategy.gather_values(holder.class_table.state_dict())
-            holder.class_table = ClassTable.from_state(first_table)
-            self._compare(strategy, holder)
-        strategy.peers.mesh.on(_TOPIC, lambda message: _reserve(holder.class_table, message))
+            first_table, *_ = strategy.gather_values(gan.class_table.state_dict())
+            gan.class_table = ClassTable.from_state(first_table)
+            self._compare(strategy, gan)
+        strategy.peers.mesh.on(_TOPIC, lambda message: _reserve(gan.class_table, message))
 
-    def on_train_batch_start(self, trainer: Any, pl_module: Any, *_: Any) -> None:
+    def on_train_batch_start(self, trainer: Any, gan: Any, *_: Any) -> None:
         """Tells the GAN which classes no present site has."""
-        table = self._holder(pl_module).class_table
+        table = gan.class_table
         if self._claim is None or (own := table.find(self._claim)) is None:
             return
         present = {own.name}
@@ -96,37 +89,33 @@ class SharedClasses(Callback):
             with mesh.changed:
                 heard = [worker for worker in mesh.view.workers if mesh.silence(worker) < _SILENT_SECONDS]
                 present |= {status.get("site_name") for status in mesh.statuses(heard).values()}
-        pl_module.class_replay.follow(pl_module, table.absent_shares(present))
+        gan.class_replay.follow(gan, table.absent_shares(present))
 
-    def on_validation_start(self, trainer: Trainer, pl_module: Any) -> None:
+    def on_validation_start(self, trainer: Trainer, gan: Any) -> None:
         """Learns of the sites that have come."""
         if self._claim is not None and getattr(trainer.strategy, "is_open", False):
-            self._compare(trainer.strategy, self._holder(pl_module))
+            self._compare(trainer.strategy, gan)
 
-    def on_save_checkpoint(self, trainer: Trainer, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+    def on_save_checkpoint(self, trainer: Trainer, gan: Any, checkpoint: dict[str, Any]) -> None:
         """Adds the table, and which of its sites this is."""
-        table = self._holder(pl_module).class_table
-        checkpoint[self._key] = table.state_dict()
+        table = gan.class_table
+        checkpoint[TABLE_KEY] = table.state_dict()
         if self._claim is not None and (site := table.find(self._claim)):
             checkpoint[SITE_KEY] = site.name
             checkpoint.setdefault(FOR_OTHER_SITES, {})[SITE_KEY] = None
 
-    def on_load_checkpoint(self, trainer: Trainer, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+    def on_load_checkpoint(self, trainer: Trainer, gan: Any, checkpoint: dict[str, Any]) -> None:
         """Takes the table of a run that is resumed, or that this worker joins."""
-        if self._key not in checkpoint:
+        if TABLE_KEY not in checkpoint:
             return
-        holder, table = self._holder(pl_module), ClassTable.from_state(checkpoint[self._key])
+        table = ClassTable.from_state(checkpoint[TABLE_KEY])
         if self._claim is None:  # with more pictures than before it is still the same site
             self._earlier_keys = [
                 key for site in table.sites if site.name == checkpoint.get(SITE_KEY) for key in site.keys
             ]
-            holder.class_table = table
-        elif holder.class_table.names[: len(table.names)] != table.names:  # else this worker's is the newer one
-            self._take(holder, table)
-
-    def _holder(self, gan: Any) -> Any:
-        """Return the object that has the attributes `class_table` and `own_slots`."""
-        return self._without_slots or gan
+            gan.class_table = table
+        elif gan.class_table.names[: len(table.names)] != table.names:  # else this worker's is the newer one
+            self._take(gan, table)
 
     def _own_claim(self, trainer: Any) -> Claim:
         data = trainer.datamodule
@@ -134,8 +123,7 @@ class SharedClasses(Callback):
         has_own_data = getattr(getattr(trainer.strategy, "settings", None), "data", None) == "own"
         identity = [socket.gethostname(), data._place_key()] if has_own_data else data.fingerprint()
         keys = [*self._earlier_keys, _digest(identity)]
-        groups = 1 if self._without_slots else data.groups or 1
-        return Claim(socket.gethostname(), keys, len(data.train_dataset), classes, groups)
+        return Claim(socket.gethostname(), keys, len(data.train_dataset), classes, data.groups or 1)
 
     def _ask_first(self, mesh: Any) -> ClassTable:
         def ask() -> Any:
@@ -145,24 +133,24 @@ class SharedClasses(Callback):
 
         return ClassTable.from_state(mesh.wait(ask, tuple, "to say which classes they have", mesh.world_timeout))
 
-    def _compare(self, strategy: Any, holder: Any) -> None:
+    def _compare(self, strategy: Any, gan: Any) -> None:
         """All take the table that knows most, and add everybody's classes in the same order; a collective."""
-        tables, claims = zip(*strategy.gather_values([holder.class_table.state_dict(), self._claim]), strict=True)
+        tables, claims = zip(*strategy.gather_values([gan.class_table.state_dict(), self._claim]), strict=True)
         newest = max(map(ClassTable.from_state, tables), key=lambda table: (len(table.names), len(table.sites)))
         with strategy.peers.mesh.changed:  # a newcomer may have been given slots meanwhile
-            is_ahead = holder.class_table.names[: len(newest.names)] == newest.names != holder.class_table.names
-            self._take(holder, holder.class_table if is_ahead else newest, (Claim(*claim) for claim in claims))
+            is_ahead = gan.class_table.names[: len(newest.names)] == newest.names != gan.class_table.names
+            self._take(gan, gan.class_table if is_ahead else newest, (Claim(*claim) for claim in claims))
 
-    def _take(self, holder: Any, table: ClassTable, claims: Iterable[Claim] = ()) -> None:
+    def _take(self, gan: Any, table: ClassTable, claims: Iterable[Claim] = ()) -> None:
         assert self._claim is not None
         for claim in claims:
             _add_if_room(table, claim, has_trained=True)
         try:
-            holder.own_slots = table.add(self._claim)
+            gan.own_slots = table.add(self._claim)
         except NoRoom as error:
             refuse(str(error))
-        holder.class_table, sites = table, table.trained()
-        for site in sites if len(sites) > 1 and not self._without_slots else ():
+        gan.class_table, sites = table, table.trained()
+        for site in sites if len(sites) > 1 else ():
             if site.name not in self._said:
                 self._said.add(site.name)
                 names = [table.names[slot] for slot in site.slots]

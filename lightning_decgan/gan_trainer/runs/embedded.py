@@ -22,7 +22,6 @@ VERSION_KEY = "decgan_version"
 SPLIT_KEY = "decgan_split"  # a digest of which images were held back
 CLASSES_KEY = "decgan_classes"  # their names
 TABLE_KEY = "decgan_class_table"  # the classes of all sites
-SITES_KEY = "decgan_sites"  # in its place if the networks have no slots: a table in which each site is one class
 SITE_KEY = "decgan_site"  # the name of the site that has written the file
 
 

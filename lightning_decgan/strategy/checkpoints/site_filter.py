@@ -15,7 +15,7 @@ from lightning_decgan.compat.lightning_api import PACKAGE, ModelCheckpoint
 from lightning_decgan.gossip.sharing.declarations import Declared
 from lightning_decgan.gossip.sharing.policy import STAYS, Limit, SharingPolicy, completed, is_incomplete
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.checkpoints import site_paths
+from lightning_decgan.strategy.checkpoints import epoch_lengths, site_paths
 from lightning_decgan.strategy.checkpoints.format import (
     MANIFEST_KEY,
     add_manifest,
@@ -36,7 +36,7 @@ HYPERPARAMETER_KEYS = ("hyper_parameters", "hparams_name", "hparams_type")
 # These entries hold the Trainer's counters, and the state of optimizers and schedulers.
 _OF_THE_TRAINER = (
     *("epoch", "global_step", "pytorch-lightning_version", "loops"),
-    *("optimizer_states", "lr_schedulers", internals.REST_KEY, SITES_KEY),
+    *("optimizer_states", "lr_schedulers", internals.REST_KEY, epoch_lengths.KEY, SITES_KEY),
 )
 _BY_NAME = "callbacks_by_name"  # replaces "callbacks" between sites, as a `state_key` may quote a callback's arguments
 _STAYED = "decgan_stayed"  # lists the undeclared state that a checkpoint has been sent without

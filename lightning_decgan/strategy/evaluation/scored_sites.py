@@ -14,16 +14,16 @@ import itertools
 import logging
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lightning_decgan.compat.lightning_api import EarlyStopping, ModelCheckpoint
-from lightning_decgan.gossip.workers.sites import data_of, do_digests_match
+from lightning_decgan.gossip.workers.sites import Site, data_of, do_digests_match
+from lightning_decgan.peers.membership.members import Row
 from lightning_decgan.strategy import internals
-from lightning_decgan.strategy.checkpoints.catalog import Catalog
 from lightning_decgan.strategy.data.own_data import FOR_OTHER_SITES
 from lightning_decgan.strategy.evaluation.setup import Evaluations
 from lightning_decgan.strategy.fit_state import Run
@@ -82,17 +82,31 @@ def present_sites(strategy: Any) -> Marks:
     if not _may_have_sites(strategy):
         return [[*_UNKNOWN]]
     run: Run = strategy.run
-    rows, marks = run.sites.rows_by_worker(), []
+    rows = run.sites.rows_by_worker()
     sites, is_open = run.sites.among(rows), run.settings.mode.is_open
     if len(sites) == 1 and not is_open:  # nobody can join, so this site is one that was there before
         return [[*_UNKNOWN]]
-    for site in sites:
-        first = rows[site.workers[0]]
-        data = data_of(first)
-        host = first.endpoint.host if data.setting == "own" and is_open else ""
-        machines = sorted({rows[worker].endpoint.host for worker in site.workers})
-        marks.append([*_UNKNOWN] if data.setting == "shared" else [site.samples, [*data.digests], host, machines])
-    return marks
+    return [[*mark_of(site, rows, is_open)] for site in sites]
+
+
+def mark_of(site: Site, rows: Mapping[int, Row], is_open: bool) -> Mark:
+    """Return the mark of a site, given the rows of its workers and whether machines can join the run."""
+    first = rows[site.workers[0]]
+    data = data_of(first)
+    if data.setting == "shared":
+        return _UNKNOWN
+    host = first.endpoint.host if data.setting == "own" and is_open else ""
+    return Mark(site.samples, [*data.digests], host, sorted({rows[worker].endpoint.host for worker in site.workers}))
+
+
+def pair_up(earlier: Sequence[Mark], present: Sequence[Mark]) -> dict[int, int]:
+    """Return for the index of each present site its index among the earlier ones, if it is one of them."""
+    pairs: dict[int, int] = {}
+    for is_same in (Mark.matches, Mark.shares_machine):
+        for (now, site), (then, before) in itertools.product(enumerate(present), enumerate(earlier)):
+            if now not in pairs and then not in pairs.values() and is_same(site, before):
+                pairs[now] = then
+    return pairs
 
 
 def compare_sites(strategy: Any, earlier: Marks | None) -> tuple[Change, Marks]:
@@ -123,15 +137,10 @@ def _may_have_sites(strategy: Any) -> bool:
 
 
 def _change(earlier: Marks, present: Marks) -> Change:
-    absent, new = [Mark(*mark) for mark in earlier], [Mark(*mark) for mark in present]
-    for is_same in (Mark.matches, Mark.shares_machine):
-        for site, before in itertools.product([*new], [*absent]):
-            if site in new and before in absent and is_same(site, before):
-                new.remove(site)
-                absent.remove(before)
-    if new:
+    pairs = pair_up([Mark(*mark) for mark in earlier], [Mark(*mark) for mark in present])
+    if len(pairs) < len(present):
         return Change.NEW
-    return Change.FEWER if absent else Change.NONE
+    return Change.FEWER if len(pairs) < len(earlier) else Change.NONE
 
 
 class _Answer(NamedTuple):
@@ -154,12 +163,17 @@ class ScoredSites:
     `EarlyStopping` and `ReduceLROnPlateau` start anew, which can only cost time. With other sites a `ModelCheckpoint`
     does so too, but its files stay. It never ranks a partial score, whose model is saved as `NAME-partial.ckpt`.
 
+    Args:
+        run: this worker's `Run`.
+        evaluations: knows who has a share of a validation.
+        protect: keeps the checkpoints of these names from being overwritten.
+
     Attributes:
         have_changed: whether the sites have changed since the training began. Only runs that monitor a score look.
     """
 
-    def __init__(self, run: Run, evaluations: Evaluations, catalog: Catalog) -> None:
-        self._run, self._evaluations, self._catalog = run, evaluations, catalog
+    def __init__(self, run: Run, evaluations: Evaluations, protect: Callable[[Iterable[str]], None]) -> None:
+        self._run, self._evaluations, self._protect = run, evaluations, protect
         self._was_partial = False
         self._last: Marks | None = None
         self.have_changed = False
@@ -203,7 +217,7 @@ class ScoredSites:
                 self._last = present_sites(run.trainer.strategy)
             if self._was_partial:
                 text = f"a worker was lost in the validation, so the scores of step {self._step} lack its share"
-                self._warn(text, *self._reset_patience(), *self._file_as_partial())
+                self._say(text, *self._reset_patience(), *self._file_as_partial())
             elif any(answer.was_partial for answer in answers):
                 self._reset_patience()
 
@@ -217,13 +231,13 @@ class ScoredSites:
         self.have_changed = True
         what = "a site has joined" if change is Change.NEW else "a site is absent"
         text = f"{what}, so the scores from step {self._step} on cannot be compared with those before"
-        self._warn(text, *self._reset_patience(), *self._reset_savers())
+        self._say(text, *self._reset_patience(), *self._reset_savers())
 
     @property
     def _step(self) -> int:
         return self._run.trainer.fit_loop.epoch_loop.batch_progress.total.processed
 
-    def _warn(self, *sentences: str) -> None:
+    def _say(self, *sentences: str) -> None:
         run = self._run
         if run.is_first_of_command if run.settings.mode.is_open else run.is_first_of_machine:
             _log.warning("%s", ". ".join(sentences))
@@ -259,7 +273,7 @@ class ScoredSites:
         """Make the checkpoint callbacks forget their scores and leave their files, and say so."""
         for saver in self._savers():
             if saver.best_k_models and not getattr(saver, "_follows_sites", False):
-                self._catalog.protect(saver.best_k_models)
+                self._protect(saver.best_k_models)
                 saver.best_k_models = {}  # Lightning deletes only the files on this list
                 yield f"ModelCheckpoint(monitor={saver.monitor!r}) starts anew, and leaves {saver.best_model_path}"
 

@@ -62,9 +62,9 @@ class AccessTracker:
         """Return a context for the strategy's own work within a hook, whose reads do not count."""
         return changed(self, hook="")
 
-    def note_length(self) -> None:
-        """Record that a length was read."""
-        self.length_read_in = self.length_read_in or self.hook
+    def note_length(self, where: str = "") -> None:
+        """Record that a length was read, by default in the hook that runs now."""
+        self.length_read_in = self.length_read_in or where or self.hook
 
     def note_rank(self) -> None:
         """Record that a rank was read."""
