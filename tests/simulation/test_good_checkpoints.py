@@ -157,7 +157,7 @@ def test_a_newcomer_that_is_left_with_stale_weights_saves_none_under_the_runs_st
     lab.until(lambda: len(first.batches) > 3)
     second.start(first, mbit=0.7)
     lab.until(lambda: second.batches)
-    lab.wait(0.1)
+    second.node.trainer.checkpoint_callback._every_n_train_steps = 1  # so one is due after this very batch
     first.worker.kill()
     lab.finish()
     assert second.worker.said("is not saved, as the weights here lack training")
