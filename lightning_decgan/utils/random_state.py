@@ -28,7 +28,7 @@ class RandomState(NamedTuple):
     def capture(cls, device: torch.device | None = None) -> RandomState:
         """Return the present states. Without a device, that of the current GPU is included if CUDA is in use."""
         if device is None:
-            device = torch.device("cuda") if torch.cuda.is_available() and torch.cuda.is_initialized() else _CPU
+            device = torch.device("cuda") if torch.cuda.is_initialized() else _CPU
         has_generator = device.type not in ("cpu", "meta")
         of_device = torch.get_device_module(device).get_rng_state(device) if has_generator else None
         return cls(random.getstate(), np.random.get_state(legacy=False), torch.get_rng_state(), device, of_device)
