@@ -54,6 +54,23 @@ from tests.simulation.network import Network
 PORT = 7117
 
 
+def globals_of_package():
+    """Map the `id` of each of the package's globals to the modules and names under which it is found.
+
+    Call this before forking. A fork that looked at all of them itself would have to copy their pages.
+    """
+    return _find_globals(len(sys.modules))
+
+
+@functools.lru_cache(maxsize=1)
+def _find_globals(module_count):
+    found = {}
+    for module in [module for name, module in sys.modules.items() if name.startswith("lightning_decgan.")]:
+        for name, value in vars(module).items():
+            found.setdefault(id(value), []).append((module, name))
+    return found
+
+
 class Worker(kernel.Process):
     """A process on a machine.
 
@@ -251,8 +268,9 @@ class Lab:
             id(elastic.end_after): lambda *_: None,
             id(mesh._read_cpu_seconds): lambda row: 0.0,
         }
-        for module in [module for name, module in sys.modules.items() if name.startswith("lightning_decgan.")]:
-            vars(module).update({name: imported[id(it)] for name, it in vars(module).items() if id(it) in imported})
+        for identity, replacement in imported.items():
+            for module, name in globals_of_package().get(identity, ()):
+                setattr(module, name, replacement)
 
     def _separate_processes(self):
         """List the globals that the package, torch and Lightning change, so that each process gets its own."""

@@ -19,13 +19,14 @@ from lightning_decgan.peers.transport.place import Place
 from lightning_decgan.peers.transport.security import Key
 from tests.distributed import workers as real
 from tests.simulation import kernel
-from tests.simulation.lab import PORT, Lab
+from tests.simulation.lab import PORT, Lab, globals_of_package
 
 REAL_SECONDS = 600  # ends a simulation that waits for something real, such as a lock, and so stands still
 
 
 def play(scenario, *arguments, seed=0):
     """Run `scenario(lab, *arguments)` in a fork of this process; return its result, its traceback and its story."""
+    globals_of_package()
     gc.freeze()  # or the child's collector would touch, and so copy, every page
     with tempfile.TemporaryDirectory() as folder:
         outcome = Path(folder, "outcome")
