@@ -8,8 +8,8 @@ A new interpreter spends about eight seconds on its imports. After `install`, a 
 The new process is an orphan, and the caller adopts it as a subreaper (`man 2 prctl`). So it is a real child of the
 caller: signals, exit codes and `getppid` work as usual. Only Linux can do that; other systems start new interpreters.
 
-A test about imports or about a launcher asks for new interpreters with `@pytest.mark.new_interpreters`.
-`python -c` always gets one, and `NEW_INTERPRETERS=1 pytest` gives them to all tests.
+A test about imports, about a launcher or about the libraries' own shutdown asks for new interpreters with
+`@pytest.mark.new_interpreters`. `python -c` always gets one, and `NEW_INTERPRETERS=1 pytest` gives them to all.
 """
 
 import atexit
@@ -22,6 +22,7 @@ import subprocess
 import sys
 import threading
 import types
+import weakref
 from pathlib import Path
 
 TURNED_OFF = "NEW_INTERPRETERS"
@@ -80,9 +81,13 @@ def _start_template(environment):
 
 def main(file):
     """Be a template. Each of its forks first leaves a template for its own children, and then runs its command."""
+    libraries = {}
+    atexit.register(_spare_libraries, libraries)  # before the imports, so that it runs after all that they register
+
     from tests import preloaded
 
     preloaded.load(preloaded.COMMANDS)
+    _keep_libraries(libraries)
     caller = socket.socket(fileno=file)
     while True:
         (words, folder, environment, has_session), streams = _serve(caller)
@@ -102,6 +107,28 @@ def main(file):
     install(template)
     _redo_what_imports_did()
     _run(words[1:])
+
+
+def _keep_libraries(libraries):
+    """Put the modules of all libraries into this dictionary, which is never freed, and keep torch's operators too."""
+    others = {*sys.stdlib_module_names, "__main__", "lightning_decgan", "tests"}
+    libraries.update({name: module for name, module in sys.modules.items() if name.partition(".")[0] not in others})
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(libraries))
+    for finalizer, call in [*weakref.finalize._registry.items()]:
+        if getattr(call.func, "__module__", None) == "torch.library":
+            finalizer.atexit = False
+
+
+def _spare_libraries(libraries):
+    """Keep an exit from taking the libraries apart, which takes longer than many a test's script.
+
+    The rest of Python's shutdown stays: exit handlers, the end of daemon threads, and the freeing of all other modules.
+    """
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):  # glibc then calls `_exit(status)` before the destructors of torch's C++ code
+        libc.on_exit(libc._exit, None)
+    for name in libraries:
+        sys.modules.pop(name, None)
 
 
 def _serve(caller):
