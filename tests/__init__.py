@@ -1,9 +1,3 @@
-"""The tests. Without a GPU they hide Triton, which is slow to import, and reports leaks after `gc.freeze`."""
+"""The tests."""
 
-import logging
-import os
-import sys
-
-if not os.path.exists("/dev/nvidiactl"):
-    sys.modules.setdefault("triton", None)
-    logging.getLogger("torch.utils.flop_counter").addFilter(lambda record: "triton not found" not in record.msg)
+from tests.startup import sitecustomize  # noqa: F401  # pytest's own interpreter has started without it

@@ -9,10 +9,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests import interpreters, offline, summary
+from tests import interpreters, offline, startup, summary
 
 logging.getLogger("lightning_decgan").setLevel(logging.INFO)  # as in a worker, whichever test comes first
 
+startup.add_to_python_path()
 interpreters.install()
 offline.install()
 

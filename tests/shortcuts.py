@@ -27,6 +27,7 @@ def install():
     _remember_parsed_options()
     _try_usual_optimizers()
     gc.freeze()  # or each full collection would go through all libraries, and in a fork copy their pages
+    gc.set_threshold(2000)  # as in a user's process; startup/sitecustomize.py has raised it for the imports
 
 
 def _remember_parsed_options():
