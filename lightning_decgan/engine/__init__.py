@@ -15,6 +15,7 @@ These serve the front ends:
 
 connection.py         connects a worker to the others
 collective_calls.py   `broadcast` and `reduce`, as programs call them
+mixing.py             adds the increments of gossip within an optimizer's step
 step_boundary.py      finds where a step ends, if a front end sees only the optimizers' steps
 pending_passes.py     keeps the weights of a forward pass, if such a step ends before the backward pass
 same_start.py         refuses workers that have not all loaded the same checkpoint

@@ -62,13 +62,6 @@ class Averager:
             return Lag.STEADY
         return Lag.PAST
 
-    def note_zeros(self) -> None:
-        """Note which weights the program has left at zero. Call this before an exchange is applied for a mean."""
-        if self._gossiper.has_seen_reload():
-            self._consensus.zeros.forget()
-        if self._group.is_leader:
-            self._consensus.zeros.note(self._gossiper.vector.tensors)
-
     @waiting(Wait.MEANS)
     def take(self, mass: float) -> None:
         """Compute the average, in which this worker has the weight `mass`. All workers must call this."""
@@ -77,7 +70,6 @@ class Averager:
         has_rounds = self._settings.mode.has_rounds
         if not has_rounds:
             swaps.close()
-        self.note_zeros()
         self._gossiper.settle()
         if not has_rounds:
             self._freshness_watch.compare(steps)
@@ -94,8 +86,16 @@ class Averager:
         bytes_a_second = self._roster.bandwidth_for(self._gossiper.vector.size_bytes)
         with Activity("averaging the models of all workers", is_shown=self._peers.mesh.is_speaker):
             is_new = self._consensus.take(
-                self._peers.collectives, mass, lag, bytes_a_second, self._exchanges.references(), self._group
+                self._peers.collectives,
+                mass,
+                lag,
+                bytes_a_second,
+                self._exchanges.references(),
+                self._group,
+                self._gossiper.pending(),
             )
+        if self._consensus.is_for_good:
+            self._gossiper.drop_pending()  # the mean includes them
         if is_new:
             correct_means(self._layout.codebooks.values(), self._consensus.means, self._peers.collectives)
         if world.moment == (LAST, LAST, 0) and (world.is_outside or {*world.workers} - {*world.present()}):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from lightning_decgan.gossip.exchange.gossiper import Gossiper
+from lightning_decgan.gossip.exchange.gossiper import Change, Gossiper
 from lightning_decgan.gossip.joining.front_end import Training
 from lightning_decgan.gossip.optimizers.weight_copies import moving_along
 from lightning_decgan.gossip.progress.clock import BatchRecord
@@ -45,4 +45,4 @@ class Bookmark:
             for name, tensor in gossiper.vector.all_tensors().items():
                 if name in saved and saved[name].shape == tensor.shape:  # a hook may have changed the model since
                     tensor.copy_(saved[name])
-        gossiper.changed.append(None)
+        gossiper.changed.append(Change())

@@ -6,14 +6,15 @@ A front end makes these calls:
     begin            start the run, or join it                                       joiner.py
     between_batches  send the state to joining workers, and rejoin after an eviction
     begin_batch      update the list of workers, and weight them by their speed      gossip/workers/roster.py
-    gossip           apply the last exchange, and send the neighbours a snapshot     gossip/exchange/gossiper.py
+    gossip           finish the last exchange, and send the neighbours a snapshot    gossip/exchange/gossiper.py
     end_batch        publish this worker's progress                                  gossip/progress/clock.py
     end              announce that the last batch is done
     take_average     compute the average of all workers                              averager.py
     release          stop the gossip
 
 The strategy makes these calls from Lightning's hooks. For hand-written loops, `driver.py` makes those up to
-`end_batch`. `average` also gives the model the result of `take_average`.
+`end_batch`. `average` also gives the model the result of `take_average`. An optimizer's step needs no call: torch
+reports it, and `mixing.py` adds the increments of the last exchange there.
 
 In a group every member makes all these calls. They have the same gradients (`gradients.py`) and weights
 (`replicas.py`), and their leader gossips and decides for all. A worker that is alone leads a group of one.
@@ -36,11 +37,12 @@ from torch.optim import Optimizer
 
 from lightning_decgan.engine.averager import Averager
 from lightning_decgan.engine.broadcasts import Broadcasts
-from lightning_decgan.engine.costs import Recorder, SlowMachine
+from lightning_decgan.engine.costs import Recorder, SlowMachine, explain_lockstep
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.gradients import Gradients
 from lightning_decgan.engine.influence import Influence
 from lightning_decgan.engine.joiner import Joiner
+from lightning_decgan.engine.mixing import Mixer
 from lightning_decgan.engine.replicas import Replicas
 from lightning_decgan.engine.same_start import SameStart
 from lightning_decgan.gossip import EventLog
@@ -147,8 +149,7 @@ class Engine:
         self.gradients = Gradients(self.group, module, lambda: self.optimizers.is_training)
         # The layout must not change when a site joins.
         fixed_sharing = self.sharing.between_sites(settings.data == "own")
-        self._layout = Layout(module, self.optimizers, settings.buffers, fixed_sharing)
-        self._layout.trained.update(trained)
+        self._layout = Layout(module, self.optimizers, settings.buffers, fixed_sharing, trained)
         try:
             self.exchanges = Exchanges(
                 training,
@@ -168,8 +169,10 @@ class Engine:
             self._about = self._compare_workers(module)
         except BaseException:
             self.optimizers.close()
+            self._layout.trained.close()
             raise
         self.replicas = Replicas(self.group, self.gradients, self.exchanges, self.optimizers, self.freshness)
+        self._mixer = Mixer(self.exchanges, self.optimizers, self.group, self.replicas)
         self.averager = Averager(
             self.consensus,
             peers,
@@ -198,7 +201,7 @@ class Engine:
         layers = dict(module.named_modules(prefix="self"))
         lines = [
             *self.sites.describe_module(module),
-            *(f"gossips {name}" for name in self.gossiper.vector.all_tensors()),
+            *self._layout.describe(),
             f"topology: {self.exchanges.topology.describe()}",
             *settings.describe(),
             *training.describe(),
@@ -234,8 +237,6 @@ class Engine:
         """Start the training; a worker that arrives after the run has begun joins it here."""
         mesh = self.peers.mesh
         session = self.peers.mesh.session
-        module = self._training.modules()[0]
-        self.consensus.inventory.trained = {id(each) for each in module.parameters() if each.requires_grad}
         self.peers.collectives.is_by_moment = self.policy.pairs_by_moment and not self.policy.has_own_counts
         self.clock.is_shared = not self.settings.mode.has_rounds
         self.roster.may_skip = self.policy.may_skip
@@ -306,7 +307,7 @@ class Engine:
         self.correction.subtract(optimizer, loss_scale)
 
     def gossip(self) -> None:
-        """Apply the last exchange and start the next one. Call this when all optimizers have stepped.
+        """Finish the last exchange and start the next one. Call this when all optimizers have stepped.
 
         docs/architecture.md has a diagram of these phases, and of the threads that work meanwhile.
         """
@@ -328,8 +329,9 @@ class Engine:
         if self.same_start is not None:
             # Report any checkpoint that this worker has loaded. A step does too, but a GradScaler may have skipped it.
             self.same_start.tell(self._training.optimizers(), has_trained=True)
-        # An optimizer's copies of the parameters are recognized by their values, so look before gossip changes any.
+        # An optimizer's copies of the parameters are recognized by their values, so look before its first increments.
         self.optimizers.look_for_copies()
+        self.exchanges.see_batch()
         return self.replicas.end_step(self._influence.corrected_share)
 
     def _prepare_exchange(self, share: float) -> None:
@@ -348,7 +350,7 @@ class Engine:
                 )
 
     def _exchange(self) -> None:
-        """Count the step. The leader also adds the last increments, and hands a new snapshot to the gossip thread."""
+        """Count the step. The leader also finishes the last exchange, and hands a new snapshot to the gossip thread."""
         if not self.group.is_leader:
             self.move_to(self.steps + 1)
             return
@@ -356,12 +358,9 @@ class Engine:
         self.exchanges.update_compression()
         self.freshness.count_step(self.optimizers.pace_factor)
 
-        self.consensus.zeros.see_step(self.gossiper.vector.tensors, self.steps)
-
-        # This is the gossip itself: it counts the step, adds the increments and takes the snapshot.
+        # This is the gossip itself: it counts the step, adds the remaining increments and takes the snapshot.
         with self.exchanges.timing():
             self.gossiper.step()
-        self.consensus.zeros.see_gossip()
 
         # These only warn.
         self._stall_warning.see_step(self.gossiper, self.exchanges.may_use_auto)
@@ -404,8 +403,7 @@ class Engine:
         roster.may_skip = self.policy.may_skip and self._batches_with_collectives < _LOCKSTEP_BATCHES
         enters_lockstep = self._batches_with_collectives == _LOCKSTEP_BATCHES
         if enters_lockstep and not self.settings.mode.has_rounds and self.peers.world.is_first:
-            detail = f"the program calls {call} in its batches, so each step waits for all workers"
-            self.events.add_once("lockstep", self.steps, None, detail)
+            self.events.add_once("lockstep", self.steps, None, explain_lockstep(call))
         if not self.settings.mode.has_rounds and not self.peers.world.is_outside:
             self.clock.publish(record or self._training.batch_record(), is_urgent)
 
@@ -503,7 +501,6 @@ class Engine:
 
     def settle(self) -> None:
         """Apply the exchange in flight if a neighbour may have applied its half. A whole group must call this."""
-        self.averager.note_zeros()
         self.gossiper.settle()
         self.replicas.broadcast("the gossip before a mean", None)
 
@@ -546,6 +543,7 @@ class Engine:
         """Stop gossiping, also after an error."""
         self.optimizers.close()
         self.gradients.close()
+        self._layout.trained.close()
         self.group.close()
         self.pacing.let_others_go_ahead()
         self.clock.close()
@@ -553,7 +551,6 @@ class Engine:
             codebook.follow(is_first=True)
         self.gossiper.close()
         self.correction.begin_anew()  # frees its memory
-        self.consensus.zeros.forget()
         self.peers.swaps.close()
         self.gossiper.vector.leave_device()
         self.peers.swaps.memory.free()
@@ -572,12 +569,17 @@ class Engine:
             return [torch.compiler.disable(function) for function in uncompiled(optimizer, is_look_ahead)]
         if self.same_start is not None:
             self.same_start.tell([*self._training.optimizers(), optimizer])
+        self.exchanges.see_step(optimizer)
         self.gossiper.reloads.begin_update()
-        is_corrected = self.gradients.complete(optimizer, is_step=True, value=self._is_correction_valid())
+        own = self._is_correction_valid(), self.gossiper.has_increments
+        is_corrected, has_increments = self.gradients.complete(optimizer, is_step=True, value=own) or (False, False)
+        mixing = []
+        if self.gradients.are_together and not is_look_ahead:
+            mixing = self._mixer.begin_step(optimizer, has_increments)
         undo = []
         if is_corrected:
             undo = self.correction.apply(optimizer, is_look_ahead)
-        return [*undo, self.gossiper.reloads.end_update]
+        return [*undo, *mixing, self.gossiper.reloads.end_update]
 
     def _is_correction_valid(self) -> bool:
         """Whether gradients are corrected, and the program has not replaced the weights that this was learned from."""

@@ -31,6 +31,18 @@ OWN_PACE = (
 """What a slow machine's user can do. `gain` is the ratio of the slowest step to the fastest."""
 
 
+def explain_lockstep(call: str) -> str:
+    """Say what a collective in each batch costs, and how to avoid the one that transformers makes by default."""
+    text = f"the program calls {call} in its batches, so each step waits for all workers"
+    if "all_gather" in call and "transformers.trainer" in sys.modules:
+        text += (
+            ". transformers.Trainer does that to count the labels of all workers. With"
+            " TrainingArguments(average_tokens_across_devices=False) it does not: each worker's loss is then the mean"
+            " over its own labels, so a label in a short batch counts more than one in a long batch"
+        )
+    return text
+
+
 class Recorder:
     """Keeps one worker's `Figures`, and the last ones of all workers that it has met in this `fit`.
 

@@ -7,7 +7,9 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_decgan.engine.costs import Recorder
 from lightning_decgan.gossip import Exchange, FlatVector, Gossiper, Neighborhood
@@ -17,6 +19,7 @@ from lightning_decgan.gossip.correction.correction import Correction
 from lightning_decgan.gossip.exchange.asynchronous import AsynchronousGossiper
 from lightning_decgan.gossip.exchange.bandwidth_check import BandwidthCheck
 from lightning_decgan.gossip.exchange.drift import Drift
+from lightning_decgan.gossip.exchange.gossiper import Change
 from lightning_decgan.gossip.exchange.pauses import Pauses
 from lightning_decgan.gossip.exchange.rounds import is_exact_on_device, uses_fragments
 from lightning_decgan.gossip.joining.front_end import Training
@@ -190,6 +193,8 @@ class Exchanges:
         """
         # The tensors that gossiped when the checkpoint was written must do so again, or its state would not fit.
         self.layout.also = state.get("names", caches(self._training.modules()[0]))
+        if "names" in state:
+            self.layout.trained.add_names(state["names"])
         self.layout.with_codebooks = "codebooks" in state
         has_exact_buffers = self.layout.has_exact_buffers
         self.layout.has_exact_buffers = "buffers" in state["exchange"]
@@ -218,16 +223,45 @@ class Exchanges:
                 mismatch,
             )
 
+    def see_step(self, optimizer: Optimizer) -> None:
+        """Note the parameters that an optimizer is about to train. Those that are new are still the same everywhere."""
+        new = {*self.layout.trained.see_optimizers([optimizer])}
+        if new and self.may_use_auto:
+            named = self._training.modules()[0].named_parameters()
+            self.origin.expect({name: parameter for name, parameter in named if parameter in new})
+
+    def see_batch(self) -> None:
+        """Note the parameters that this worker has trained in the batch that is ending, or has heard of."""
+        self.layout.trained.see_batch(self.gossiper.totals.steps + 1)
+        while self.gossiper.heard:
+            self.layout.trained.add_encoded(self.gossiper.heard.pop())
+
     def update_layout(self) -> bool:
         """Replace the exchange if other tensors gossip now, as after a layer was unfrozen; returns whether they do."""
-        vector = self.layout.follow(self.gossiper.vector)
-        if vector is self.gossiper.vector:
+        old = self.gossiper.vector
+        vector = self.layout.follow(old)
+        if vector is old:
             return False
         self.gossiper.finish()  # the next outer step must start from the parameters with these increments applied
+        staying = {*vector.layout}
+        self.gossiper.add_pending(
+            [name for name, line in zip(old.names, old.layout, strict=True) if line not in staying]
+        )
+        vector.pending = old.pending
+        if self.may_use_auto:  # when a change by hand is found, the workers' values differ already
+            tensors = vector.all_tensors()
+            self.origin.expect({name: torch.zeros_like(tensors[name]) for name in self.layout.by_hand})
         self.gossiper.vector = vector
         self.gossiper.exchange = self._make_exchange(vector)
-        self.gossiper.changed = [None]
+        self.gossiper.changed = [Change()]
         return True
+
+    def follow_run(self) -> None:
+        """Begin the exchange anew after a join. The run's initial weights show which parameters it trains."""
+        if self.origin.tensors:
+            self.layout.trained.add_names(self.origin.tensors)
+            self.origin.expect(self.origin.tensors)
+        self.renew()
 
     def update_compression(self) -> None:
         """Switch to `Auto` if any worker has found that exact messages hold the training up."""
@@ -242,11 +276,12 @@ class Exchanges:
                 check.tell_user()
             self._switch_to_auto()
 
-    def timing(self) -> AbstractContextManager[None]:
+    def timing(self, ends_step: bool = True) -> AbstractContextManager[None]:
         """Return a context manager for the gossip of a step, which measures what exact messages cost a GPU."""
         if self._bandwidth_check is None:
             return nullcontext()
-        return self._bandwidth_check.timing(self.gossiper.exchange.neighborhood.workers, self.gossiper.step_seconds)
+        step_seconds = self.gossiper.step_seconds if ends_step else 0.0
+        return self._bandwidth_check.timing(self.gossiper.exchange.neighborhood.workers, step_seconds, ends_step)
 
     def check_topology(self) -> None:
         """Warn once if the topology does not exist for the present groups, so that another has taken its place."""
@@ -316,6 +351,7 @@ class Exchanges:
             "count_swap": self._recorder.count_swap,
             "momentum": self._optimizers.momentum,
             "has_device_room": self._count_exact_swaps(vector) > 0,
+            "trained": self.layout.trained.encode({*vector.names}),
         }
         if not self._group.is_leader:  # with fragments it has no buffers
             arguments |= {"compression": Auto(), "rounds": 1, "outer": None}

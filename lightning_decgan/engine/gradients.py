@@ -80,6 +80,7 @@ class Gradients:
     Attributes:
         sync: says for which modules the program has turned the averaging off.
         missed_steps: the optimizer steps that other members have taken without this one. The caller resets it.
+        are_together: whether all members take the step for which `complete` was last called.
     """
 
     def __init__(self, group: Group, module: Module, is_training: Callable[[], bool]) -> None:
@@ -96,6 +97,7 @@ class Gradients:
         self._pairs_passes = True  # whether gradients are averaged at the end of each backward pass
         self._has_warned = False
         self.missed_steps = 0
+        self.are_together = True
         group.stand_ins.append(self._serve)
 
     def watch_parameters(self) -> None:
@@ -136,6 +138,7 @@ class Gradients:
             is_step: whether it steps next. Otherwise the program is about to read its gradients.
             value: a JSON value, which is returned on all members as the leader has given it; None if it is elsewhere.
         """
+        self.are_together = self._group.size == 1 and not _is_capturing()
         if self._group.size == 1 or _is_capturing():
             return value
         parameters = held([optimizer])
@@ -202,6 +205,7 @@ class Gradients:
             self._serve(calls)
             if _due(calls) == purpose and paired_passes == self._pairs_passes:
                 break
+        self.are_together = all(_purpose(call) == purpose for call in calls)
         leaders_call = calls[0]
         if _purpose(leaders_call) != purpose:
             return None

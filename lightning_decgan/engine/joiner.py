@@ -205,7 +205,7 @@ class Joiner:
         freshness.is_stale = True
         self._watch.publish()
         worker.peers.world.refresh()  # this worker may have another number
-        worker.exchanges.renew()
+        worker.exchanges.follow_run()
         worker.publish_status()
         self.announce_first_batch()
         assert self._bookmark is not None

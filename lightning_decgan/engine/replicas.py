@@ -22,6 +22,7 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_decgan.engine.exchanges import Exchanges
 from lightning_decgan.engine.gradients import Gradients
+from lightning_decgan.gossip.exchange.gossiper import Change
 from lightning_decgan.gossip.optimizers.optimizer_state import load_state
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.progress.freshness import Freshness
@@ -56,6 +57,8 @@ class Replicas:
         self._freshness = freshness
         self._gossiper = exchanges.gossiper
         self._correction = exchanges.correction
+        self._parameters = exchanges.layout.trained
+        self._told_changes = 0  # the changes of the trained parameters that the other members know
         self.scaler: Any = None
         self._steps = 0
         self._repairs = 0
@@ -76,13 +79,20 @@ class Replicas:
     def end_step[T](self, value: T) -> T:
         """Wait until all members have stepped, mend those that have missed a step, and return the leader's `value`."""
         self._steps += 1
-        reports: list[tuple[int, T]] = self._group.gather(END_OF_STEP, lambda: (self._gradients.missed_steps, value))
-        missed = [steps for steps, _ in reports]
+        trained = ""
+        if self._group.size > 1 and self._parameters.changes != self._told_changes:
+            trained = self._parameters.encode(self._parameters.names())
+        reports: list[tuple[int, str, T]]
+        reports = self._group.gather(END_OF_STEP, lambda: (self._gradients.missed_steps, trained, value))
+        for text in {text for _, text, _ in reports if text}:  # all members must lay out their tensors alike
+            self._parameters.add_encoded(text)
+        self._told_changes = self._parameters.changes
+        missed = [steps for steps, _, _ in reports]
         self._gradients.missed_steps = 0
         self._gradients.end_step()
         if any(missed):
             self._repair([steps == min(missed) for steps in missed], with_optimizers=True)
-        _, leaders_value = reports[0]
+        *_, leaders_value = reports[0]
         return leaders_value
 
     def broadcast[T](self, what: str, value: T, with_buffers: bool = False) -> T:
@@ -94,11 +104,17 @@ class Replicas:
         gossiper.changed = []
         if group.size == 1:
             return value
-        own = value, changed, correction.generation, correction.damping.factor, vars(self._freshness)
+        own = (
+            value,
+            [*map(self._encode, changed)],
+            correction.generation,
+            correction.damping.factor,
+            vars(self._freshness),
+        )
         meet = group.decide
         if what == NEXT_BATCH:  # the other answers about that batch come along
             meet = group.ask
-        value, changed, generation, damping, freshness = meet(what, lambda: own)
+        value, encoded, generation, damping, freshness = meet(what, lambda: own)
         if not group.is_leader:
             vars(self._freshness).update(freshness)
             correction.follow_leader(generation)
@@ -106,23 +122,30 @@ class Replicas:
         tensors = []
         if with_buffers:
             tensors += self._untrained()
-        if changed:
+        for spans, bits, ends_exchange in encoded:
             table = Table.of(gossiper.vector.tensors)
-            spans = [Span(*span) for span in changed if span]
-            if None in changed:  # everything has changed
-                spans = [Span(0, table.first_blocks[-1])]
-            tensors += self._elements(table, spans)
-            tensors += correction.in_spans(spans)
+            spans = [Span(0, table.first_blocks[-1])] if spans is None else [*map(Span._make, spans)]
+            tensors += self._elements(table, spans, int(bits, 16))
+            if ends_exchange:
+                tensors += correction.in_spans(spans)
         group.broadcast(tensors)
         return value
 
-    def _elements(self, table: Table, spans: Iterable[Span]) -> Iterator[Tensor]:
-        """Yield views of the parameters, and of their copies, that cover these spans."""
+    def _encode(self, change: Change) -> tuple[list[Span] | None, str, bool]:
+        """Return a change with a bit mask in place of its names. In the mask -1, all bits are set."""
+        bits = -1
+        if change.names is not None:
+            names = {*change.names}
+            bits = sum(1 << index for index, name in enumerate(self._gossiper.vector.names) if name in names)
+        return change.spans, hex(bits), change.ends_exchange
+
+    def _elements(self, table: Table, spans: Iterable[Span], bits: int) -> Iterator[Tensor]:
+        """Yield views of the parameters in a bit mask, and of their copies, that cover these spans."""
         vector = self._gossiper.vector
-        for span in spans:
+        for span in spans if bits else ():
             for piece in plan_for(table, span).pieces:
                 parameter = vector.tensors[piece.index]
-                if not isinstance(parameter, Parameter):
+                if not (bits >> piece.index & 1 and isinstance(parameter, Parameter)):
                     continue
                 its_copies = [copies[parameter] for copies in vector.copies if parameter in copies]
                 for tensor in (parameter, *its_copies):

@@ -349,5 +349,6 @@ class _Training:
         self.means.close()
         if settle:
             self.engine.gossiper.settle()
+            self.engine.gossiper.add_pending()
         self.engine.release()
         self.engine.peers.mesh.limits.model_bytes = float("inf")  # the next network may be larger

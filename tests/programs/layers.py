@@ -1,6 +1,5 @@
-"""Layers that are frozen, tied, normalized, pruned or compiled: what the optimizers hold gossips, and nothing else."""
+"""Layers that are frozen, tied, normalized, pruned or compiled: what is trained gossips, and nothing else."""
 
-import warnings
 from pathlib import Path
 
 import torch
@@ -27,15 +26,11 @@ def frozen_parameters(folder):
 
 
 @program(Setting.ROUNDS)
-def frozen_parameters_of_an_optimizer_are_sent_and_the_user_hears_it(folder):
-    model, run = modules.Regression(), gossip_trainer({}, max_epochs=1, limit_train_batches=1, limit_val_batches=0)
+def frozen_parameters_of_an_optimizer_are_not_sent(folder):
+    model, run = modules.Regression(), gossip_trainer({}, max_epochs=1, limit_train_batches=2, limit_val_batches=0)
     model.judge = nn.Linear(600, 600).requires_grad_(False)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        run.fit(model)
-    (text,), others = gathered([text for each in caught if "frozen" in (text := str(each.message))])
-    assert text.startswith("the optimizers hold 1.4 MB of frozen parameters"), text
-    expect(others, [])
+    run.fit(model)
+    expect(run.strategy.totals.bytes_sent // run.strategy.totals.swaps, modules.LINEAR_BYTES)
 
 
 @program(Setting.ROUNDS)

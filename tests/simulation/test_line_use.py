@@ -83,7 +83,7 @@ def test_on_a_gpu_a_message_takes_all_memory_for_fragments_and_no_exchange_takes
         held.append(sum(span.blocks for span, _ in fragments.parts))
 
     Fragments.take = lambda self, *arguments: (take(self, *arguments), note(self))
-    Fragments.add_to_vector = lambda self: (note(self), add(self))
+    Fragments.add_to_vector = lambda self, targets: (note(self), add(self, targets))
     idlers = Idlers(lab, mbits=[MBIT] * 4, seconds=[0.4, 0.38, 0.42, 0.36], size=500 * 256)
     lab.wait(6)
     assert max(held) == 250

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Collection, Mapping
-from contextlib import nullcontext
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from typing import Any, Protocol
 
 import torch
@@ -15,7 +15,7 @@ from torch.nn import Module, Parameter
 from lightning_decgan.gossip.averaging.quantized import QuantizedAverage, References
 from lightning_decgan.gossip.averaging.stored_mean import StoredMean
 from lightning_decgan.gossip.averaging.weighing import Lag, Report, Weighing
-from lightning_decgan.gossip.averaging.zeros import Zeros
+from lightning_decgan.gossip.averaging.zeros import common_zeros, describe_zeros
 from lightning_decgan.gossip.model.consistency import digest_lines
 from lightning_decgan.gossip.model.inventory import Inventory, is_mask_or_spectral_vector
 from lightning_decgan.launch.activity import Activity
@@ -71,7 +71,6 @@ class Consensus(StoredMean):
         is_for_good: whether the worker has no more use for its own weights, as the training ends. On a slow line the
             average then replaces them in `settle`, which saves a copy of the model.
         broadcasts: makes buffers equal before they are averaged.
-        zeros: remembers which of this worker's weights are zero.
     """
 
     def __init__(
@@ -81,7 +80,6 @@ class Consensus(StoredMean):
         self.distance: float | None = None
         self.relative_distance: float | None = None
         self.is_for_good = False
-        self.zeros = Zeros()
         self.broadcasts: BufferBroadcasts | None = None
 
     # In inference mode the averages could not be written to outside of Lightning's evaluation.
@@ -95,6 +93,7 @@ class Consensus(StoredMean):
         bytes_a_second: float = math.inf,
         references: References | None = None,
         group: Group | None = None,
+        pending: Mapping[str, Tensor] | None = None,
     ) -> bool:
         """Compute the average without applying it. All workers must call this, and then `settle`.
 
@@ -105,6 +104,7 @@ class Consensus(StoredMean):
             bytes_a_second: the bandwidth of its line.
             references: allows a rounded mean if any worker's line is slow; see `quantized.py`.
             group: this worker's group, if it has one.
+            pending: increments that count as a part of this worker's parameters, by the names of these.
 
         Returns:
             Whether the average is new. If no worker's model has changed since the last one, that is kept.
@@ -119,7 +119,7 @@ class Consensus(StoredMean):
             own_report = own_report._replace(group=group.workers)
         if group.is_leader and not collectives.is_alone:
             parameters = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, Parameter)}
-            own_report = own_report._replace(zeros=self.zeros.describe(parameters))
+            own_report = own_report._replace(zeros=describe_zeros(parameters))
         has_news = self.broadcasts is not None and not collectives.is_alone and self.broadcasts.has_news()
         left_out, reports = self._compare(tensors, collectives, own_report._replace(has_news=has_news))
         if self.broadcasts is not None and any(report.has_news for report in reports.values()):
@@ -134,21 +134,23 @@ class Consensus(StoredMean):
         if group.workers not in weighing.groups.values():
             group = Group(collectives)
         of_group = weighing.means_within(group)
+        increments = {name: each for name, each in (pending or {}).items() if name in live}
         own: dict[str, Tensor] = {}
         result = None
         with changed(collectives.mesh.members, grace_seconds=_grace_seconds(live, weighing.leaders)):
             if group.is_leader:
                 has_followers = len(weighing.leaders) < len(reports)
                 with collectives.only_among([*weighing.leaders]) if has_followers else nullcontext():
-                    own, means = self._average(collectives, live | of_group, weighing, references)
+                    with _adding_weights(increments, live) as sums:
+                        own, means = self._average(collectives, live | of_group | sums, weighing, references)
                     described = [report.zeros or {} for report in weighing.leaders.values()]
-                    for name, mask in self.zeros.common(live, described, collectives).items():
+                    for name, mask in common_zeros(live, described, collectives).items():
                         means[name].masked_fill_(mask, 0)
                 result = means, len(own) < len(live), self.distance, self.relative_distance
             means, is_rounded, self.distance, self.relative_distance = group.share("a mean", result)
         self._replaces_own = self.is_for_good and is_rounded
-        for name in of_group:
-            own.pop(name, None)
+        for name in own.keys() & {*of_group, *increments}:  # other values have stood in for these
+            own[name].copy_(live[name])
         for name, weights in weighing.local.items():
             if weights.get(collectives.mesh.worker) == 0:
                 live[name].copy_(means[name])
@@ -244,6 +246,18 @@ class Consensus(StoredMean):
             if whole_own.ndim > 1 and len(own) > 1 and (squared_distance := squared_norm(own - mean)) > 0:
                 distances[name] = (squared_distance / max(squared_norm(own), squared_norm(mean))) ** 0.5
         return distances
+
+
+@contextmanager
+def _adding_weights(increments: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> Iterator[dict[str, Tensor]]:
+    """Yield the sums of some weights and their increments. To save a copy, they take the memory of the increments."""
+    for name, increment in increments.items():
+        increment.add_(weights[name].to(increment.device))
+    try:
+        yield {name: Parameter(each, requires_grad=False) for name, each in increments.items()}
+    finally:
+        for name, increment in increments.items():
+            increment.sub_(weights[name].to(increment.device))
 
 
 def _grace_seconds(live: Mapping[str, Tensor], reports: Mapping[int, Report]) -> float:

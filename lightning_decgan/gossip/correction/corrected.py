@@ -20,6 +20,7 @@ from lightning_decgan.gossip.exchange.link import Head, Link
 from lightning_decgan.gossip.exchange.report import Tally
 from lightning_decgan.gossip.exchange.rounds import Exchange
 from lightning_decgan.gossip.tensors.fragments import Buffer
+from lightning_decgan.gossip.tensors.vector import Targets
 from lightning_decgan.peers.protocols.swaps import Arrived
 
 
@@ -96,11 +97,11 @@ class _Correcting(Exchange, ABC):
         return True
 
     @override
-    def add_increments(self) -> None:
+    def add_increments(self, targets: Targets | None = None) -> None:
         began = time.thread_time()
         self._correction.learn()
         self.budget.spend(time.thread_time() - began)
-        super().add_increments()
+        super().add_increments(targets)
 
 
 class CorrectedExchange(_Correcting, AsynchronousExchange):

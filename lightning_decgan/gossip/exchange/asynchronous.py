@@ -30,7 +30,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from concurrent.futures import wait
+from concurrent.futures import Future, wait
 from typing import Any, override
 
 from lightning_decgan.gossip.exchange.gossiper import Gossiper
@@ -41,6 +41,7 @@ from lightning_decgan.gossip.exchange.report import GossipReport, Tally
 from lightning_decgan.gossip.exchange.rounds import Exchange, Tamper
 from lightning_decgan.gossip.progress.freshness import STALE_MASS, Freshness
 from lightning_decgan.gossip.tensors.fragments import Fragments
+from lightning_decgan.gossip.tensors.vector import Targets
 from lightning_decgan.gossip.workers.weighting import Weight, Weighting
 from lightning_decgan.peers.protocols.swaps import Arrived
 
@@ -114,8 +115,8 @@ class AsynchronousExchange(Exchange):
         self._open = {}
 
     @override
-    def add_increments(self) -> None:
-        super().add_increments()
+    def add_increments(self, targets: Targets | None = None) -> None:
+        super().add_increments(targets)
         own = self._freshness
         own.amount += self._amount_increment
         own.gap = self._accepted_gap
@@ -325,23 +326,35 @@ class AsynchronousGossiper(Gossiper):
 
     exchange: AsynchronousExchange
 
+    @property
     @override
-    def _step(self) -> None:
-        step_seconds = self._timer.seconds
-        began = time.perf_counter()
+    def _adds_at_once(self) -> bool:
+        return not self.overlap or self.exchange.is_slow
+
+    @override
+    def _is_exchange_due(self, step: int) -> bool:
         # Steps may be skipped, so an exchange is due when a multiple of the interval has been passed.
-        interval_steps = self.interval_steps
-        self._is_due |= self.totals.steps // interval_steps != self._started_step // interval_steps
-        if self._in_flight is not None and not self._wait_while_free(self._in_flight):
-            if not self._is_due and interval_steps > self.every:
-                return  # the exchange spans several steps
-            self.exchange.hurry()
-            part = _HURRY
-            if self.exchange.is_streaming:
-                part = _STREAM_HURRY
-            if not wait([self._in_flight], part * step_seconds + _HURRY_EXTRA_SECONDS).done:
-                return
-        self.finish()
+        return step // self.interval_steps != self._started_step // self.interval_steps
+
+    @override
+    def _arrives_early(self, exchange: Future[GossipReport]) -> bool:
+        return exchange.done()
+
+    @override
+    def _arrives_in_time(self, exchange: Future[GossipReport], step: int) -> bool:
+        if self._wait_while_free(exchange):
+            return True
+        if not self._is_due and self.interval_steps > self.every:
+            return False  # the exchange spans several steps
+        self.exchange.hurry()
+        part = _HURRY
+        if self.exchange.is_streaming:
+            part = _STREAM_HURRY
+        return bool(wait([exchange], part * self._timer.seconds + _HURRY_EXTRA_SECONDS).done)
+
+    @override
+    def _start_next(self, began: float) -> None:
+        step_seconds = self._timer.seconds
         if self.exchange.plan(self._is_due):
             are_answers_late = self.exchange.has_open_swaps
             if self.last_report and self.last_report.exchange_seconds > _SLOW_WAIT * step_seconds:
@@ -357,7 +370,7 @@ class AsynchronousGossiper(Gossiper):
             if timeout_seconds and self._in_flight is not None:
                 self._timer.wait_for_batch()  # only then can the snapshot leave
                 if wait([self._in_flight], timeout_seconds).done:
-                    self.finish()
+                    self._finish_at_once()
         elif self.exchange.has_open_swaps:
             self._start(has_snapshot=False)
 

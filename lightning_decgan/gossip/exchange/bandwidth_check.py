@@ -54,10 +54,14 @@ class BandwidthCheck:
         mesh.on("too slow", self._hear)
         mesh.on("held up", self._hear_held_up)
 
-    def timing(self, workers: Collection[int], step_seconds: float) -> AbstractContextManager[None]:
+    def timing(
+        self, workers: Collection[int], step_seconds: float, ends_step: bool = True
+    ) -> AbstractContextManager[None]:
         """Judge the pauses so far, and return a context manager for the gossip of a step among these workers."""
         if self._pauses is None or len(workers) < 2:
             return nullcontext()
+        if not ends_step:
+            return self._pauses.timing(ends_step=False)
         pause_seconds = self._pauses.seconds
         is_held_up = pause_seconds > _LONGEST_PAUSE * step_seconds
         with self._mesh.changed:

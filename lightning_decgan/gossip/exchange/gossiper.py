@@ -1,9 +1,9 @@
 """Decides when a worker gossips. Read this module first.
 
-After each batch the worker
+In each batch the worker
 
-1. adds the increments of the last exchange to its parameters,
-2. copies the parameters to a snapshot,
+1. adds the increments of the last exchange to its parameters, within their optimizer's step (`turns.py`),
+2. copies the parameters to a snapshot, when all optimizers have stepped,
 3. starts the exchange of that snapshot with its neighbours, on a thread of its own,
 
 and goes on with the next batch while the exchange runs. What an exchange does is in `rounds.py`.
@@ -17,19 +17,21 @@ import math
 import os
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from typing import Any
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
 
 from lightning_decgan.gossip.exchange.passes import Passes
 from lightning_decgan.gossip.exchange.report import GossipReport
 from lightning_decgan.gossip.exchange.rounds import Exchange, Tamper
+from lightning_decgan.gossip.exchange.turns import Turns
 from lightning_decgan.gossip.model.reloads import Reloads
-from lightning_decgan.gossip.tensors.device import BatchTimer, has_streams
+from lightning_decgan.gossip.tensors.device import CPU, BatchTimer, has_streams
 from lightning_decgan.gossip.tensors.fragments import Fragments, Span
 from lightning_decgan.gossip.tensors.vector import FlatVector
 from lightning_decgan.peers import PeerError
@@ -55,6 +57,45 @@ class GossipTotals:
         """Add the report of one exchange to the totals."""
         for name in vars(self).keys() - {"steps"}:
             setattr(self, name, getattr(self, name) + getattr(report, name))
+
+
+class Change(NamedTuple):
+    """Where gossip has changed a worker's tensors, which a group's followers then need.
+
+    Attributes:
+        spans: the spans of the vector; None is all of it.
+        names: the tensors that have changed within these spans; None is all.
+        ends_exchange: whether the correction for sites has learned from these spans.
+    """
+
+    spans: list[Span] | None = None
+    names: Collection[str] | None = None
+    ends_exchange: bool = True
+
+
+@dataclass
+class _Batch:
+    """What gossip has done in the batch that is in progress.
+
+    Attributes:
+        is_judged: whether the program's edits have been judged.
+        has_waited: whether the exchange in flight has had its chance to arrive.
+        has_arrived: whether that exchange is added in this batch.
+        seconds: the time that gossip has taken within the optimizers' steps.
+    """
+
+    is_judged: bool = False
+    has_waited: bool = False
+    has_arrived: bool = False
+    seconds: float = 0.0
+
+
+@dataclass
+class _Arrival:
+    """The tensors that have got the increments of the exchange in flight, and how long training has waited for it."""
+
+    added: set[str] = field(default_factory=set)
+    wait_seconds: float = 0.0
 
 
 class Gossiper:
@@ -110,12 +151,16 @@ class Gossiper:
         self.totals = GossipTotals()
         self.last_report: GossipReport | None = None
         self.tamper: Tamper | None = None
-        self.changed: list[Span | None] = []  # where increments were added; None is all. The caller clears it
+        self.changed: list[Change] = []  # the caller clears it
+        self.heard: set[str] = set()  # what the finished exchanges have `heard`. The caller clears it
         self.reloads = Reloads(lambda: self.vector.tensors)
         self.has_jumped = False  # whether the weights were replaced, and not trained. The caller clears it
         self.passes = Passes()
         self.step_offset = 0  # the steps that other workers have counted and this one has not
         self.emulated_step_seconds = 0.0  # on an emulated network, messages are sized for steps of this length
+        self._turns = Turns()
+        self._batch = _Batch()
+        self._arrival = _Arrival()
         self._judged_step = 0  # the step of the last `Reloads.end_step`, with that offset
         self._reload_step = 0  # the first step after the last reload, likewise
         self._is_outdated = False  # whether a reload was found since the last exchange began
@@ -155,40 +200,116 @@ class Gossiper:
         """Start timing the first batch."""
         self._timer.begin_batch()
 
+    @property
+    def has_increments(self) -> bool:
+        """Whether an optimizer's step may get increments."""
+        return self._in_flight is not None or bool(self.vector.pending.values)
+
+    @property
+    def _adds_at_once(self) -> bool:
+        """Whether an exchange may be added right after the batch whose snapshot it has sent."""
+        return not self.overlap
+
+    def add_in_step(self, optimizer: object, stepping: Iterable[Tensor], by_hand: Collection[str] = ()) -> None:
+        """Add the increments of the parameters whose turn it is. Call this within each optimizer's step.
+
+        Args:
+            optimizer: the optimizer.
+            stepping: its parameters that have a gradient.
+            by_hand: the names of the parameters that no optimizer holds. Their turn is the last step of a batch.
+        """
+        began, had_waited = time.perf_counter(), self._batch.has_waited
+        names = {*self._turns.see_step(optimizer, self._named(stepping))}
+        if self._turns.is_last_step:
+            names.update(by_hand)
+        with self._waiting(), self.reloads.updating():
+            self._look_for_reload()
+            batch = self._batch
+            if self._turns.is_last_step:
+                self._wait_once()
+            elif self._in_flight is not None and not batch.has_waited:
+                batch.has_arrived = self._arrives_early(self._in_flight)
+            if batch.has_arrived and self._in_flight is not None:
+                self._add_early(names - self._arrival.added)
+            self._add_pending(names)
+        if batch.has_waited and not had_waited:
+            self._timer.begin_batch()
+        batch.seconds += time.perf_counter() - began
+
+    def watch_edits(self, stepped: Iterable[Tensor]) -> None:
+        """Note the parameters right after their step, if an exchange may be added before their next one."""
+        if self._adds_at_once and not self.exchange.neighborhood.is_alone():
+            self._turns.look_for_edits(self._named(stepped))
+
+    def _named(self, tensors: Iterable[Tensor]) -> dict[str, Tensor]:
+        ids = {*map(id, tensors)}
+        return {
+            name: each for name, each in zip(self.vector.names, self.vector.tensors, strict=True) if id(each) in ids
+        }
+
+    def _waiting(self) -> AbstractContextManager[None]:
+        """Count the block as a wait on a CPU. A GPU may compute meanwhile, so only `_count_wait` knows what is lost."""
+        return waiting(Wait.GOSSIP) if self.vector.device == CPU else nullcontext()
+
     def step(self) -> None:
-        """Apply the last exchange, and start the next one if it is due. Call this after each batch.
+        """Finish the last exchange, and start the next one if it is due. Call this after each batch.
 
         Raises:
             PeerError: this worker has been evicted, or another worker has failed.
         """
-        self._timer.end_batch()
-        self.totals.steps += 1
-        if self.exchange.neighborhood.is_alone():
-            self.finish()
-            self.exchange.begin_anew()
-            self.reloads.forget()
-        else:
-            self.passes.count_step()
+        began = time.perf_counter() - self._batch.seconds
+        if self._batch.has_waited:
+            self._timer.carry_over()
+        self.reloads.end_all_updates()
+        self._turns.find_edits(self.vector.all_tensors())
+        is_alone = self.exchange.neighborhood.is_alone()
+        with self._waiting():
             self._look_for_reload()
-            if self.vector.device.type == "cpu":
-                with waiting(Wait.GOSSIP):
-                    self._step()
-            else:  # a GPU may compute meanwhile, so only `finish` knows what time was lost
-                self._step()
-            self.exchange.is_cancelled = None
-            self.reloads.end_update()
+            self._wait_once()
+            self.totals.steps += 1
+            if not is_alone:
+                self.passes.count_step()
+            if self._batch.has_arrived or is_alone:
+                self._finish(self._turns.waits)
+            self._add_pending([name for name in self.vector.pending.values if not self._turns.waits(name)])
+            if is_alone:
+                self.exchange.begin_anew()
+                self.reloads.forget()
+            elif self._in_flight is None:
+                self._start_next(began)
+        if not self._turns.has_steps:  # as when a gradient scaler has skipped them
+            self.vector.pending.move_to_host()
+        self.exchange.is_cancelled = None
+        self._turns.end_batch()
+        self._batch = _Batch()
         self._timer.begin_batch()
 
+    def _start_next(self, began: float) -> None:
+        """Start an exchange if one is due. Gossip has held up the training since `began`, by `perf_counter`."""
+        if self._is_due:
+            self.start()
+        if not self.overlap:
+            self._finish_at_once()  # so that the next gradient is taken at the mixed weights
+
+    def _finish_at_once(self) -> None:
+        """Add the exchange that has just begun, except to parameters that the program has edited after their steps."""
+        self._finish(lambda name: name in self._turns.edited and self._turns.waits(name))
+
     def _look_for_reload(self) -> None:
-        """Judge the program's edits of this step. A GPU acts on the result at once, and the host a step later."""
+        """Judge the program's edits, once in a batch. A GPU acts on the result at once, and the host a step later."""
+        if self._batch.is_judged or self.exchange.neighborhood.is_alone():
+            return
+        self._batch.is_judged = True
         self._take_reload()
-        self._judged_step = self.totals.steps + self.step_offset
+        self._judged_step = self.totals.steps + 1 + self.step_offset
         self._reload_step = min(self._reload_step, self._judged_step)  # a loop may set its count back
-        is_reload = self.reloads.end_step()
-        if has_streams(self.vector.device):
-            self.exchange.is_cancelled = is_reload
-        else:
+        with self.reloads.updating():
+            is_reload = self.reloads.end_step()
+        if not has_streams(self.vector.device):
             self._take_reload()
+        elif is_reload is not None:
+            self.exchange.is_cancelled = is_reload
+            self.vector.pending.cancel_if(is_reload)
 
     def has_seen_reload(self) -> bool:
         """Whether a reload since the last exchange began is known. This does not wait for a GPU to find out."""
@@ -201,27 +322,41 @@ class Gossiper:
         if self.reloads.take_result():
             self._reload_step = self._judged_step
             self._is_outdated = self.has_jumped = True
+            self.drop_pending()
 
-    def _step(self) -> None:
-        if self.totals.steps % self.interval_steps == 0:
-            self._is_due = True
-        if self._may_stay_in_flight():
+    def _wait_once(self) -> None:
+        """Decide once in a batch whether the exchange in flight is added in it. This ends the time of the batch."""
+        if self._batch.has_waited:
             return
-        self.finish()  # adds the increments of the exchange that has run during this batch
-        if self._is_due:
-            self.start()
-        if not self.overlap:
-            self.finish()  # adds those of the new exchange, so that the next gradient is taken at the mixed weights
+        self._batch.has_waited = True
+        self._timer.end_batch()
+        step = self.totals.steps + 1
+        if not self.exchange.neighborhood.is_alone():
+            self._is_due |= self._is_exchange_due(step)
+        self._batch.has_arrived = self._in_flight is not None and self._arrives_in_time(self._in_flight, step)
 
-    def _may_stay_in_flight(self) -> bool:
-        """Whether an exchange is still running, and training may go on without waiting for it."""
-        if self._in_flight is None or self._wait_while_free(self._in_flight):
-            return False
-        if self.max_delay is None:
+    def _is_exchange_due(self, step: int) -> bool:
+        return step % self.interval_steps == 0
+
+    def _arrives_early(self, exchange: Future[GossipReport]) -> bool:
+        """Whether the exchange is added from a step on that is not the last of its batch.
+
+        The equations need that. But where a pass over the model takes many steps, one more does not matter, and the
+        line should have the whole batch for a message.
+        """
+        if not (isinstance(self.exchange.increments, Fragments) and self.passes.steps > 2 * self.interval_steps):
+            self._wait_once()
+        return self._batch.has_arrived
+
+    def _arrives_in_time(self, exchange: Future[GossipReport], step: int) -> bool:
+        """Whether an exchange has ended, or is so late that this step must wait for it."""
+        if self._wait_while_free(exchange):
             return True
+        if self.max_delay is None:
+            return False
         # An exchange that spans several steps may be as late, in proportion, as one that takes a single step.
         allowed_delay = max(self.max_delay, self.exchange.allowed_delay) + self.interval_steps - self.every
-        return self.totals.steps <= self._started_step + allowed_delay
+        return step > self._started_step + allowed_delay
 
     def _wait_while_free(self, exchange: Future[GossipReport]) -> bool:
         """Wait for an exchange as long as the device has work to do; returns whether the exchange has ended."""
@@ -274,39 +409,112 @@ class Gossiper:
         self.number = number
 
     def settle(self) -> None:
-        """Before an average, apply the exchange in flight if a neighbour may already have applied its half."""
+        """Before an average, finish the exchange in flight if a neighbour may already have applied its half."""
         if self.may_be_late:
             self.finish()
 
     def finish(self) -> None:
-        """Wait for the exchange in flight, if any, and add its increments to the parameters."""
+        """Wait for the exchange in flight, if any, and add its increments or keep them for their parameters' turn."""
+        if self._in_flight is None:
+            return
+        with self.reloads.updating():
+            if not self._batch.is_judged:
+                self._take_reload()
+            self._finish(self._turns.waits, is_dropped=not self._batch.is_judged and self.reloads.is_reloaded_now())
+        if not self._turns.has_steps:
+            self.vector.pending.move_to_host()
+
+    def pending(self) -> Mapping[str, Tensor]:
+        """Return the pending increments by name, having dropped them if the program has loaded other weights."""
+        if self.vector.pending.values:
+            self._take_reload()
+            with self.reloads.updating():
+                if self.reloads.is_reloaded_now():
+                    self.drop_pending()
+        return self.vector.pending.values
+
+    def drop_pending(self) -> None:
+        """Discard the pending increments, because the parameters are replaced."""
+        self.vector.pending.values.clear()
+
+    def add_pending(self, names: Collection[str] | None = None) -> None:
+        """Add the pending increments of some tensors, by default of all, because no further step will train them."""
+        pending = self.pending()
+        self._add_pending([*pending] if names is None else names)
+
+    def _add_pending(self, names: Collection[str]) -> None:
+        vector = self.vector
+        if due := vector.pending.values.keys() & names:
+            with self.reloads.updating():
+                vector.pending.add_to(vector.targets(due), vector.names, due)
+            self.changed.append(Change(None, due, ends_exchange=False))
+
+    def _add_early(self, names: set[str]) -> None:
+        """Wait for the exchange in flight, and add its increments to these tensors only."""
+        started = time.perf_counter()
+        self.wait()
+        if self._is_outdated:
+            self.exchange.has_increments = False
+        if names and self.exchange.has_increments:
+            weights, *copies = self.vector.targets(names)
+            # A parameter that the program updates by hand may still be needed for a backward pass.
+            self.exchange.add_early([[None if each is None else each.data for each in weights], *copies])
+            self.changed.append(Change(self._spans(), names, ends_exchange=False))
+        self._arrival.added |= names
+        self._count_wait(started)
+
+    def _finish(self, must_wait: Callable[[str], bool], is_dropped: bool = False) -> None:
+        """End the exchange in flight. The increments that have not been added yet are added, or become pending."""
         started = time.perf_counter()
         report = self.wait()
         if report is None:
             return
         self._in_flight = None
-        with self.reloads.updating():
-            if self.exchange.is_cancelled is None:  # otherwise the device decides
-                self._take_reload()
-            if self._is_outdated or self.reloads.is_reloaded_now():
-                self.exchange.has_increments = False
-            increments = self.exchange.increments
-            if isinstance(increments, Fragments):
-                self.changed += [span for span, _ in increments.parts]
-                self.passes.count_swap(
-                    sum(span.blocks for span, _ in increments.parts) / max(increments.blocks.count, 1)
-                )
-            else:
-                self.changed.append(None)
-                self.passes.count_swap(min(report.swaps, 1))
-            self.exchange.add_increments()
+        exchange, vector, spans = self.exchange, self.vector, self._spans()
+        rest = self._reached(spans) - self._arrival.added
+        has_work = bool(rest) or vector.exact is not None
+        if is_dropped or self._is_outdated or (rest and self._arrival.added and self.has_seen_reload()):
+            exchange.has_increments = False
+        waiting_names = {*filter(must_wait, rest)} if exchange.has_increments else set()
+        direct = rest - waiting_names
+        targets = vector.targets(direct) if direct else []
+        if waiting_names:
+            tensors = vector.all_tensors()
+            vector.pending.make_room({name: tensors[name] for name in waiting_names})
+            targets.append([vector.pending.values[name] if name in waiting_names else None for name in vector.names])
+        if spans is None:
+            self.passes.count_swap(min(report.swaps, 1))
+        else:
+            self.passes.count_swap(sum(span.blocks for span in spans) / max(exchange.increments.blocks.count, 1))
+        with self.reloads.updating() if has_work else nullcontext():
+            exchange.add_increments(targets)
+        self.changed.append(Change(spans, direct))
+        self.heard |= exchange.heard
+        exchange.heard = set()
+        self._count_wait(started)
         late_steps = max(0, self.totals.steps - report.step - 1)
-        wait_seconds = time.perf_counter() - started
-        if self._timer.is_computing:  # waiting has cost nothing if the device is still busy with the batch
-            wait_seconds = 0.0
-        self.last_report = replace(report, wait_seconds=wait_seconds, late_steps=late_steps)
+        self.last_report = replace(report, wait_seconds=self._arrival.wait_seconds, late_steps=late_steps)
         self.totals.add(self.last_report)
-        add_wait(Wait.GOSSIP, wait_seconds)
+        self._arrival = _Arrival()
+
+    def _spans(self) -> list[Span] | None:
+        """Return where the finished exchange has increments; None is everywhere."""
+        increments = self.exchange.increments
+        return [span for span, _ in increments.parts] if isinstance(increments, Fragments) else None
+
+    def _reached(self, spans: list[Span] | None) -> set[str]:
+        """Return the names of the tensors in these spans."""
+        if spans is None:
+            return {*self.vector.names}
+        return {
+            self.vector.names[index] for span in spans for index in self.exchange.increments.blocks.indices_in(span)
+        }
+
+    def _count_wait(self, started: float) -> None:
+        if not self._timer.is_computing:  # waiting has cost nothing if the device is still busy with the batch
+            seconds = time.perf_counter() - started
+            self._arrival.wait_seconds += seconds
+            add_wait(Wait.GOSSIP, seconds)
 
     def forget(self) -> None:
         """Discard the exchange in flight, because the parameters are about to be replaced.
@@ -316,6 +524,8 @@ class Gossiper:
         with suppress(PeerError):
             self.wait()  # the exchange still uses the buffers
         self._in_flight = None
+        self._arrival = _Arrival()
+        self.drop_pending()
         self.exchange.begin_anew()
         self.reloads.forget()
         self._reload_step = 0
@@ -338,6 +548,9 @@ class Gossiper:
             "is_due": self._is_due,
             "passes": vars(self.passes).copy(),
             "has_jumped": self.has_jumped,
+            "turns": self._turns.state_dict(),
+            "added": sorted(self._arrival.added),
+            "pending": {name: value.to(CPU) for name, value in self.vector.pending.values.items()},
             "codebooks": {name: codebook.state_dict() for name, codebook in self.vector.codebooks.items()},
         }
         if report is not None:
@@ -361,6 +574,10 @@ class Gossiper:
         if mismatch or state["tag"] != self.exchange.tag:  # all workers drop their increments, whose sum is zero
             return mismatch or "another set of exchanged tensors"
         mismatch = self.exchange.load_state_dict(state["exchange"])
+        if "turns" in state:
+            self._turns.load_state_dict(state["turns"])
+            self._arrival.added = {*state["added"]}
+            self.vector.pending.values = {name: value.clone() for name, value in state["pending"].items()}
         if "reloads" in state:
             self.reloads.load_state_dict(state["reloads"], self.vector.device)
             self._is_outdated = state["reloads"]["is_outdated"]
@@ -380,6 +597,8 @@ class Gossiper:
             self.wait()
         self._thread.shutdown()
         self.exchange.close()
+        with suppress(RuntimeError):  # a GPU that has failed must not hide the error that has ended the training
+            self.vector.pending.move_to_host()
         self.reloads.release()
 
 

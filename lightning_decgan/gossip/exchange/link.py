@@ -41,6 +41,7 @@ class Head(NamedTuple):
         is_ahead: whether the sender's previous swap was still open. `swaps` then counts that one too.
         step: the step after which the snapshot was taken, by `Exchange.step`.
         damping: the sender's factor of `optimizers/damping.py`.
+        trained: which parameters the sender gossips (`model/trained.py`), if it has met a neighbour that differs.
     """
 
     version: int
@@ -55,6 +56,7 @@ class Head(NamedTuple):
     is_ahead: bool = False
     step: int = 0
     damping: float = 1.0
+    trained: str = ""
 
 
 @dataclass(eq=False)

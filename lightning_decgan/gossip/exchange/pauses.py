@@ -16,7 +16,7 @@ _LEFT_OUT = 0.2  # without this fraction of the longest, so that one delay decid
 
 
 class Pauses:
-    """Times the gossip after each batch on the device's clock. A wait of the host counts only if the device is idle.
+    """Times the gossip in each batch on the device's clock. A wait of the host counts only if the device is idle.
 
     Args:
         device: the device that trains.
@@ -27,7 +27,8 @@ class Pauses:
         self._device = device
         self._setups = setups
         self._last_setups: int | None = None  # the first step allocates the buffers, so it is left out too
-        self._queued = deque[tuple[DeviceEvent, DeviceEvent]]()  # the pauses that the device may not have reached yet
+        self._parts: list[tuple[DeviceEvent, DeviceEvent]] = []  # the beginning and end of each pause in this step
+        self._queued = deque[list[tuple[DeviceEvent, DeviceEvent]]]()  # the steps that the device may not have reached
         self._durations = deque[float](maxlen=_MOST_STEPS)  # in seconds
 
     @property
@@ -39,14 +40,17 @@ class Pauses:
         return statistics.fmean(sorted(self._durations)[:kept])
 
     @contextmanager
-    def timing(self) -> Iterator[None]:
-        """Time the gossip in the block. This never waits for the device."""
+    def timing(self, ends_step: bool = True) -> Iterator[None]:
+        """Time the gossip in the block, which is the last of its step if it `ends_step`. This never waits."""
         began = DeviceEvent(self._device)
         yield
+        self._parts.append((began, DeviceEvent(self._device)))
+        if not ends_step:
+            return
+        parts, self._parts = self._parts, []
         setups = self._setups()
         if setups == self._last_setups:
-            self._queued.append((began, DeviceEvent(self._device)))
+            self._queued.append(parts)
         self._last_setups = setups
-        while self._queued and self._queued[0][1].has_come:
-            began, ended = self._queued.popleft()
-            self._durations.append(ended.seconds_since(began))
+        while self._queued and self._queued[0][-1][1].has_come:
+            self._durations.append(sum(end.seconds_since(start) for start, end in self._queued.popleft()))

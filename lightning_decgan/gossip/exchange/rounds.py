@@ -40,7 +40,7 @@ from lightning_decgan.gossip.optimizers.momentum import Momentum
 from lightning_decgan.gossip.outer import OuterNesterov, OuterState
 from lightning_decgan.gossip.tensors.device import has_streams
 from lightning_decgan.gossip.tensors.fragments import Buffer, Fragments, Recycler, Span
-from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector, Targets
 
 if TYPE_CHECKING:
     from lightning_decgan.gossip.compression import Codec, Compression
@@ -73,10 +73,12 @@ class Exchange:
         count_swap: is called for each swap with the neighbour, the fraction of the model, and the bytes sent.
         momentum: predicts the next updates, which fragments include (`forecast.py`).
         has_device_room: whether a GPU has the memory for the arithmetic of exact swaps. Otherwise the CPU does it.
+        trained: tells a neighbour which parameters are in the vector (`TrainedParameters.encode`).
 
     Attributes:
         budget: limits the time and the bytes that `Auto` uses.
         has_increments: false if the increments of the last exchange are zero.
+        heard: the `trained` of neighbours that gossip other parameters. The caller clears it between exchanges.
         step: the step of the next snapshot, on a count that all workers share.
         oldest_step: swaps with an older snapshot are discarded, because the program has loaded other weights since.
         is_cancelled: a boolean on a GPU that cancels the next increments there, so that the host need not wait for it.
@@ -96,7 +98,11 @@ class Exchange:
         count_swap: Callable[[int, float, int], None] = lambda *_: None,
         momentum: Momentum | None = None,
         has_device_room: bool = True,
+        trained: str = "",
     ) -> None:
+        self._trained = trained
+        self._differing: set[int] = set()  # the neighbours that gossiped other tensors in their last swap
+        self.heard: set[str] = set()
         self._count_swap = count_swap
         self._forecast = Forecast(momentum or Momentum())
         self.neighborhood = neighborhood
@@ -231,17 +237,32 @@ class Exchange:
         fitting = {link.neighbor for link in links[: max(count, 1)]}
         return [neighbor for neighbor in neighbors if neighbor in fitting]
 
-    def add_increments(self) -> None:
-        """Add the increments to the parameters. Call this on the training thread after `run`."""
+    def add_early(self, targets: Targets) -> None:
+        """Add the increments of some tensors ahead of the others. Call this on the training thread after `run`."""
         began = time.thread_time()
         if self.has_increments:
+            self._cancel_fragments()
             if isinstance(self.increments, Fragments):
-                if self.is_cancelled is not None:
-                    for section in self.increments.sections:
-                        section.masked_fill_(self.is_cancelled, 0)
-                self.increments.add_to_vector()
+                self.increments.add_to(targets)
             else:
-                self._vector.add_(self.increments, unless=self.is_cancelled)
+                self._vector.add_(self.increments, self.is_cancelled, targets)
+        self.budget.spend(time.thread_time() - began)
+
+    def _cancel_fragments(self) -> None:
+        if self.is_cancelled is not None and isinstance(self.increments, Fragments):
+            for section in self.increments.sections:
+                section.masked_fill_(self.is_cancelled, 0)
+
+    def add_increments(self, targets: Targets | None = None) -> None:
+        """Add the increments to all tensors, or to `targets`, and end the exchange that `run` has computed."""
+        began = time.thread_time()
+        if self.has_increments:
+            if targets != []:
+                self._cancel_fragments()
+            if isinstance(self.increments, Fragments):
+                self.increments.add_to_vector(targets)
+            elif targets != []:
+                self._vector.add_(self.increments, self.is_cancelled, targets)
             self._buffers.vector.add_(self._buffers.increments, unless=self.is_cancelled)
             for codebook in self._vector.codebooks.values():
                 codebook.read()
@@ -313,6 +334,7 @@ class Exchange:
         # A link may take as much memory as the model, so idle links are dropped.
         kept = (link for link in self._links.values() if self._idle_rounds(link, round_number) <= _MOST_IDLE_ROUNDS)
         self._links = {link.neighbor: link for link in kept if link.neighbor in members}
+        self._differing.intersection_update(members)
         if has_changed:
             self._round_links = 1
             # A worker that has joined may have moved a neighbour far, so earlier distances say little.
@@ -352,6 +374,8 @@ class Exchange:
             buffers = self._buffers.select(Span(0, 1), blocks=1)
         if self._compression is None and math.isfinite(head.norm):
             point = self._exact.outgoing(cast(FlatBuffer, point))
+        if self._differing:
+            head = head._replace(trained=self._trained)
         posted = link.message(number, point, head._replace(step=self.step))
         posted.buffers = buffers
         for codebook in self._vector.codebooks.values():
@@ -374,10 +398,7 @@ class Exchange:
     def _add(self, link: Link, arrived: Arrived, point: Buffer, weight: float, tally: Tally) -> bool:
         """Add a swap to the increments; returns whether it was accepted. Both ends reach the same decision."""
         head = Head(*arrived.head)
-        if head.version != link.sent.version:
-            self._drift.see_failure(tally.step, link.neighbor, "the two do not train the same parameters")
-            return False
-        if not link.is_in_step(head):
+        if not self._has_same_tensors(link, head, tally.step) or not link.is_in_step(head):
             return False
         is_outdated = min(head.step, link.sent.step) < self.oldest_step
         if is_outdated and not link.auto:
@@ -418,6 +439,17 @@ class Exchange:
             speed = self._messenger.measure(link.neighbor)
             self.budget.follow(link.auto, link.neighbor, speed, tally.step, all_links=self._round_links)
         return reason is None and not is_outdated
+
+    def _has_same_tensors(self, link: Link, head: Head, step: int) -> bool:
+        """Whether a neighbour gossips the same tensors. If not, the two tell each other which they train."""
+        if head.version == link.sent.version:
+            self._differing.discard(link.neighbor)
+            return True
+        self._drift.see_failure(step, link.neighbor, "the two do not train the same parameters")
+        self._differing.add(link.neighbor)
+        if head.trained:
+            self.heard.add(head.trained)
+        return False
 
     def _buffer_for_difference(self, tally: Tally) -> Any:
         """Return where the next difference is written. The first goes straight to the increments, to save a copy."""

@@ -1,5 +1,6 @@
 """The model as gossip sees it.
 
+trained.py       which parameters some worker has trained
 layout.py        which tensors gossip
 inventory.py     which tensors are trained, frozen, moving averages, statistics, or local
 consistency.py   checks that all workers have the same model, and gives them the same weights

@@ -34,7 +34,6 @@ class Inventory:
         kept_buffers: gets these modules, and returns the ids of the buffers that must not be sent.
 
     Attributes:
-        trained: the ids of the parameters that were not frozen when training began.
         gossiped: the ids of the tensors that workers exchange between their steps.
     """
 
@@ -42,7 +41,6 @@ class Inventory:
         self, modules: Callable[[], list[Module]], kept_buffers: Callable[..., Collection[int]] = lambda *_: ()
     ) -> None:
         self._modules, self._kept_buffers = modules, kept_buffers
-        self.trained: set[int] = set()
         self.gossiped: set[int] = set()
         self._checksums: dict[str, str] = {}  # of the tensors that do not gossip, at the last `watch`
 
@@ -53,8 +51,10 @@ class Inventory:
         return {name: tensor for name, tensor in dense if tensor.is_floating_point() or tensor.is_complex()}
 
     def is_trained(self, tensor: Tensor) -> bool:
-        """Whether a tensor is trained. A player of a GAN may be frozen at this moment, and in some workers only."""
-        return tensor.requires_grad or id(tensor) in self.trained
+        """Whether a tensor is a parameter that gossips; or, if nothing does, one that requires a gradient."""
+        if not self.gossiped:
+            return tensor.requires_grad
+        return isinstance(tensor, Parameter) and id(tensor) in self.gossiped
 
     def local(self) -> set[str]:
         """Return the names of the buffers that must stay with this worker."""

@@ -1,4 +1,4 @@
-"""Which tensors gossip: every parameter that an optimizer trains, each once, and the rows of codebooks.
+"""Which tensors gossip: every parameter that is trained (`trained.py`), each once, and the rows of codebooks.
 
 Frozen parameters start equal and stay equal. Copies such as an EMA stay local, because the mean of the workers' EMAs is
 the EMA of their mean.
@@ -6,12 +6,13 @@ the EMA of their mean.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
+from lightning_decgan.gossip.model.trained import TrainedParameters
 from lightning_decgan.gossip.optimizers.optimizers import Optimizers
 from lightning_decgan.gossip.optimizers.probe import held
 from lightning_decgan.gossip.sharing.declarations import Declared
@@ -28,21 +29,31 @@ class Layout:
         optimizers: the optimizers that train the model.
         buffers: `"average"` if the model's floating-point buffers gossip as well.
         sharing: decides which of these buffers stay with this worker.
+        declared: parameters that count as trained before any optimizer is known to hold them.
 
     Attributes:
-        trained: parameters that count as trained before any optimizer is known to hold them.
-        also: the names of tensors that gossip in any case, because they did in the run that is resumed.
+        trained: the parameters that gossip.
+        by_hand: the names of those that no optimizer holds.
+        also: the names of buffers that gossip in any case, because they did in the run that is resumed.
         with_codebooks: false while loading a checkpoint of version 0.2.0, in which codebooks did not gossip.
         has_exact_buffers: whether buffers travel apart from the weights, because these may be compressed.
         codebooks: the codebooks that gossip, by the names of their rows.
     """
 
-    def __init__(self, module: Module, optimizers: Optimizers, buffers: str, sharing: SharingPolicy) -> None:
+    def __init__(
+        self,
+        module: Module,
+        optimizers: Optimizers,
+        buffers: str,
+        sharing: SharingPolicy,
+        declared: Iterable[Tensor] = (),
+    ) -> None:
         self._module = module
         self._optimizers = optimizers
         self._buffers = buffers
         self._sharing = sharing
-        self.trained: set[Tensor] = set()
+        self.trained = TrainedParameters(module, optimizers.all, declared)
+        self.by_hand: set[str] = set()
         self.also: Collection[str] = ()
         self.with_codebooks = True
         self.has_exact_buffers = False
@@ -56,11 +67,14 @@ class Layout:
         if self._buffers == "average":
             buffers = list(self._module.buffers())
         choices = self.also, self.with_codebooks, self.has_exact_buffers
-        identities = [*map(id, (*choices, *optimizers, *held(optimizers), *buffers))]
+        identities = [self.trained.changes, *map(id, (*choices, *optimizers, *held(optimizers), *buffers))]
         if vector is not None and identities == self._identities:  # cheap enough to ask after every batch
             return vector
         named = self.tensors()
         self._identities = identities
+        in_optimizers = self.trained.in_optimizers()
+        parameters = (item for item in self._module.named_parameters() if item[0] in named)
+        self.by_hand = {name for name, parameter in parameters if parameter not in in_optimizers}
         exact = {}
         if self.has_exact_buffers:
             exact = {name: named.pop(name) for name, _ in self._module.named_buffers() if name in named}
@@ -76,18 +90,20 @@ class Layout:
         vector.codebooks = self.codebooks
         return vector
 
+    def describe(self) -> list[str]:
+        """Return a line for each tensor that may gossip. These do not depend on what is frozen at this moment."""
+        in_optimizers = self.trained.in_optimizers()
+        names = [name for name, parameter in self._module.named_parameters() if parameter in in_optimizers]
+        return [f"gossips {name}" for name in dict.fromkeys([*names, *self.tensors()])]
+
     def tensors(self) -> dict[str, Tensor]:
         """Return the tensors that gossip by name: parameters first, then buffers, then the rows of codebooks."""
         module = self._module
         given = {*held(self._optimizers.given)}
-        trained = self.trained | given | {*held(self._optimizers.found)}
-        named: dict[str, Tensor] = {
-            name: parameter
-            for name, parameter in module.named_parameters()
-            if parameter in trained or name in self.also
-        }
+        trained = self.trained.current()
+        named: dict[str, Tensor] = {name: each for name, each in module.named_parameters() if each in trained}
         # If a module has no optimizer, Lightning's mock optimizer holds a dummy tensor that needs no gradient.
-        unknown = sum(parameter.requires_grad for parameter in given - set(named.values()))
+        unknown = sum(parameter.requires_grad for parameter in given - {*module.parameters()})
         if unknown:
             raise ValueError(
                 f"the optimizers hold {unknown} parameters that {type(module).__name__} does not register"
@@ -100,7 +116,7 @@ class Layout:
             staying = self._sharing.kept_buffers(module)
             left_out |= {name for name, buffer in module.named_buffers() if id(buffer) in staying}
             named |= {name: buffer for name, buffer in module.named_buffers() if name not in left_out}
-        self._follow_codebooks(trained)
+        self._follow_codebooks(trained | self.trained.in_optimizers())
         in_rows = {tensor for codebook in self.codebooks.values() for tensor in codebook.tensors}
         named = {name: tensor for name, tensor in named.items() if tensor not in in_rows}
         named |= {name: codebook.rows for name, codebook in self.codebooks.items()}

@@ -33,6 +33,7 @@ class Origin:
 
     def __init__(self) -> None:
         self.tensors: dict[str, Tensor] = {}
+        self._expected: dict[str, Tensor] = {}  # the values for tensors that are about to gossip
         self._digested: object = None  # the dictionary from which `_digest` was computed
         self._digest = ""
 
@@ -44,12 +45,19 @@ class Origin:
             source = given if isinstance(given, Tensor) and given.shape == current.shape else current
             self.tensors[name] = _rounded(source)
 
+    def expect(self, values: Mapping[str, Tensor]) -> None:
+        """Keep values that all workers know for tensors that will gossip, as a layer has them before its first step."""
+        self._expected |= {
+            name: self.tensors[name] if name in self.tensors else _rounded(values[name]) for name in values
+        }
+
     def follow(self, vector: FlatVector) -> None:
-        """Add the tensors that have begun to gossip, as after a layer was unfrozen."""
-        known, self.tensors = self.tensors, {}
+        """Keep the values of the vector's tensors. Those that are neither known nor expected begin as they are now."""
+        known, self.tensors = self._expected | self.tensors, {}
         for name, current in zip(vector.names, vector.tensors, strict=True):
             fits = name in known and known[name].numel() == as_real(current).numel()
             self.tensors[name] = known[name] if fits else _rounded(current)
+            self._expected.pop(name, None)
 
     def digest(self) -> str:
         """Return a hash of the stored weights."""

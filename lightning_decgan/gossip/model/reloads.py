@@ -70,6 +70,11 @@ class Reloads:
         if not self._depth:
             self._record(is_edit=False)
 
+    def end_all_updates(self) -> None:
+        """Note that no update is in progress, although an optimizer's step may have failed."""
+        while self._depth:
+            self.end_update()
+
     @contextmanager
     def updating(self) -> Iterator[None]:
         """Do not count the changes within the block as edits."""
@@ -84,13 +89,11 @@ class Reloads:
         self._has_new_snapshot = True
 
     def end_step(self) -> Tensor | None:
-        """Judge this step's edit without waiting for the device, and begin an update for the gossip that follows.
+        """Judge the edit since the last call without waiting for the device. Call this within an update.
 
         Returns:
             A boolean on the device that tells whether the edit is a reload, or None if nothing was measured.
         """
-        self._depth = 0  # an optimizer's step may have failed
-        self.begin_update()
         measured = self._measure()
         self._samples, self._changes, self._has_edit = self._samples[-1:], None, False
         if measured is None:
@@ -144,7 +147,8 @@ class Reloads:
             return None
         last, changes = self._add_up()
         update, edit = vector_norm(changes, dim=1)
-        usual = min(sorted(self._sizes)[-_OFTEN:], default=torch.inf)
+        sizes = sorted(self._sizes) or [torch.inf]
+        usual = sizes[-_OFTEN] if len(sizes) > _OFTEN else sizes[-1]  # the first edits of a clip grow quickly
         limit = (_TIMES_USUAL * usual + _PART_OF_UPDATE * update).add_(vector_norm(last), alpha=_PART_OF_NORM)
         return edit, limit
 

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
 
 from lightning_decgan.gossip.optimizers import clipping
 from lightning_decgan.gossip.optimizers.agreement import Agreement
@@ -107,6 +108,13 @@ def _is_round(number: float) -> bool:
     return math.isclose(number, float(f"{number:.4g}"), rel_tol=1e-12)
 
 
+def _run_first(hook: RemovableHandle) -> RemovableHandle:
+    """Move a hook ahead of the program's, which have the last word on the weights."""
+    hooks: Any = hook.hooks_dict_ref()
+    hooks.move_to_end(hook.id, last=False)
+    return hook
+
+
 class Optimizers:
     """The optimizers that train a module: those that were given, and those that are seen to step.
 
@@ -159,7 +167,7 @@ class Optimizers:
         self._finders: dict[Optimizer, CopyFinder] = {}
         self._hooks = [
             register_optimizer_step_pre_hook(self._before_step),
-            register_optimizer_step_post_hook(self._after_step),
+            _run_first(register_optimizer_step_post_hook(self._after_step)),
             register_look_ahead_hook(self._looking_ahead),
         ]
         clipping.adapt_functions()
@@ -318,6 +326,9 @@ class Optimizers:
         step = _Step(optimizer)
         self._steps.append(step)
         self.stepped.add(optimizer)
+        own_hooks = optimizer._optimizer_step_post_hooks  # torch runs these before the global ones
+        if own_hooks and self._after_step not in own_hooks.values():
+            self._hooks.append(_run_first(optimizer.register_step_post_hook(self._after_step)))
         is_closure_positional = len(args) > 1  # the first argument is the optimizer itself
         closure = args[1] if is_closure_positional else kwargs.get("closure")
         if not callable(closure):

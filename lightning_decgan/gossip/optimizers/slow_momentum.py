@@ -44,8 +44,6 @@ def suitable_groups(optimizer: Optimizer) -> list[dict[str, Any]]:
     """Return those of an optimizer's parameter groups that can get slow momentum."""
     if hasattr(optimizer, "anchor_offset") or with_inner(optimizer)[1:]:  # it is made for games, or is a wrapper
         return []
-    if optimizer._optimizer_step_post_hooks:  # they may constrain the weights, and slow momentum would come after them
-        return []
     if len({bool(group.get("maximize")) for group in optimizer.param_groups}) > 1:  # it plays both sides of one
         return []
     pairs = zip(optimizer.param_groups, profiles(optimizer), strict=True)

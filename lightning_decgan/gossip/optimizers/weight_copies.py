@@ -41,7 +41,8 @@ class CopyFinder:
         self._size, self._checks = size, self._checks + 1 if size == self._size else 1
         # Master weights may be anywhere. Repeat the search: a weight that is still zero cannot be told from a moment.
         if self._checks <= _FIRST_SEARCHES or self._checks.bit_count() == 1:
-            self._master_weights = _find_master_weights(self._optimizer, self._module)
+            # Those that are known stay so: an increment may have rounded their parameter since the step.
+            self._master_weights |= _find_master_weights(self._optimizer, self._module)
         yield from self._master_weights.items()
 
     def check(self, has_copies: bool, has_stepped: bool) -> None:

@@ -270,9 +270,9 @@ class BatchTimer:
         self._durations = deque[float](maxlen=_TIMED_BATCHES)  # in seconds
         self._host_durations = deque[float](maxlen=_TIMED_BATCHES)  # how long the host has taken to queue them
         self._began = self._ended = DeviceEvent(device)  # the beginning of this batch, and the end of the last
-        self._running: tuple[DeviceEvent, DeviceEvent] | None = (
-            None  # beginning and end of a batch that is not timed yet
-        )
+        # The beginning and end of each part of a batch that is not timed yet, and of the parts that the next one gets.
+        self._running: list[tuple[DeviceEvent, DeviceEvent]] = []
+        self._carried: list[tuple[DeviceEvent, DeviceEvent]] = []
         # The end of the batch before the last: as a `DeviceEvent`, and by the host's clock.
         self._previous_end = self._ended
         self._previous_end_time = time.perf_counter()
@@ -291,16 +291,21 @@ class BatchTimer:
         """Wait for the work that the current batch has queued so far, and return the time since the batch began."""
         now = DeviceEvent(self._device)
         now.wait()
-        return now.seconds_since(self._began)
+        return now.seconds_since(self._running[-1][0] if self._running else self._began)
 
     def begin_batch(self) -> None:
         """Start timing a batch. Call this before the batch queues its work."""
         self._began = DeviceEvent(self._device)
 
+    def carry_over(self) -> None:
+        """Count the time since `begin_batch` as a part of the next batch. It is what a batch has done after its end."""
+        self._carried = [(self._began, DeviceEvent(self._device))]
+
     def end_batch(self) -> None:
         """Note that a batch has queued all its work, and block until the device has finished the batch before it."""
         previous, self._ended = self._ended, DeviceEvent(self._device)
-        self._host_durations.append(self._ended.host_time - self._began.host_time)
+        parts, self._carried = [*self._carried, (self._began, self._ended)], []
+        self._host_durations.append(sum(ended.host_time - began.host_time for began, ended in parts))
         had_come = previous.has_come
         previous.wait()
         end_time = time.perf_counter()
@@ -308,15 +313,14 @@ class BatchTimer:
             end_time = min(end_time, self._previous_end_time + previous.seconds_since(self._previous_end))
         self._previous_end, self._previous_end_time = previous, end_time
         self._count_running()
-        self._running = self._began, self._ended
+        self._running = parts
         if self._ended.has_come:
             self._count_running()
 
     def _count_running(self) -> None:
-        if self._running is not None:
-            began, ended = self._running
-            self._durations.append(ended.seconds_since(began))
-            self._running = None
+        if self._running:
+            self._durations.append(sum(ended.seconds_since(began) for began, ended in self._running))
+            self._running = []
 
     def wait_for_batch(self) -> None:
         """Sleep until the device has finished the batch for which `end_batch` was last called."""

@@ -29,7 +29,7 @@ from lightning_decgan.gossip.tensors.device import (
 from lightning_decgan.gossip.tensors.spans import BLOCK as BLOCK
 from lightning_decgan.gossip.tensors.spans import Piece, Table, divide_up, plan_for, shaped_views
 from lightning_decgan.gossip.tensors.spans import Span as Span
-from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector
+from lightning_decgan.gossip.tensors.vector import FlatBuffer, FlatVector, Targets
 from lightning_decgan.gossip.tensors.views import as_real
 
 # Blocks per chunk: to fit the CPU's cache, or to need few kernels and little memory on a device.
@@ -181,6 +181,10 @@ class Blocks:
         rows = empty_rows(self.count, BLOCK, self.dtype, CPU)
         return rows, shaped_views(rows, plan_for(self._table, Span(0, self.count)).pieces)
 
+    def indices_in(self, span: Span) -> set[int]:
+        """Return the indices of the tensors that have elements in a span."""
+        return {piece.index for piece in plan_for(self._table, span).pieces}
+
     def elements_in(self, span: Span, index: int) -> list[slice]:
         """Return the elements of one tensor that lie in a span."""
         return [piece.elements for piece in plan_for(self._table, span).pieces if piece.index == index]
@@ -221,14 +225,16 @@ class Fragments:
         if self.parts and has_streams(self.device):  # they arrive with the snapshot, so nobody need wait for them
             self._norms = Download(_norms(self.sections))
 
-    def add_to_vector(self) -> None:
-        """Add all parts to the vector's tensors and to their master weights, then release the parts."""
-        tensors = self._vector.tensors
+    def add_to(self, targets: Targets) -> None:
+        """Add all parts to some of the vector's tensors, or to others of their shapes."""
         for span, values in self.parts:
             values = values.to(self._vector.device)
-            self.blocks.add_(tensors, span, values)
-            for copies in self._vector.copies:
-                self.blocks.add_([copies.get(tensor) for tensor in tensors], span, values)
+            for row in targets:
+                self.blocks.add_(row, span, values)
+
+    def add_to_vector(self, targets: Targets | None = None) -> None:
+        """Add all parts to the vector's tensors and their copies, or to `targets`. Then release the parts."""
+        self.add_to(self._vector.targets() if targets is None else targets)
         self.parts = []
 
     def zero_(self) -> None:

@@ -7,7 +7,7 @@ the bytes of one `FlatBuffer`.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
@@ -16,6 +16,7 @@ from torch import Tensor
 
 from lightning_decgan.gossip.tensors.buffer import FlatBuffer
 from lightning_decgan.gossip.tensors.device import copy_with_offsets, has_streams
+from lightning_decgan.gossip.tensors.pending import Pending
 from lightning_decgan.gossip.tensors.pinned import HostMemory
 from lightning_decgan.gossip.tensors.staging import Staging, StreamStaging
 
@@ -23,6 +24,9 @@ if TYPE_CHECKING:
     from lightning_decgan.gossip.tensors.codebooks import Codebook
 
 _ALIGNMENT_BYTES = 64
+
+type Targets = Sequence[Sequence[Tensor | None]]
+"""Where increments are added. Each row has an entry for each tensor of a vector, which is None to leave it out."""
 
 
 def describe_tensors(named_tensors: Iterable[tuple[str, Tensor]], kind: str) -> list[str]:
@@ -67,6 +71,7 @@ class FlatVector:
         self.tensors: tuple[Tensor, ...] = tuple(tensor for _, tensor in named)
         self.names = tuple(name for name, _ in named)
         self.copies: Sequence[Mapping[Tensor, Tensor]] = ()  # optimizers' copies of tensors, which get increments too
+        self.pending = Pending()
         self.codebooks: Mapping[str, Codebook] = {}  # the codebooks whose rows are among the tensors
         self.exact: FlatVector | None = None  # further tensors that gossip, and are never compressed
         self.layout = tuple(describe_tensors(named, "tensor"))
@@ -122,9 +127,19 @@ class FlatVector:
 
     def offsets(self) -> list[Tensor | None]:
         """Return what to add to each tensor to get the point that is exchanged."""
-        if self._anchor_offset is None:
-            return [None] * len(self.tensors)
-        return [self._anchor_offset(tensor) for tensor in self.tensors]
+        offsets: list[Tensor | None] = [None] * len(self.tensors)
+        if self._anchor_offset is not None:
+            offsets = [self._anchor_offset(tensor) for tensor in self.tensors]
+        if self.pending.values:
+            return self.pending.added_to(offsets, self.names, self.device)
+        return offsets
+
+    def targets(self, names: Collection[str] | None = None) -> list[list[Tensor | None]]:
+        """Return the `Targets` of the tensors with these names, by default of all: the tensors, and their copies."""
+        pairs = zip(self.names, self.tensors, strict=True)
+        chosen = [tensor if names is None or name in names else None for name, tensor in pairs]
+        copies = ([None if each is None else its.get(each) for each in chosen] for its in self.copies if its)
+        return [chosen, *copies]
 
     def beside_training(self) -> AbstractContextManager[None]:
         """Return a context manager for another thread's GPU work.
@@ -159,8 +174,8 @@ class FlatVector:
             self._staging.prefetch(buffer)
 
     @torch.no_grad()
-    def add_(self, buffer: FlatBuffer, unless: Tensor | None = None) -> None:
-        """Add a buffer to the tensors in place, `unless` that boolean on their device is true."""
+    def add_(self, buffer: FlatBuffer, unless: Tensor | None = None, targets: Targets | None = None) -> None:
+        """Add a buffer to the tensors, or to `targets`, in place, `unless` that boolean on their device is true."""
         on_device: AbstractContextManager[FlatBuffer] = nullcontext(buffer)
         if self._staging is not None and buffer.bytes.is_cpu:
             on_device = self._staging.fetched(buffer)
@@ -168,13 +183,11 @@ class FlatVector:
             if unless is not None:
                 for section in source.sections:
                     section.masked_fill_(unless, 0)
-            if self.tensors:
-                torch._foreach_add_(self.tensors, source.views)
-            for copies in self.copies:
-                for tensor, view in zip(self.tensors, source.views, strict=True):
-                    copy = copies.get(tensor)
-                    if copy is not None:
-                        copy.add_(view.to(copy.device))
+            for row in self.targets() if targets is None else targets:
+                pairs = [(target, view) for target, view in zip(row, source.views, strict=True) if target is not None]
+                if pairs:
+                    views = [view.to(target.device) for target, view in pairs]
+                    torch._foreach_add_([target for target, _ in pairs], views)
 
     def free_device_memory(self) -> None:
         """Free the staging buffer on the device; the next `write` allocates a new one."""
