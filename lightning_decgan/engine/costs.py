@@ -16,6 +16,7 @@ from lightning_decgan.peers.membership.members import Row
 from lightning_decgan.peers.rendezvous.entrance import is_first_of_machine
 from lightning_decgan.peers.transport.mesh import Mesh
 from lightning_decgan.peers.transport.waits import Wait, count_into
+from lightning_decgan.utils.terminal import short
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -179,8 +180,9 @@ class SlowMachine:
             if not is_clearly_slower(longest, shortest, False):
                 advice = "Even with --pace own, a machine skips steps only below 80 % of the top speed"
             detail = (
-                f"{rows[slowest].label} is slow: its step takes {longest:.2g} s, and the"
-                f" fastest machine's {shortest:.2g} s, which therefore waits {1 - shortest / longest:.0%} of its time."
+                f"{rows[slowest].label} is slow: its step takes {short(longest, 2)} s, and the"
+                f" fastest machine's {short(shortest, 2)} s, which therefore waits"
+                f" {1 - shortest / longest:.0%} of its time."
                 f" {advice}"
             )
             self._events.add("pace", step, None, detail)

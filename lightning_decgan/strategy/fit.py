@@ -7,6 +7,7 @@ from typing import Any
 
 from lightning_decgan.engine.core import Engine
 from lightning_decgan.gossip.seeding.seeds import RandomNumbers
+from lightning_decgan.strategy.checkpoints import migration
 from lightning_decgan.strategy.data.resume import DataOrder
 from lightning_decgan.strategy.loop.adapter import TrainerAdapter
 from lightning_decgan.strategy.loop.loop import Loop
@@ -49,10 +50,8 @@ class Fit:
     def resume_random_numbers(self, shard: dict[str, Any] | None) -> None:
         """Continue with the random numbers of this worker's shard, or with new ones. All workers must call this."""
         if shard is not None:
-            saved = shard["data_order"]
             self.data_order.restore_after_hooks()
-            # 0.7.0 reseeded every worker.
-            self.draws.resume(saved["now"].get("draws", {"are_own": saved.get("are_own", True)}))
+            self.draws.resume(migration.draws_of(shard["data_order"]))
             self.data_order.continue_from_current_states()
         elif self.engine.steps and self.engine.settings.mode.has_rounds:
             self.draws.seed("resumed", self.engine.steps)  # or the run would repeat the noise of its first steps

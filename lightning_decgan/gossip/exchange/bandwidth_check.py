@@ -22,6 +22,7 @@ from lightning_decgan.gossip.exchange.pauses import Pauses
 from lightning_decgan.peers.transport.dispatcher import Message
 from lightning_decgan.peers.transport.link import Lane
 from lightning_decgan.peers.transport.mesh import Mesh
+from lightning_decgan.utils.terminal import short
 
 _log = logging.getLogger("lightning_decgan")
 
@@ -70,8 +71,8 @@ class BandwidthCheck:
                 self._mesh.send_all("held up", [self._session, is_held_up])
             if self._held_up.issuperset(workers):
                 self._tell_all(
-                    f"swapping the parameters uncompressed adds {pause_seconds:.2g} s to a training step of"
-                    f" {step_seconds:.2g} s"
+                    f"swapping the parameters uncompressed adds {short(pause_seconds, 2)} s to a training step of"
+                    f" {short(step_seconds, 2)} s"
                 )
         return self._pauses.timing()
 
@@ -94,8 +95,8 @@ class BandwidthCheck:
             self._probed_machines.add(machine)
             if seconds > allowed_seconds:
                 self._tell_all(
-                    f"sending the parameters uncompressed would take {seconds:.2g} s, and a training step takes"
-                    f" {step_seconds:.2g} s"
+                    f"sending the parameters uncompressed would take {short(seconds, 2)} s, and a training step takes"
+                    f" {short(step_seconds, 2)} s"
                 )
             if self._finding:
                 break

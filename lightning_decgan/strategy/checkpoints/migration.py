@@ -51,6 +51,11 @@ def shard_4(shard: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
+def draws_of(data_order: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a shard's record of the seeds. Older ones only say whether they differ, as they always did in 0.7.0."""
+    return data_order["now"].get("draws", {"are_own": data_order.get("are_own", True)})
+
+
 def _random_state(state: Mapping[str, Any]) -> dict[str, Any]:
     version, internal, gauss = state["python"]
     return {**state, "python": [version, torch.tensor(internal, device="cpu"), gauss]}
