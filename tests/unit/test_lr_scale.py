@@ -247,6 +247,13 @@ def test_one_optimizer_gets_the_fourth_root_and_the_log_names_the_word_for_more(
     assert "not adversarial, slow_momentum=True (--slow-momentum) makes that 4" in caplog.text
 
 
+@pytest.mark.parametrize(("beta", "factor"), [(0.5, 4), (0.9, 2)], ids=["on its own steps", "as slow momentum"])
+def test_the_full_factor_of_an_earlier_default_stays_unless_it_has_to_be_declared(worker, beta, factor):
+    one = worker(lambda weights: adam(weights, betas=(beta, 0.999)), None, workers=16)
+    one.optimizer.param_groups[0].update(gossip_lr_scale="auto", gossip_lr_default=True)
+    assert one.step() == factor
+
+
 def train_on_noise(watch, common_share, steps):
     """Give all parameters gradients whose squares have this share in common; return the factor of the last step."""
     (optimizer,) = watch.all()

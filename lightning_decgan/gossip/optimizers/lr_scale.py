@@ -54,7 +54,10 @@ Its value is `"rising"` at first and then `"auto"`, or 1 for an optimizer that h
 """
 
 DEFAULT_KEY = "gossip_lr_default"
-"""A key beside it, which is true if the optimizer has begun with the default factor, and has never had `"auto"`."""
+"""A key beside it, which is true if the optimizer has begun with the default factor, and has never had `"auto"`.
+
+Its value is then `DEFAULT_POWER`. Release 0.11, whose default for a program's only optimizer was √N, has written True.
+"""
 
 _LOG_RATIO = 1.2  # the factor is logged again when it has grown or shrunk by this ratio
 _DAMPED = (
@@ -242,7 +245,9 @@ class LearningRateScale:
         if not optimizer.param_groups[0].get(DEFAULT_KEY) or self.has_slow_momentum(group):
             return FULL_POWER
         if len(self.optimizers()) <= 1:
-            return DEFAULT_POWER
+            # A resumed run keeps the factor that it has had on its own steps. Slow momentum has to be declared.
+            has_had_full = optimizer.param_groups[0][DEFAULT_KEY] is True and not suitable_groups(optimizer)
+            return FULL_POWER if has_had_full else DEFAULT_POWER
         if self.has_sites:
             return 0.0
         declared = self._declared_power(optimizer)
@@ -291,7 +296,7 @@ class LearningRateScale:
         group = optimizer.param_groups[0]
         if GROUP_KEY not in group:
             group[GROUP_KEY] = 1 if any(map(_has_stepped, optimizer.state.values())) else "rising"
-            group[DEFAULT_KEY] = True
+            group[DEFAULT_KEY] = DEFAULT_POWER
         if self._setting is not None:
             group[DEFAULT_KEY] = False
         # The end of the rise is stored, because a plain loop that resumes may count its steps from zero again.
